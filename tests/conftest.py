@@ -5,6 +5,7 @@ devices can only be set before one exists.
 """
 
 import atexit
+import functools
 import os
 import shutil
 import tempfile
@@ -32,10 +33,14 @@ hypothesis.settings.load_profile("repeatable")
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _drop_compiled_programs() -> Iterator[None]:
+def _drop_compiled_programs(request: pytest.FixtureRequest) -> Iterator[None]:
     """Frees a module's compiled programs: hundreds of 8-device programs otherwise pile up in one process."""
     yield
     jax.clear_caches()
+    # A process may come back to this module. A run that its tests share would then be traced again, which some count.
+    for shared in vars(request.module).values():
+        if isinstance(shared, functools._lru_cache_wrapper):
+            shared.cache_clear()
 
 
 # What is `long` of the libraries' folders, by parts of a test's file and name: baselines that only our own measurements use,

@@ -46,7 +46,7 @@ class Run(NamedTuple):
     step: scape_jax.TrainStep
     params: list[Any]  # after each step, on the host
     metrics: list[dict[str, float]]
-    traced_at: list[int]  # number of the step in which the loss was traced
+    traced_at: list[int]  # number of the step in which the loss was traced; later calls add 0
     initial_state: Any  # on the host
     last: tuple[Any, Any]  # (params, state) on the devices
     donated: tuple[Any, Any]  # what step 1 was given
@@ -72,6 +72,7 @@ def warm_run() -> Run:
         params, state, m = step(params, state, batch_of(t))
         all_params.append(on_host(params))
         metrics.append({k: float(v) for k, v in m.items()})
+    now[0] = 0
     return Run(step, all_params, metrics, traced_at, initial, (params, state), donated)
 
 
@@ -80,7 +81,7 @@ def warm_run() -> Run:
 
 def test_one_trace_for_warm_up_and_one_for_good():
     """A weak type, a moved state or a level chosen by Python at each step would show as more traces."""
-    assert warm_run().traced_at == [1, FINAL + 1]
+    assert [step for step in warm_run().traced_at if step] == [1, FINAL + 1]
 
 
 def test_density_falls_in_levels_to_its_final_value():
