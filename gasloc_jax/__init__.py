@@ -21,6 +21,8 @@ from gasloc_jax._topology import (
     ring,
 )
 from gasloc_jax._worker_round import RoundState
+from pallas_kernels.workers.heap import keep_heap
+from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
 
 __all__ = [
     "STATIC_ARGS",
@@ -35,12 +37,14 @@ __all__ = [
     "Pool",
     "Round",
     "RoundState",
+    "SharedMesh",
     "Topology",
     "complete",
     "dadam",
     "diloco",
     "exponential",
     "gasloc",
+    "keep_heap",
     "layers_are_stacked",
     "local_dadam",
     "local_sgd",
@@ -54,4 +58,5 @@ __all__ = [
     "random_pairs",
     "random_ring",
     "ring",
+    "shared_mesh",
 ]

@@ -101,6 +101,14 @@ class Graph:
         set_of = [[int((min(i, s[i]), max(i, s[i])) in sets[1]) for i in range(size)] for s in sources]
         return tuple(tuple(sorted(pairs)) for pairs in sets), np.array(set_of, np.int32)
 
+    def sources(self) -> np.ndarray:
+        """The worker from which each one receives its message k, int32 (K, W); -1 if it receives none."""
+        sources = np.full((len(self.messages), self.self_weights.size), -1, np.int32)
+        for row, pairs in zip(sources, self.messages, strict=True):
+            for source, destination in pairs:
+                row[destination] = source
+        return sources
+
     def sends(self) -> np.ndarray:
         """The number of messages that each worker sends, int (W,)."""
         sources = [source for pairs in self.messages for source, _ in pairs]

@@ -5,11 +5,12 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from gasloc_jax._worker_round import RoundState
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import Replica, only, state_specs
+from pallas_kernels.workers.shared_mesh import Workers, devices_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -23,7 +24,7 @@ class Layout:
       replica: how the parameters of a worker are split over the mesh axes that are left; None: each device has all.
     """
 
-    mesh: Mesh
+    mesh: Workers
     axis_name: str
     inner_axes: tuple[str, ...]
     fragments: int
@@ -76,19 +77,18 @@ class Layout:
     # Use ----------------------------------------------------------------------------------------------------------
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
-        return NamedSharding(self.mesh, spec)
+        return NamedSharding(devices_of(self.mesh), spec)
 
-    def shard_map(
-        self, fn: Callable, in_specs: Any, out_specs: Any, *, split_model: bool = False
-    ) -> Callable:
+    def shard_map(self, fn: Callable, in_specs: Any, out_specs: Any, *, local: bool = False) -> Callable:
         """`fn` on every device, with its part of the arguments.
 
-        split_model: `fn` computes the model. Over the axes that split the parameters it then sees whole arrays, and XLA
-          divides the work.
+        local: `fn` takes local steps. Over the axes that split the parameters it then sees whole arrays, and XLA divides
+          the work. Workers that share a device take turns.
         """
         # check_vma=False: gradients stay those of the device, also where parameters are equal over an island.
         options: dict[str, Any] = {"check_vma": False, "results": out_specs}
-        if split_model and self.replica is not None:
+        options["apart"] = (self.axis_name,) if local else ()
+        if local and self.replica is not None:
             manual = (self.axis_name, *self.inner_axes)
             options["axis_names"] = set(manual)
             in_specs, out_specs = only(in_specs, manual), only(out_specs, manual)

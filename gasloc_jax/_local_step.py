@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 import optax
+from jax.tree_util import Partial
 
 from gasloc_jax._checks import check_whole_number
 from pallas_kernels.workers.gradients import Evaluated, evaluate
@@ -144,6 +145,6 @@ def _shares(
     """
     weight_of = getattr(loss_fn, "batch_weight", None)
     if accumulate == 1 or weight_of is None or (weight := weight_of(batch)) is None:
-        return None if share is None else lambda part: share / accumulate
+        return None if share is None else Partial(lambda share, part: share / accumulate, share)
     whole = 1.0 if share is None else share
-    return lambda part: whole * share_of(weight_of(part), weight)
+    return Partial(lambda whole, weight, part: whole * share_of(weight_of(part), weight), whole, weight)

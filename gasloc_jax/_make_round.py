@@ -15,12 +15,13 @@ from gasloc_jax._round import Round
 from gasloc_jax._worker_round import WorkerRound
 from pallas_kernels.workers.host_memory import has_host_memory
 from pallas_kernels.workers.replica import Replica
+from pallas_kernels.workers.shared_mesh import SharedMesh, as_workers, check_unshared
 
 
 def make_round(
     local_step: LocalStep,
     outer: optax.GradientTransformation,
-    mesh: Mesh,
+    mesh: Mesh | SharedMesh | int,
     axis_name: str = "worker",
     *,
     fragments: int = 1,
@@ -40,7 +41,8 @@ def make_round(
       local_step: from `make_local_step`, or your own `LocalStep`.
       outer: gasloc, nesterov_gossip or a baseline, built with the same axis_name; optax may wrap it.
       mesh: has the axis; its other axes are the devices of one worker (an island), on which `local_step` may communicate.
-        `make_mesh` makes one.
+        `make_mesh` makes one. Or a number of workers, which share the devices if these are fewer, or a `shared_mesh`,
+        which may have islands. State and results are the same, to rounding.
       axis_name: the workers' axis.
       fragments: F; each round exchanges one F-th of the model, split by layers, so that it sends an F-th of the bytes.
         Graphs that are taken in turn change every F rounds, so that every fragment is exchanged over all of them.
@@ -73,11 +75,13 @@ def make_round(
       >>> state, metrics = round(state, jnp.ones((1, 10, 8, 4)), 10)  # 1 worker, 10 steps on batches of 8
       >>> model = round.mean_params(state)
     """
+    mesh = as_workers(mesh, axis_name)
     if axis_name not in mesh.axis_names:
         raise ValueError(
             f"axis_name must name the workers' axis of the mesh, got {axis_name!r}; the mesh has "
             f"{tuple(mesh.axis_names)}. Use one of these; one worker is an axis of size 1."
         )
+    check_unshared(mesh, "replica", replica is not None)
     check_transformation("outer", outer, f"gasloc_jax.gasloc(axis_name={axis_name!r})")
     parts = () if replica is None else replica.axes
     inner_axes = tuple(name for name in mesh.axis_names if name not in (axis_name, *parts))

@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from gasloc_jax._graphs import Graph, Pool
@@ -23,6 +24,7 @@ from gasloc_jax._pieces import Pieces, piece_sizes
 from gasloc_jax._topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
 from pallas_kernels.workers import axis, gloo
+from pallas_kernels.workers.axis import is_simulated
 
 
 def num_workers_of(axis_name: str | None) -> int:
@@ -221,6 +223,8 @@ class Mixer:
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
         """What this worker receives along each permutation of graph number `index`; zeros where it receives nothing."""
         axis, typed = self.axis_name, is_typed(messages, self.axis_name)
+        if is_simulated(axis):
+            return _looked_up(messages, graphs, index, axis)
 
         def branch(graph: Graph):
             permuted = lambda x: tuple(lax.ppermute(x, axis, pairs) for pairs in graph.messages)  # noqa: E731
@@ -236,11 +240,23 @@ class Mixer:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
         axis = self.axis_name
         plain = lambda tree: jax.tree.map(lambda x: lax.all_to_all(x, axis, 0, 0), tree)  # noqa: E731
-        if workers % 2 or is_typed(parts, axis):
+        if workers % 2 or is_typed(parts, axis) or is_simulated(axis):
             return plain(parts)
         assert axis is not None
         swapped = lambda tree: jax.tree.map(lambda x: gloo.all_to_all(x, axis, workers), tree)  # noqa: E731
         return lax.platform_dependent(parts, cpu=swapped, default=plain)
+
+
+def _looked_up(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis_name: Any) -> tuple[Any, ...]:
+    """`Mixer._send` where all messages lie in one array: each worker reads its peers' rows, with no branch a graph."""
+    sources = jnp.asarray(np.stack([graph.sources() for graph in graphs]))[
+        index, :, lax.axis_index(axis_name)
+    ]
+
+    def row(source: jax.Array, x: jax.Array) -> jax.Array:
+        return jnp.where(source < 0, jnp.zeros_like(x), lax.all_gather(x, axis_name)[source])
+
+    return tuple(jax.tree.map(functools.partial(row, source), messages) for source in sources)
 
 
 def _on_cpu(graph: Graph, axis_name: str | None) -> Callable[[Any], tuple[Any, ...]]:

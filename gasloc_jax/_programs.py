@@ -12,10 +12,14 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from gasloc_jax._layout import Layout
+from gasloc_jax._outer import OuterOptimizer
+from gasloc_jax._preflight import check_collectives
 from gasloc_jax._worker_round import RoundState, WorkerRound
+from pallas_kernels.workers.axis import alike
 from pallas_kernels.workers.host_memory import HOST
 from pallas_kernels.workers.model import Rest
 from pallas_kernels.workers.replica import is_spec
+from pallas_kernels.workers.shared_mesh import SharedMesh
 from pallas_kernels.workers.state import own_keys
 
 
@@ -57,13 +61,17 @@ class Programs:
         """
         layout, worker, specs = self._layout, self._worker, self._layout.state(state)
         fn: Callable
-        if name == "round" and layout.replica is None and not worker.offload:
+        halves_differ = layout.replica is not None or worker.offload or isinstance(layout.mesh, SharedMesh)
+        if name == "round" and not halves_differ:
             arguments = (specs, layout.batches, layout.per_worker)
-            fn = layout.shard_map(worker.round, arguments, (specs, layout.per_worker))
+            fn = layout.shard_map(self._checked("round", worker.round), arguments, (specs, layout.per_worker))
         elif name == "round":
             local, exchange = self._local(specs), self._exchange(specs)
 
             def fn(state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
+                if worker.delay:
+                    state = exchange(state)
+                    return local(state._replace(arrival=None), batches, steps, state.arrival)
                 state, metrics = local(state, batches, steps, None)
                 return exchange(state), metrics
 
@@ -100,10 +108,10 @@ class Programs:
 
         before = specs._replace(outer=None)
         mapped = layout.shard_map(
-            of_one_worker,
+            self._checked("local", of_one_worker),
             (before, layout.batches, layout.per_worker, layout.per_worker),
             (_with_anchor(before), layout.per_worker),
-            split_model=True,
+            local=True,
         )
 
         def local(state: RoundState, *rest: Any) -> tuple[RoundState, dict]:
@@ -115,13 +123,40 @@ class Programs:
     def _exchange(self, specs: RoundState) -> Callable[[RoundState], RoundState]:
         """The exchanging half, with the outer state on the devices while it runs."""
         after = _with_anchor(specs) if self._worker.keeps_anchor else specs._replace(anchor=None)
-        mapped = self._layout.shard_map(self._worker.exchange, (_with_anchor(specs),), after)
+
+        def of_one_worker(state: RoundState) -> RoundState:
+            # Workers that share a device then choose one fragment and one graph for all of them.
+            return self._worker.exchange(state._replace(round=alike(state.round, (self._layout.axis_name,))))
+
+        mapped = self._layout.shard_map(
+            self._checked("exchange", of_one_worker), (_with_anchor(specs),), after
+        )
 
         def exchange(state: RoundState) -> RoundState:
             state = mapped(state._replace(outer=self._in_memory(state.outer, jax.memory.Space.Device)))
             return state._replace(outer=self._in_memory(state.outer, jax.memory.Space.Host))
 
         return exchange
+
+    def _checked(self, name: Literal["round", "local", "exchange"], fn: Callable) -> Callable:
+        """One worker's `fn`, whose collectives are checked while it is traced: a vmap leaves none to be seen later."""
+        layout, traced_once = self._layout, jax.jit(fn, inline=True)
+        islands = (
+            () if name == "exchange" else tuple(a for a in layout.inner_axes if layout.mesh.shape[a] > 1)
+        )
+        exchanges = name != "local" and self._must_exchange()
+
+        def checked(*args: Any) -> Any:
+            check_collectives(traced_once.trace(*args).jaxpr, layout.axis_name, islands, exchanges)
+            return traced_once(*args)
+
+        return checked
+
+    def _must_exchange(self) -> bool:
+        outer, num_workers = self._worker.outer, self._layout.num_workers
+        if isinstance(outer, OuterOptimizer):
+            return num_workers > 1 and any(g.messages for g in outer.pool(num_workers).graphs)
+        return num_workers > 1
 
     def _in_memory(self, outer: Any, space: Any) -> Any:
         """The outer state with its arrays in that memory; as it is without offload."""

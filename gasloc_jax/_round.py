@@ -10,7 +10,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from gasloc_jax._checks import check_floating, check_one_of
 from gasloc_jax._elastic import resized_state
@@ -18,28 +18,34 @@ from gasloc_jax._inputs import check_batches, steps_of_workers
 from gasloc_jax._layout import Layout
 from gasloc_jax._outer import OuterOptimizer
 from gasloc_jax._own_state import OwnState, one_worker
-from gasloc_jax._preflight import check_collectives
 from gasloc_jax._programs import Programs
 from gasloc_jax._readers import Readers
 from gasloc_jax._worker_round import RoundState, WorkerRound
 from pallas_kernels.workers.model import Rest, divided
 from pallas_kernels.workers.replica import Replica, is_spec
+from pallas_kernels.workers.shared_mesh import Workers, devices_of
 from pallas_kernels.workers.start import check_start, place, placed
 from pallas_kernels.workers.state import numbers_of
 
 
 class Round:
-    """A round of all workers; made by `make_round`."""
+    """A round of all workers; made by `make_round`.
 
-    def __init__(self, worker: WorkerRound, mesh: Mesh, axis_name: str, replica: Replica | None = None):
-        self.worker, self.mesh, self.axis_name, self.replica = worker, mesh, axis_name, replica
+    Attributes:
+      workers: the mesh of the workers.
+      mesh: that of their devices, on which all arrays lie; the same unless workers share devices.
+    """
+
+    def __init__(self, worker: WorkerRound, mesh: Workers, axis_name: str, replica: Replica | None = None):
+        self.worker, self.axis_name, self.replica = worker, axis_name, replica
+        self.workers, self.mesh = mesh, devices_of(mesh)
         self._layout = Layout(mesh, axis_name, worker.inner_axes, worker.fragments.count, replica)
         self.num_workers, self.island_size = self._layout.num_workers, self._layout.island_size
         self._build = Programs(worker, self._layout)
         self._own_state = OwnState(self.num_workers, self._abstract_state)
         # With several virtual CPU devices in a process, rounds that are dispatched ahead have been seen to wait forever for
         # each other's threads in a collective. There a round begins when the last one has ended.
-        local = [d for d in mesh.devices.flat if d.process_index == jax.process_index()]
+        local = [d for d in self.mesh.devices.flat if d.process_index == jax.process_index()]
         self._one_at_a_time = len(local) > 1 and local[0].platform == "cpu"
         self._bytes: int | None = None
         self._programs: dict[str, Any] = {}
@@ -245,28 +251,9 @@ class Round:
     def _program(self, name: Literal["round", "local", "exchange"], state: RoundState) -> Callable:
         if self._one_at_a_time:
             jax.block_until_ready(state.round)
-        if name in self._programs:
-            return self._programs[name]
-        jitted = self._build.jitted(name, state)
-
-        def first_call(*args):
-            inner_axes = () if name == "exchange" else self.worker.inner_axes
-            check_collectives(
-                jitted.trace(*args).jaxpr,
-                self.axis_name,
-                tuple(axis for axis in inner_axes if self.mesh.shape[axis] > 1),
-                exchanges=name != "local" and self._must_exchange(),
-            )
-            self._programs[name] = jitted
-            return jitted(*args)
-
-        return first_call
-
-    def _must_exchange(self) -> bool:
-        outer = self.worker.outer
-        if isinstance(outer, OuterOptimizer):
-            return self.num_workers > 1 and any(g.messages for g in outer.pool(self.num_workers).graphs)
-        return self.num_workers > 1
+        if name not in self._programs:
+            self._programs[name] = self._build.jitted(name, state)
+        return self._programs[name]
 
     def _with_bytes(self, result: tuple[RoundState, dict]) -> tuple[RoundState, dict[str, Any]]:
         state, metrics = result

@@ -1,6 +1,8 @@
 """AdamS and SCAPE for optax: sparse data-parallel training with one small all-reduce a step (arXiv 2607.01678)."""
 
+from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.replica import make_replica
+from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
 from scape_jax._adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
 from scape_jax._chain import Optimizer
@@ -32,6 +34,7 @@ __all__ = [
     "ScaleByAdamSState",
     "ScaleByScapeState",
     "ShardedScapeState",
+    "SharedMesh",
     "SparseLoCoState",
     "StepStats",
     "TopKState",
@@ -44,6 +47,7 @@ __all__ = [
     "check_equal_on_workers",
     "collective_operand_bytes",
     "demo",
+    "keep_heap",
     "loss_and_grads",
     "make_replica",
     "make_train_step",
@@ -54,6 +58,7 @@ __all__ = [
     "scale_by_onebit",
     "scale_by_scape",
     "scape",
+    "shared_mesh",
     "sparseloco",
     "state_specs",
     "telemetry",

@@ -10,8 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.workers import axis, gloo
-from scape_jax._worker_types import AxisName, axes_of, equal_on_workers, is_simulated
+from pallas_kernels.workers import axis, gloo, shared_map
+from scape_jax._worker_types import AxisName, axes_of, equal_on_workers
 
 
 def axis_size(axis_name: AxisName) -> int:
@@ -73,7 +73,7 @@ def _sum_in_parts(tree: Any, *, axis_name: AxisName) -> Any:
     # As integers, which no backend widens.
     parts = lax.bitcast_convert_type(parts, jnp.uint16)
     is_typed = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
-    if num_workers % 2 or is_typed or not isinstance(axis_name, str):
+    if num_workers % 2 or is_typed or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
         parts = lax.all_to_all(parts, axis_name, 0, 0)
     else:
         parts = gloo.all_to_all(parts, axis_name, num_workers)
@@ -98,8 +98,8 @@ def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
     if x.dtype == jnp.bfloat16:  # as integers, which no backend widens
         bits = lax.bitcast_convert_type(x, jnp.uint16)
         return lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16)
-    if is_simulated(axis_name):
-        return lax.all_gather(x, axis_name, tiled=False)
+    if axis.is_simulated(axis_name):
+        return shared_map.all_gather(x, axis_name)
     return lax.all_gather(x, axis_name, tiled=False, to="invarying")
 
 

@@ -20,6 +20,7 @@ from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.workers.finite import flag_of_squares
+from pallas_kernels.workers.shared_map import is_shared
 from scape_jax import _collectives as collectives
 from scape_jax import _plain_step as plain_step
 from scape_jax._exchange import Control, control_of
@@ -42,6 +43,14 @@ def takes_kernels(opts: ScapeOptions) -> bool:
 
     If left open, each operation still chooses where the program is lowered, so a wrong guess here costs speed only.
     """
+    if (
+        is_shared()
+    ):  # a kernel writes the parameters together with one worker's buffers, so each would need a copy
+        if opts.implementation not in (None, "xla"):
+            raise NotImplementedError(
+                f"scape has no {opts.implementation!r} kernels for workers that share a device. Use implementation=None."
+            )
+        return False
     if opts.implementation is not None:
         return opts.implementation != "xla"
     if not _on_gpu():

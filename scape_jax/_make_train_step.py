@@ -6,6 +6,7 @@ from typing import Any, Literal
 import optax
 from jax.sharding import Mesh
 
+from pallas_kernels.workers.shared_mesh import SharedMesh
 from scape_jax._train_step import TrainStep
 from scape_jax._worker_types import AxisName
 
@@ -13,7 +14,7 @@ from scape_jax._worker_types import AxisName
 def make_train_step(
     loss_fn: Callable[[Any, Any], Any],
     tx: optax.GradientTransformation,
-    mesh: Mesh,
+    mesh: Mesh | SharedMesh | int,
     *,
     axis_name: AxisName = "data",
     accumulate: int = 1,
@@ -32,7 +33,8 @@ def make_train_step(
         divided by. Workers and micro-batches then count by it, see `loss_and_grads`; without it they count equally.
       tx: scape_jax.scape, adams, adamw, topk, demo, sparseloco, onebit, or an optax chain that holds one, built with the
         same axis_name.
-      mesh: any mesh that has the axis, also with JAX's default axis types; parameters are equal along it.
+      mesh: any mesh that has the axis, also with JAX's default axis types; parameters are equal along it. Or a number of
+        workers, which share the devices if these are fewer, or a `shared_mesh`. State and results are the same, to rounding.
       axis_name: the workers' axis (or axes).
       accumulate: micro-batches per step and worker; their gradients are averaged before the exchange and clipped once.
       telemetry: add figures about masks and residuals to the metrics of each step (a few scalars more on the wire).

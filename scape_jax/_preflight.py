@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import axes_in, is_spec
@@ -50,7 +50,7 @@ def check_exchange(
     state: Any,
     param_specs: Any,
     specs: Any,
-    mesh: Mesh,
+    mesh: Mesh | AbstractMesh,
     axis_name: AxisName,
     frozen: Sequence[bool],
 ) -> None:

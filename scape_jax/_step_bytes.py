@@ -29,7 +29,7 @@ def from_closed_form(tx: Any, layout: StepLayout, num_workers: int, step: int | 
 def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:
     """Operand bytes of the collectives in the update's jaxpr on one device, without those among the devices of a worker."""
     specs, state, like = layout.param_specs, layout.state, layout.params_like
-    update = layout.mapped(layout.update, (specs, state.specs, specs), (specs, state.specs))
+    update = layout.traceable(layout.update, (specs, state.specs, specs), (specs, state.specs))
     inner_axes = () if layout.replica is None else layout.replica.axes
     return collective_operand_bytes(update, like, state.like, like, level=level, inner_axes=inner_axes)
 

@@ -8,12 +8,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from pallas_kernels.workers import replica as replicas
 from pallas_kernels.workers.host_memory import HOST
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import Parts, Replica, axes_in, is_spec, make_replica
+from pallas_kernels.workers.shared_mesh import Workers, devices_of, for_tracing
 from pallas_kernels.workers.start import placed
 from pallas_kernels.workers.trees import kind_of
 from scape_jax._exchange import communicating_states
@@ -47,7 +48,8 @@ class StepLayout:
       param_specs: as given to `make_train_step`.
 
     Attributes:
-      mesh, axis_name: the workers.
+      workers, axis_name: the mesh of the workers, and their axis.
+      mesh: their devices.
       offload: whether buffers wait in host memory between steps.
       replica: how the parameters lie on the devices of a worker, if it has several; else None.
       param_specs: PartitionSpecs, a tree like the parameters.
@@ -55,11 +57,12 @@ class StepLayout:
     """
 
     def __init__(
-        self, params: Any, tx: Any, mesh: Mesh, axis_name: AxisName, param_specs: Any, offload: bool
+        self, params: Any, tx: Any, workers: Workers, axis_name: AxisName, param_specs: Any, offload: bool
     ):
-        self.mesh, self.axis_name, self.offload = mesh, axis_name, offload
+        mesh = devices_of(workers)
+        self.workers, self.mesh, self.axis_name, self.offload = workers, mesh, axis_name, offload
         self._tx = tx
-        self._workers = axes_of(axis_name)
+        self._axes = axes_of(axis_name)
         self._sharded: Any = getattr(tx, "sharded", None)
         self._given = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
         self._kind = kind_of(params)
@@ -68,7 +71,7 @@ class StepLayout:
         if param_specs is None:
             self.param_specs = jax.tree.map(lambda _: PartitionSpec(), params)
         else:
-            self.replica = make_replica(params, param_specs, mesh, self._workers)
+            self.replica = make_replica(params, param_specs, mesh, self._axes)
             self.param_specs = self.replica.specs
         self._shardings = jax.tree.map(
             lambda spec: NamedSharding(mesh, spec), self.param_specs, is_leaf=is_spec
@@ -92,9 +95,13 @@ class StepLayout:
         return None if self.replica is None else self.replica.parts
 
     def mapped(self, fn: Callable, in_specs: Any, out_specs: Any) -> Callable:
-        """`fn` on each device of the mesh."""
+        """`fn` on each worker, or each of its devices."""
         # check_vma=False: gradients of replicated parameters stay local instead of being summed silently.
-        return mapped(fn, self.mesh, in_specs, out_specs, check_vma=False)
+        return mapped(fn, self.workers, in_specs, out_specs, check_vma=False)
+
+    def traceable(self, fn: Callable, in_specs: Any, out_specs: Any) -> Callable:
+        """`mapped` as a cluster runs it, also if workers share devices; to be traced, not run."""
+        return mapped(fn, for_tracing(self.workers), in_specs, out_specs, check_vma=False)
 
     # The optimizer state -------------------------------------------------------------------------------------------
 
@@ -107,25 +114,32 @@ class StepLayout:
         """
         tx, given, param_specs = self._tx, self._given, self.param_specs
         # A first trace for the structure of the state, from which its specs follow; a second one for its global shapes.
-        local = jax.eval_shape(self.mapped(tx.init, (param_specs,), PartitionSpec()), given)
+        local = jax.eval_shape(self.traceable(tx.init, (param_specs,), PartitionSpec()), given)
         if not communicating_states(local):
             raise ValueError(
                 "tx must exchange gradients between workers, got a transformation that does not. Use scape_jax.scape "
                 "or another of its optimizers, or chain scape_jax.all_reduce_gradients(axis_name) before it."
             )
         specs = state_specs(local, self.axis_name, self.replica)
-        like = jax.eval_shape(self.mapped(tx.init, (param_specs,), specs), given)
+        like = jax.eval_shape(self.traceable(tx.init, (param_specs,), specs), given)
         extra = {"level": getattr(tx, "final_level", 0) or None, "parts": self.parts}
         update = functools.partial(
             self.update, **{name: value for name, value in extra.items() if value is not None}
         )
         if not hasattr(tx, "wire"):  # those of scape_jax freeze nothing by themselves
-            both = self.mapped(update, (param_specs, specs, param_specs), (param_specs, specs))
+            both = self.traceable(update, (param_specs, specs, param_specs), (param_specs, specs))
             self.frozen = frozen_leaves(both, self.params_like, like)
         check_exchange(
-            update, self.params_like, like, param_specs, specs, self.mesh, self.axis_name, self.frozen
+            update,
+            self.params_like,
+            like,
+            param_specs,
+            specs,
+            for_tracing(self.workers),
+            self.axis_name,
+            self.frozen,
         )
-        return OwnState(like, specs, self._workers, math.prod(self.mesh.shape[a] for a in self._workers))
+        return OwnState(like, specs, self._axes, math.prod(self.workers.shape[a] for a in self._axes))
 
     @functools.cached_property
     def params_like(self) -> Any:
@@ -145,7 +159,7 @@ class StepLayout:
         """
 
         def waits(spec: PartitionSpec, x: jax.ShapeDtypeStruct) -> bool:
-            per_worker = bool(set(axes_in(spec)) & set(self._workers))
+            per_worker = bool(set(axes_in(spec)) & set(self._axes))
             return self.offload and per_worker and jnp.issubdtype(x.dtype, jnp.floating)
 
         return jax.tree.map(waits, self.state.specs, self.state.like, is_leaf=is_spec)

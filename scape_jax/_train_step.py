@@ -8,10 +8,11 @@ from typing import Any, Literal
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from pallas_kernels.workers.host_memory import has_host_memory
 from pallas_kernels.workers.model import Rest, divided, replaced
+from pallas_kernels.workers.shared_mesh import Workers, as_workers, check_unshared, devices_of
 from pallas_kernels.workers.start import placed
 from pallas_kernels.workers.state import numbers_of
 from pallas_kernels.workers.trees import difference
@@ -30,13 +31,17 @@ class TrainStep:
     """One training step on all workers; made by `make_train_step`.
 
     Where its methods take `params` they take the whole model, as `make_train_step` describes it.
+
+    Attributes:
+      workers: the mesh of the workers.
+      mesh: that of their devices, on which all arrays lie; the same unless workers share devices.
     """
 
     def __init__(
         self,
         loss_fn: Callable[[Any, Any], Any],
         tx: Any,
-        mesh: Mesh,
+        mesh: Workers | int,
         axis_name: AxisName,
         accumulate: int,
         with_telemetry: bool,
@@ -45,7 +50,7 @@ class TrainStep:
         wrt: Any = None,
         has_aux: bool = False,
     ):
-        names = axes_of(axis_name)
+        names, mesh = axes_of(axis_name), as_workers(mesh, axis_name)
         missing = [n for n in names if n not in mesh.axis_names]
         if missing or not names:
             raise ValueError(
@@ -53,7 +58,9 @@ class TrainStep:
                 f"mesh has {tuple(mesh.axis_names)}. Use one of these; one worker is an axis of size 1."
             )
         check_whole_number("accumulate", accumulate, 1, "1 is no accumulation.")
-        self.mesh, self.axis_name = mesh, axis_name
+        check_unshared(mesh, "param_specs", param_specs is not None)
+        check_unshared(mesh, "a second axis of the mesh", len(mesh.axis_names) > 1)
+        self.workers, self.mesh, self.axis_name = mesh, devices_of(mesh), axis_name
         self.num_workers = int(np.prod([mesh.shape[n] for n in names]))
         if param_specs is not None and not hasattr(tx, "wire"):
             raise ValueError(
@@ -269,7 +276,7 @@ class TrainStep:
         """The layout of this model. That of the first model is kept; the step stays with it until `init` gets another."""
         if self._layout is not None and self._layout.is_of(params):
             return self._layout
-        layout = StepLayout(params, self.tx, self.mesh, self.axis_name, self._param_specs, self._offload)
+        layout = StepLayout(params, self.tx, self.workers, self.axis_name, self._param_specs, self._offload)
         self._layout = self._layout or layout
         return layout
 

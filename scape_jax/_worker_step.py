@@ -104,7 +104,7 @@ def _shares(
         return None
     total = collectives.all_sum(jnp.asarray(weight, jnp.float32), axis_name)
     mean = total / collectives.axis_size(axis_name)
-    return lambda part: share_of(weight_of(part), mean)
+    return jax.tree_util.Partial(lambda mean, part: share_of(weight_of(part), mean), mean)
 
 
 def optimizer_step(

@@ -5,27 +5,12 @@ read from there counts as varying although m_t is equal on all workers by constr
 Under check_vma=False, or without an axis, these functions do nothing.
 """
 
-from typing import Any
-
 import jax
 from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import batching, mlir
+
+from pallas_kernels.workers.axis import alike
 
 AxisName = str | tuple[str, ...] | None
-
-_equal_p = Primitive("equal_on_workers")
-_equal_p.def_impl(lambda x, *, axes: x)
-
-
-@_equal_p.def_abstract_eval
-def _equal_type(x: Any, *, axes: tuple[str, ...]) -> Any:
-    kept = x.manual_axis_type.varying - set(axes)
-    return x.update(manual_axis_type=x.manual_axis_type.update(varying=kept))
-
-
-mlir.register_lowering(_equal_p, lambda ctx, x, *, axes: [x])
-batching.defvectorized(_equal_p)
 
 
 def axes_of(axis_name: AxisName) -> tuple[str, ...]:
@@ -35,22 +20,12 @@ def axes_of(axis_name: AxisName) -> tuple[str, ...]:
 
 def varying_axes(x: jax.Array) -> frozenset[str]:
     """The axes along which `x` is typed as varying by shard_map; none under check_vma=False or in a vmap."""
-    return jax.typeof(x).manual_axis_type.varying & _of_shard_map()
-
-
-def _of_shard_map() -> frozenset[str]:
-    return frozenset(jax.sharding.get_abstract_mesh().manual_axes)
-
-
-def is_simulated(axis_name: AxisName) -> bool:
-    """Whether the axis is that of a vmap, so that all workers are on one device."""
-    return not set(axes_of(axis_name)) <= _of_shard_map()
+    return jax.typeof(x).manual_axis_type.varying & set(jax.sharding.get_abstract_mesh().manual_axes)
 
 
 def equal_on_workers(x: jax.Array, axis_name: AxisName) -> jax.Array:
     """`x`, typed as the same on all workers. Asserts that it is: nothing is checked or communicated."""
-    axes = tuple(a for a in axes_of(axis_name) if a in varying_axes(x))
-    return _equal_p.bind(x, axes=axes) if axes else x
+    return alike(x, axes_of(axis_name))
 
 
 def own_on_workers(x: jax.Array, axis_name: AxisName) -> jax.Array:

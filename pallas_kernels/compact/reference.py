@@ -15,6 +15,7 @@ from jax import lax
 
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
+from pallas_kernels.workers.shared_map import is_shared
 
 # Fills a row's list of columns behind its last kept entry; no row is so long.
 NO_COLUMN = 0xFFFF
@@ -133,12 +134,21 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
         return jax.tree.map(zeros, like)
 
     return lax.platform_dependent(
-        turn,
+        _on_any_worker(turn) if is_shared() else turn,
         *args,
         cpu=lambda turn, *args: lax.cond(turn, fn, never, *args),
         # Leaf by leaf: under check_vma one barrier makes all its results varying where one operand is.
         default=lambda turn, *args: jax.tree.map(lax.optimization_barrier, fn(*args)),
     )
+
+
+@jax.custom_batching.custom_vmap
+def _on_any_worker(turn: jax.Array) -> jax.Array:
+    """One turn for all workers of a vmap, which would turn a branch of each worker's own into a selection."""
+    return turn
+
+
+_on_any_worker.def_vmap(lambda size, batched, turn: (_on_any_worker(jnp.any(turn)), False))
 
 
 def is_computed(x: jax.Array) -> jax.Array:

@@ -1,5 +1,6 @@
 """Loss and gradients over micro-batches, with auxiliary values and changes of the model's state; both libraries need it."""
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from pallas_kernels.workers.model import Changes, Rest, replaced
+from pallas_kernels.workers.shared_map import one_by_one
 from pallas_kernels.workers.weights import weighted
 
 
@@ -43,7 +45,8 @@ def evaluate(
       params, rest: the parts of the model.
       batch: a tree of arrays whose leading axis `accumulate` divides.
       accumulate: micro-batches, one after the other; the memory of one is needed.
-      share: from a part of the batch to its weight over the mean one; None: all parts count equally.
+      share: from a part of the batch to its weight over the mean one; None: all parts count equally. A
+        `jax.tree_util.Partial` if workers may share a device.
       frozen: for each parameter whether its gradient is not wanted, which is then 0; (): all are.
     """
 
@@ -55,6 +58,18 @@ def evaluate(
         loss, aux, changes = rest.run(loss_fn, params, part, has_aux)
         return loss, (aux, changes)
 
+    return one_by_one(functools.partial(_over_parts, run, accumulate))(params, rest, batch, share)
+
+
+def _over_parts(
+    run: Callable[..., Any],
+    accumulate: int,
+    params: Any,
+    rest: Rest,
+    batch: Any,
+    share: Callable[[Any], jax.Array] | None,
+) -> Evaluated:
+    """`evaluate` of one worker; run: (params, rest, micro-batch) -> (loss, (aux, changes))."""
     value_and_grad = jax.value_and_grad(run, has_aux=True)
     if accumulate == 1:
         (loss, (aux, changes)), grads = value_and_grad(params, rest, batch)

@@ -3,22 +3,26 @@
 import logging
 from typing import Literal
 
-from jax.sharding import Mesh
+from pallas_kernels.workers.shared_mesh import SharedMesh, Workers, check_unshared
 
 HOST = "pinned_host"
 
 _logger = logging.getLogger("scape_jax")
 
 
-def has_host_memory(mesh: Mesh, wanted: bool | Literal["auto"]) -> bool:
+def has_host_memory(mesh: Workers, wanted: bool | Literal["auto"]) -> bool:
     """Whether to offload, from the argument `offload` of `make_train_step` and `make_round` and the devices of the mesh.
 
     Raises:
-      ValueError: `wanted` is True, and the devices have no such memory.
+      ValueError: `wanted` is True, and the devices have no such memory or are shared by workers.
     """
     if wanted not in (True, False, "auto"):
         raise ValueError(f"offload must be True, False or 'auto', got {wanted!r}.")
     if not wanted:
+        return False
+    if isinstance(mesh, SharedMesh):  # the exchange needs the buffers of all workers on the device at once
+        check_unshared(mesh, "offload", wanted is True)
+        _logger.warning("offload saves nothing where workers share devices: the buffers stay on the devices.")
         return False
     device = mesh.local_mesh.devices.flat[0]
     kinds = [memory.kind for memory in device.addressable_memories()]

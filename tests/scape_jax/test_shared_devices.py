@@ -1,0 +1,141 @@
+"""Workers that share devices take the steps of workers with a device each, and hold once what they have alike."""
+
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import PartitionSpec
+
+import scape_jax
+from tests import own_models
+from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, one_program, run
+
+W = 4
+SHAPES = {"bias": (70,), "w": (37, 64)}
+SCAPE = functools.partial(scape_jax.scape, 0.01, 0.1, block_size=64)
+METHODS = {
+    "adamw": functools.partial(scape_jax.adamw, 0.01),
+    "scape": functools.partial(SCAPE, staleness_power=1.0),
+    "onebit": functools.partial(scape_jax.onebit, 0.01, 0.5, block_size=1024),
+    "adams in bfloat16": functools.partial(scape_jax.adams, 0.01, payload_dtype=jnp.bfloat16),
+    "scape by indices": functools.partial(SCAPE, codec="index", mask_every=2, density_warmup_steps=2),
+    "scape sharded": functools.partial(SCAPE, sharded=jnp.float32),
+    "scape replayed": functools.partial(SCAPE, rule="replay_adam"),
+    "topk": functools.partial(scape_jax.topk, 0.01, 0.1, block_size=64),
+    "demo": functools.partial(scape_jax.demo, 0.01, 0.1, block_size=64),
+    # With a small eps all entries of Adam's first step have one size, and rounding chooses among them.
+    "sparseloco": functools.partial(scape_jax.sparseloco, 0.01, 0.1, eps=0.1, block_size=64),
+}
+ADAMW = METHODS["adamw"](axis_name="data")
+
+
+def shared(devices: int = 1, workers: int = W, **options: Any) -> scape_jax.SharedMesh:
+    return scape_jax.shared_mesh({"data": workers}, jax.devices()[:devices], **options)
+
+
+@functools.cache
+def records(name: str, mesh: Any) -> Any:
+    """Parameters, state and metrics of five steps, of which one worker spoils the third."""
+    batches = make_batches(2 * W, 5, shapes=SHAPES)
+    batches[2]["w"][5, 0, 0] = np.nan
+    tx = one_program(METHODS[name](axis_name="data"))
+    step = scape_jax.make_train_step(linear_loss, tx, mesh, accumulate=2, telemetry=True)
+    return run(step, make_params(shapes=SHAPES), batches)
+
+
+@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=long)])
+@pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[3:]))
+def test_same_parameters_state_and_metrics(name, devices):
+    found = records(name, shared(devices))
+    assert_close(found, records(name, make_mesh(W)), "params")
+    assert_bit_equal(found[2][0], found[1][0])
+
+
+@pytest.mark.parametrize("options", [{"devices": 2}, {"together": True}], ids=str)
+def test_other_ways_to_share(options):
+    assert_close(records("onebit", shared(**options)), records("onebit", make_mesh(W)), "params")
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_dropout_statistics_and_weights_are_each_workers_own(devices):
+    def loss_fn(model, batch):
+        loss = own_models.loss_fn(model, batch)
+        return loss, {"square": loss**2}
+
+    loss_fn.batch_weight = lambda batch: jnp.sum(jnp.abs(batch["y"]))
+
+    def trained(mesh):
+        model = own_models.Net(nnx.Rngs(0))
+        tx = optax.chain(scape_jax.all_reduce_gradients("data"), optax.sgd(0.1))
+        step = scape_jax.make_train_step(loss_fn, tx, mesh, has_aux=True)
+        state = step.init(model)
+        for seed in range(2):
+            model, state, metrics = step(model, state, own_models.make_batch(seed))
+        return own_models.values(model), metrics, step.wire_bytes().total_bytes
+
+    assert_close(trained(shared(devices)), trained(make_mesh(W)), "model")
+
+
+def test_a_loss_may_communicate():
+    """Workers that took turns could not: each needs the batches of all."""
+
+    def loss_fn(params, x):
+        centred = x - jax.lax.pmean(jnp.mean(x), "data")
+        return jnp.mean((params * centred - jax.lax.axis_index("data")) ** 2)
+
+    steps = [scape_jax.make_train_step(loss_fn, ADAMW, mesh) for mesh in (shared(2), make_mesh(W))]
+    assert_close(*(run(step, np.float32(1), [np.arange(8, dtype=np.float32)]) for step in steps))
+
+
+def test_the_mesh_of_the_devices_may_be_set():
+    with jax.set_mesh(shared(2).mesh):
+        found = records.__wrapped__("adamw", shared(2))
+    assert_close(found, records("adamw", make_mesh(W)), "params")
+
+
+def test_activations_and_parameters_are_held_once():
+    params, rows = {"w": jnp.ones((16, 16))}, 4096
+
+    def memory(workers, **options):
+        loss_fn = lambda params, x: jnp.sum(jnp.tanh(jnp.tanh(jnp.outer(x, params["w"][0])) @ params["w"]))  # noqa: E731
+        step = scape_jax.make_train_step(loss_fn, ADAMW, shared(1, workers, **options))
+        lowered = step.lower(params, step.abstract_state(params), jnp.ones(workers * rows))
+        stats = lowered.compile().memory_analysis()
+        return stats.argument_size_in_bytes - 4 * workers * rows, stats.temp_size_in_bytes
+
+    (kept, temporary), (kept_of_many, of_many) = memory(2), memory(16)
+    assert kept_of_many == kept and of_many < 1.5 * temporary
+    assert memory(16, together=True)[1] > 8 * temporary
+
+
+@pytest.mark.parametrize(("workers", "devices"), [(3, 3), (8, 8), (24, 8)])
+def test_a_number_of_workers_takes_the_devices_at_hand(workers, devices):
+    step = scape_jax.make_train_step(lambda w, x: jnp.mean(w * x), ADAMW, workers)
+    assert (step.num_workers, step.mesh.size) == (workers, devices)
+    assert isinstance(step.workers, scape_jax.SharedMesh) == (workers > devices)
+    found = run(step, np.float32(1), [np.arange(24, dtype=np.float32)] * 3)
+    assert found[0][2]["loss"] == pytest.approx(11.5)
+    assert [program._cache_size() for program in step._programs.made.values()] == [1]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"mesh": 12}, r"dealt evenly .* Use 16 workers, or .*jax.devices\(\)\[:6\]"),
+        ({"mesh": 0}, "whole number of workers"),
+        ({"mesh": 2.0}, "whole number of workers"),
+        ({"offload": True}, "offload needs devices of each worker's own"),
+        ({"param_specs": PartitionSpec()}, "param_specs needs devices of each worker's own"),
+        ({"tx": scape_jax.adamw(0.01)}, "must give all workers .* the same update"),
+    ],
+)
+def test_what_cannot_share_is_refused(options, message):
+    with pytest.raises(ValueError, match=message):
+        scape_jax.make_train_step(linear_loss, **{"tx": ADAMW, "mesh": 16} | options).init(make_params())
