@@ -30,7 +30,7 @@ MAY_IMPORT = {
 # The folders of `scape_gasloc`, each above those that it may import; `scape_gasloc` itself holds what all of them use.
 ROOMS = (
     "commands", "simulate", "train", "evaluate", "prepare", "text", "checkpoint", "data", "config", "launch", "report",
-    "distributed", "models",
+    "distributed", "network", "models",
 )  # fmt: skip
 
 # Import name -> name of the distribution, where the two differ by more than case, "-" and "_".

@@ -26,7 +26,8 @@ def variants(config: settings.Config, workers: int) -> dict[str, dict[str, Any]]
     """Changes of the configuration for each column; {} if the global batch is not divisible by the workers."""
     in_rounds = config.outer.name != "none"
     columns: dict[str, dict[str, Any]] = {CONFIGURED: {}} | SMALLER
-    if in_rounds or config.optimizer.name != "scape":
+    shares = config.mesh.workers_per_device > 1
+    if in_rounds or shares or config.optimizer.name != "scape":
         del columns["sharded"], columns["and offloaded"]
     if config.model.build().remat:
         del columns["recomputing"]
@@ -34,7 +35,7 @@ def variants(config: settings.Config, workers: int) -> dict[str, dict[str, Any]]
     if sequences * workers != config.data.global_batch:
         return {}
     micro = max(n for n in range(1, config.data.accumulate + 1) if sequences % n == 0)
-    if not in_rounds and workers % DIVIDED == 0 and config.mesh.devices_of_worker == 1:
+    if not (in_rounds or shares) and workers % DIVIDED == 0 and config.mesh.devices_of_worker == 1:
         divided = {"mesh.data": workers // DIVIDED, "mesh.fsdp": DIVIDED}
         columns[f"workers of {DIVIDED} (mesh.fsdp)"] = divided
     placed = {

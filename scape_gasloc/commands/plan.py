@@ -51,7 +51,7 @@ class Settings:
     """Workers, links and devices of the run."""
 
     workers: int | None = None
-    """Number of workers, each with one device."""
+    """Number of workers, each with one device; for the memory, --mesh.workers_per_device lets them share."""
     bandwidth: str | None = None
     """Rate of each worker's link, written as for tc: 100mbit, 400gbit."""
     latency: str = "5us"
@@ -119,6 +119,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         columns, memory, verdict = _plan_memory.table(config, plan.workers, device, note)
     except ModuleNotFoundError as error:
         print(f"error: --compile: {error}", file=sys.stderr)
+        return 2
+    except ValueError as error:
+        print(f"error: {error}", file=sys.stderr)
         return 2
     if memory:
         show("", columns, memory, console)

@@ -55,9 +55,8 @@ from scape_gasloc.distributed._processes import from_first, is_first, require_sa
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
 from scape_gasloc.report import REPORT_FILE, summary_rows
-from scape_gasloc.train import NOT_WRITTEN, Outcome, build, train
+from scape_gasloc.train import NOT_WRITTEN, Outcome, build, prepare_for, train
 from scape_gasloc.train._connections import connect
-from scape_gasloc.train.mesh import prepare_devices
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
@@ -73,13 +72,7 @@ def main(arguments: list[str] | None = None) -> int:
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if processes > 1 and sys.stdout is not None:
             _keep_output_to_python()
-        prepare_devices(
-            config.mesh.data,
-            config.mesh.platform,
-            islands=config.mesh.worker,
-            devices_of_worker=config.mesh.devices_of_worker,
-            processes=processes,
-        )
+        prepare_for(config, processes)
         require_same_devices()
         if processes > 1:
             compile_once(PROGRAMS)

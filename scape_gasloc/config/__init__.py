@@ -3,6 +3,7 @@
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.config._config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._fields import dotted, to_dict, update
+from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
 from scape_gasloc.config._outer_section import OuterConfig

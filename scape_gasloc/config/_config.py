@@ -16,6 +16,7 @@ from pathlib import Path
 from scape_gasloc import models
 from scape_gasloc._files import replace_atomically
 from scape_gasloc.config._fields import Settings, to_dict, update
+from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
 from scape_gasloc.config._outer_section import OuterConfig
@@ -50,6 +51,7 @@ class Config(Settings):
     eval: EvalConfig = dataclasses.field(default_factory=EvalConfig)
     checkpoint: CheckpointConfig = dataclasses.field(default_factory=CheckpointConfig)
     log: LogConfig = dataclasses.field(default_factory=LogConfig)
+    link: LinkConfig = dataclasses.field(default_factory=LinkConfig)
 
     def check(self) -> None:
         """Checks what must hold between sections. A section with a value of the wrong type is left out."""
@@ -67,6 +69,12 @@ class Config(Settings):
                 self._check_without_rounds()
             else:
                 self._check_rounds()
+        if self.mesh.sound and outer.sound and self.link.sound:
+            require(
+                len(self.link.rates) in (0, 1, self.linked_workers),
+                f"link.bandwidth must be one rate or one for each of the {self.linked_workers} workers, got "
+                f"{len(self.link.rates)}. Give each worker its own.",
+            )
         if shape is not None and data.sound:
             require(
                 data.length <= shape.max_length,
@@ -130,6 +138,11 @@ class Config(Settings):
         if steps and max(steps) >= 1 and self.run.steps >= 1:
             problem = outer.last_round_problem(0, self.run.steps)
             require(problem is None, problem or "")
+
+    @property
+    def linked_workers(self) -> int:
+        """Number of workers that the slow links join; in rounds each is an island."""
+        return self.mesh.data if self.outer.name == "none" else self.mesh.worker
 
     @property
     def tokens_per_step(self) -> int:

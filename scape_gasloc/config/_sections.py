@@ -37,6 +37,8 @@ class RunConfig(Settings):
     hang_secs: float = 120.0
     """End a run with exit code 75, and print its threads' stacks, if it makes no progress for this many seconds and for 20
     of its own longest recent steps. 0 disables this."""
+    keep_heap: bool = True
+    """On CPUs, keep freed memory for the next step instead of giving it back to the system: faster, and larger."""
 
     def check(self) -> None:
         self._at_least(1, steps="Give the steps to train.")
@@ -154,20 +156,30 @@ class ScheduleConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class MeshConfig(Settings):
-    """The devices."""
+    """The workers and their devices."""
 
     section: ClassVar[str] = "mesh"
 
     data: int = 1
-    """Workers that average their gradients. On a CPU they are virtual devices."""
+    """Workers that average their gradients."""
     worker: int = 1
-    """Islands of mesh.data devices each, joined by outer.name over slow links; each then counts as one worker."""
+    """Islands of mesh.data workers each, joined by outer.name over slow links; each then counts as one worker."""
     fsdp: int = 1
     """Devices that share a worker's parameters and its sequences."""
     tensor: int = 1
     """Devices that share each matrix of a worker, and take the same sequences."""
     platform: Literal["auto", "cpu", "gpu"] = "auto"
     """Which devices to use. auto uses what JAX finds."""
+    workers_per_device: int = 0
+    """Workers that share a device. 1 gives each its own, on a CPU a virtual one; the number of workers, or more, puts all
+    on one. 0 shares devices if they are fewer than the workers."""
+    together: bool | None = None
+    """Let the workers of a device compute their gradients at once instead of in turns: for models too small to fill it.
+    That needs the activations of all. None does so for small models without rounds on a CPU."""
+
+    @property
+    def workers(self) -> int:
+        return self.worker * self.data
 
     @property
     def devices_of_worker(self) -> int:
@@ -175,7 +187,8 @@ class MeshConfig(Settings):
 
     @property
     def devices(self) -> int:
-        return self.worker * self.data * self.devices_of_worker
+        """Number of devices if no workers share one."""
+        return self.workers * self.devices_of_worker
 
     @property
     def batch_parts(self) -> int:
@@ -187,6 +200,7 @@ class MeshConfig(Settings):
         self._at_least(
             1, data="1 is a single worker.", worker="1 is a single island.", fsdp=whole, tensor=whole
         )
+        self._at_least(0, workers_per_device="0 chooses by the devices at hand.")
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,7 +14,7 @@ from scape_gasloc.config._fields import dotted, update
 from scape_gasloc.config._settings_file import read_values
 
 # Values for a run that lacks them. All other missing settings had the behaviour of their default.
-_BEFORE = {"optimizer.revision": 1}
+_BEFORE = {"optimizer.revision": 1, "mesh.workers_per_device": 1}
 
 
 def completed(stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,9 +12,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
+from pallas_kernels.workers.mapped import mapped
+from pallas_kernels.workers.shared_mesh import SharedMesh, Workers, devices_of
 from scape_gasloc import models
 
 
@@ -36,37 +38,46 @@ class Evaluation:
         return self.loss / math.log(2)
 
 
-def place(batch: dict[str, np.ndarray], mesh: Mesh, axis_name: str | tuple[str, ...]) -> dict[str, jax.Array]:
+def place(
+    batch: dict[str, np.ndarray], mesh: Workers, axis_name: str | tuple[str, ...]
+) -> dict[str, jax.Array]:
     """Makes a global batch, sharded over the workers, from the rows that each process passes."""
-    sharding = NamedSharding(mesh, PartitionSpec(axis_name))
+    sharding = NamedSharding(devices_of(mesh), PartitionSpec(axis_name))
     return {name: jax.make_array_from_process_local_data(sharding, rows) for name, rows in batch.items()}
 
 
 @functools.lru_cache(maxsize=16)
-def _sums(config: models.Config, mesh: Mesh, division: models.Division | None) -> Callable[[Any, Any], Any]:
+def _sums(
+    config: models.Config, mesh: Workers, division: models.Division | None
+) -> Callable[[Any, Any], Any]:
     """Returns the compiled function for the sums of losses and weights in a batch."""
     sums = models.loss_sums_fn(config, division)
-    if division is None:
+    if division is None and not isinstance(mesh, SharedMesh):
         return jax.jit(sums)
     # As in a training step, each worker has its own rows, and XLA divides the model over the devices of a worker.
-    inner = {name for name, _ in division.sizes}
+    inner = {name for name, _ in division.sizes} if division else set()
     workers = tuple(name for name in mesh.axis_names if name not in inner)
-    mapped = jax.shard_map(
-        lambda params, batch: lax.psum(sums(params, batch), workers),
-        mesh=mesh,
-        in_specs=(PartitionSpec(), PartitionSpec(workers)),
-        out_specs=PartitionSpec(),
+    of_each = mapped(
+        lambda params, batch: jnp.stack(sums(params, batch))[None],
+        mesh,
+        (PartitionSpec(), PartitionSpec(workers)),
+        PartitionSpec(workers),
+        apart=workers,
         axis_names=set(workers),
         check_vma=False,
     )
-    return jax.jit(mapped)
+    return jax.jit(lambda *args: tuple(of_each(*args).sum(axis=0)), out_shardings=_everywhere(mesh))
+
+
+def _everywhere(mesh: Workers) -> NamedSharding:
+    return NamedSharding(devices_of(mesh), PartitionSpec())
 
 
 def evaluate(
     config: models.Config,
     params: Any,
     batches: Iterable[dict[str, np.ndarray]],
-    mesh: Mesh,
+    mesh: Workers,
     axis_name: str | tuple[str, ...],
     *,
     division: models.Division | None = None,
@@ -92,7 +103,7 @@ def evaluate_each(
     config: models.Config,
     params: Any,
     batches: Iterable[dict[str, np.ndarray]],
-    mesh: Mesh,
+    mesh: Workers,
     worker_axis: str,
     axis_name: str,
     *,
@@ -105,7 +116,7 @@ def evaluate_each(
     the devices of an island. Only a few numbers are communicated.
     """
     sums = _sums_of_each(config, mesh, worker_axis, axis_name, division)
-    replicated = NamedSharding(mesh, PartitionSpec())
+    replicated = _everywhere(mesh)
     total = np.zeros((2, mesh.shape[worker_axis]))
     for batch in batches:
         if should_stop():
@@ -122,7 +133,7 @@ def _replicate(rows: np.ndarray, sharding: NamedSharding) -> jax.Array:
 @functools.lru_cache(maxsize=16)
 def _sums_of_each(
     config: models.Config,
-    mesh: Mesh,
+    mesh: Workers,
     worker_axis: str,
     axis_name: str,
     division: models.Division | None,
@@ -131,15 +142,15 @@ def _sums_of_each(
     sums = models.loss_sums_fn(config, division)
 
     def worker_sums(params, batch):
-        local = jnp.stack(sums(jax.tree.map(lambda x: x[0], params), batch))
-        return lax.all_gather(lax.psum(local, axis_name), worker_axis, axis=1)
+        return lax.psum(jnp.stack(sums(jax.tree.map(lambda x: x[0], params), batch)), axis_name)[:, None]
 
-    mapped = jax.shard_map(
+    of_each = mapped(
         worker_sums,
-        mesh=mesh,
-        in_specs=(PartitionSpec(worker_axis), PartitionSpec(axis_name)),
-        out_specs=PartitionSpec(),
+        mesh,
+        (PartitionSpec(worker_axis), PartitionSpec(axis_name)),
+        PartitionSpec(None, worker_axis),
+        apart=(worker_axis,),
         axis_names={worker_axis, axis_name},  # XLA divides the model over the other axes.
         check_vma=False,
     )
-    return jax.jit(mapped)
+    return jax.jit(of_each, out_shardings=_everywhere(mesh))

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from scape_gasloc.simulate._links import Links
+from gasloc_jax import Pool
+from scape_gasloc.network._links import Links
 
 
 def ring_reduce_scatter(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
@@ -95,3 +96,23 @@ def all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndar
     """Uses the network's algorithm."""
     reduce = ring_all_reduce if links.network.algorithm == "ring" else tree_all_reduce
     return reduce(links, ready, operand_bytes)
+
+
+def over_graph(
+    links: Links, ready: np.ndarray, pool: Pool, number: int, sent_bytes: float, halves: bool = False
+) -> np.ndarray:
+    """Exchanges over the graph of round `number`; messages have the size of the busiest worker's, who sends `sent_bytes`.
+
+    halves: a mean over all workers is an all-to-all and an all-gather.
+    """
+    if links.workers == 1:
+        return ready
+    if pool.all_reduce:
+        part_bytes = sent_bytes / (2 * (links.workers - 1))
+        if halves:
+            return ring_all_gather(links, all_to_all(links, ready, part_bytes), part_bytes)
+        return all_reduce(links, ready, part_bytes * links.workers)
+    messages = pool.graph(number).messages
+    for pairs in messages:
+        ready = ppermute(links, ready, pairs, sent_bytes / len(messages))
+    return ready

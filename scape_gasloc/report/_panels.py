@@ -10,7 +10,8 @@ class Panel:
     """One plot of a run: its curves, as (key of metrics.jsonl, name), and how to read it.
 
     A panel `by_worker` has one key, whose values are lists with a number for each worker. If these differ, the plot is a
-    picture. A run without the key `needs`, or with the key `unless`, has no such panel.
+    picture. A run without the key `needs`, or with the key `unless`, has no such panel. `over` is the key of the horizontal
+    axis.
     """
 
     title: str
@@ -19,6 +20,7 @@ class Panel:
     by_worker: bool = False
     needs: str = ""
     unless: str = ""
+    over: str = "step"
 
 
 PANELS = (
@@ -27,6 +29,14 @@ PANELS = (
         (("loss_mean", "training"), ("validation_loss", "validation")),
         "Mean training loss since the previous point, and loss on held-out text. Good: both fall. Validation that "
         "rises while training falls means overfitting.",
+    ),
+    Panel(
+        "loss over simulated time",
+        (("loss_mean", "training"), ("validation_loss", "validation")),
+        "The time that the run would take with a device for each worker and links of link.bandwidth, without compilation, "
+        "evaluations and checkpoints. Good: below the curves of other methods.",
+        needs="simulated_secs",
+        over="simulated_secs",
     ),
     Panel(
         "time",

@@ -143,6 +143,8 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
             rows.append(("local steps of the last round", ", ".join(map(str, summary["local_steps"]))))
         if "exchange_secs" in summary:
             rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
+    if "simulated_secs" in summary:
+        rows.append(("time over the simulated links", duration(summary["simulated_secs"])))
     rows += [
         ("tokens/s", quantity(summary["tokens_per_sec"])),
         ("time", duration(summary["secs"])),
@@ -178,7 +180,8 @@ def run_figure(run: RunResults) -> Figure:
     figure = Figure(figsize=(11, 3.6 * rows), layout="constrained")
     for number, (panel, curves) in enumerate(drawn):
         axes = figure.add_subplot(rows, 2, number + 1)
-        series, meaning = [(label, *metrics.series(run.records, key)) for key, label in curves], panel.meaning
+        series = [(label, *metrics.series(run.records, key, panel.over)) for key, label in curves]
+        unit, meaning = "step" if panel.over == "step" else "seconds", panel.meaning
         if panel.by_worker:
             (label, steps, lists) = series[0]
             if any(len(set(values)) > 1 for values in lists):
@@ -192,7 +195,7 @@ def run_figure(run: RunResults) -> Figure:
             largest = max([largest, *(value for value in values if math.isfinite(value))])
         if series:
             _scale(axes, panel.title, largest)
-        axes.set(title=panel.title, xlabel="step\n" + textwrap.fill(meaning, 72))
+        axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
         axes.xaxis.label.set_fontsize("small")
         axes.grid(alpha=0.3)
         if len(curves) > _MAX_INSIDE:
@@ -233,7 +236,7 @@ def _scale(axes: Axes, title: str, largest: float) -> None:
         log_ticks(axes.yaxis, StrMethodFormatter("{x:g}"))
     elif title == "overlap of adjacent masks":
         axes.set_ylim(0, 1.05)
-    elif title not in ("loss (nats per token)", "loss of single workers"):
+    elif not title.startswith("loss"):
         axes.set_ylim(0, 1.08 * largest or 1)
     if title == "bytes sent per worker":
         axes.yaxis.set_major_formatter(EngFormatter(unit="B"))

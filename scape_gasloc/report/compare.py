@@ -24,6 +24,7 @@ COLUMNS = (
     "times fewer",
     "fewer, whole run",
 )
+_CLOCKS = {"secs": "time", "simulated_secs": "simulated time"}
 _STYLE = """
 body { font: 15px system-ui, sans-serif; margin: 2em } td, th { padding: .2em 1.2em .2em 0; text-align: left }
 svg { width: 100%; height: auto }
@@ -80,9 +81,9 @@ def _fewer(dense: float, sent: float) -> str:
 
 def figure(runs: Sequence[RunResults]) -> Figure:
     """Training and validation loss over the steps, and validation loss over time and the bytes that a worker sent."""
-    timed = any("secs" in record for run in runs for record in run.records)
-    drawing = Figure(figsize=(16 + 5 * timed, 4.6), layout="constrained")
-    by_step, validation, by_bytes, *by_time = drawing.subplots(1, 3 + timed)
+    clocks = [key for key in _CLOCKS if any(key in record for run in runs for record in run.records)]
+    drawing = Figure(figsize=(16 + 5 * len(clocks), 4.6), layout="constrained")
+    by_step, validation, by_bytes, *by_time = drawing.subplots(1, 3 + len(clocks))
     anything_sent = False
     for number, run in enumerate(runs):
         color = f"C{number % 10}"
@@ -90,7 +91,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
         validation.plot(
             *metrics.series(run.records, "validation_loss"), color=color, marker="o", markersize=3
         )
-        for axes, over in [(by_bytes, "bytes_sent_total"), *((axes, "secs") for axes in by_time)]:
+        for axes, over in [(by_bytes, "bytes_sent_total"), *zip(by_time, clocks, strict=True)]:
             # A single worker sends nothing, which a logarithmic axis cannot show.
             points = [r for r in run.records if "validation_loss" in r and r.get(over)]
             values, losses = ([r[key] for r in points] for key in (over, "validation_loss"))
@@ -102,8 +103,8 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     if anything_sent:
         by_bytes.set_xscale("log")
         log_ticks(by_bytes.xaxis, EngFormatter(unit="B"))  # after the scale, which sets its own
-    for axes in by_time:
-        axes.set(title="validation loss over time", xlabel="seconds")
+    for axes, key in zip(by_time, clocks, strict=True):
+        axes.set(title=f"validation loss over {_CLOCKS[key]}", xlabel="seconds")
     for axes in (by_step, validation, by_bytes, *by_time):
         axes.grid(alpha=0.3)
     drawing.legend(loc="outside lower center", ncols=min(4, len(runs)))

@@ -94,9 +94,9 @@ def read(folder: str | Path) -> list[dict[str, Any]]:
     return [record for record, _ in _records(path)] if path.is_file() else []
 
 
-def series(records: list[dict[str, Any]], key: str) -> tuple[list[int], list[Any]]:
-    """The steps and values of a key, in the records that have it."""
-    found = [(record["step"], record[key]) for record in records if key in record]
+def series(records: list[dict[str, Any]], key: str, over: str = "step") -> tuple[list[Any], list[Any]]:
+    """The steps, or the values of `over`, and those of a key, in the records that have both."""
+    found = [(record[over], record[key]) for record in records if key in record and over in record]
     return [step for step, _ in found], [value for _, value in found]
 
 

@@ -1,7 +1,7 @@
 """The time and memory of a run, before it starts."""
 
 from scape_gasloc._old_names import elsewhere
-from scape_gasloc.simulate._links import Links, Machine, Network, tcp_share
+from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import METHODS, Exchange, Method, exchange_of
 from scape_gasloc.simulate._run import Run, Segment
 from scape_gasloc.simulate._simulate import SOCKETS, Comparison, Prediction, compare, predict, simulate

@@ -19,7 +19,7 @@ import numpy as np
 
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc.simulate._links import Machine, Network
+from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.simulate._methods import METHODS, scape_method
 from scape_gasloc.simulate._simulate import predict
 from scape_gasloc.train._hardware import flops_per_token

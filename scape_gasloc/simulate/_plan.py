@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from scape_gasloc import models
 from scape_gasloc.config import Config
-from scape_gasloc.simulate._links import Machine, Network
+from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.simulate._methods import METHODS, Method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
 from scape_gasloc.train._hardware import Device, flops_per_token, update_secs

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from scape_gasloc.simulate import _collectives as collectives
-from scape_gasloc.simulate._links import Links, Machine
+from scape_gasloc.network import _collectives as collectives
+from scape_gasloc.network._links import Links, Machine
 from scape_gasloc.simulate._methods import Exchange
 
 
@@ -170,18 +170,5 @@ def run_rounds(
 
 
 def _exchange(links: Links, ready: np.ndarray, exchange: Exchange, number: int) -> np.ndarray:
-    """Simulates the exchange of round `number`; messages have the size of the busiest worker's."""
-    pool, workers = exchange.pool, links.workers
-    assert pool is not None
-    if workers == 1:
-        return ready
-    if pool.all_reduce:
-        part_bytes = exchange.sent_bytes / (2 * (workers - 1))
-        if exchange.halves:
-            ready = collectives.all_to_all(links, ready, part_bytes)
-            return collectives.ring_all_gather(links, ready, part_bytes)
-        return collectives.all_reduce(links, ready, part_bytes * workers)
-    graph = pool.graph(number)
-    for pairs in graph.messages:
-        ready = collectives.ppermute(links, ready, pairs, exchange.sent_bytes / len(graph.messages))
-    return ready
+    assert exchange.pool is not None
+    return collectives.over_graph(links, ready, exchange.pool, number, exchange.sent_bytes, exchange.halves)

@@ -5,7 +5,7 @@
     machine = simulate.Machine(forward_secs=0.1, backward_secs=0.2, update_secs=0.01)
     prediction = simulate.predict("scape_d0.01_index", params, 64, network, machine)
 
-Every message is followed over its sender's and its receiver's link (_links.py, _collectives.py). Workers that differ are
+Every message is followed over its sender's and its receiver's link (scape_gasloc/network). Workers that differ are
 followed one by one, which shows how long each waits for others (_run.py). Bytes are the libraries' closed forms
 (_methods.py). `compare` checks all this against measurements; scripts/plan.py prints it before a run.
 """
@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from scape_gasloc.launch._links import MTU_BYTES
-from scape_gasloc.simulate._links import Links, Machine, Network, tcp_share
+from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import ROUNDS, Method, exchange_of, method_of
 from scape_gasloc.simulate._run import Run, run_rounds, run_steps
 

@@ -20,6 +20,7 @@ from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
+from scape_gasloc.train._sharing import devices_for
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.rounds import sharding_of_batches
 from scape_gasloc.train.schedules import make_schedule
@@ -79,11 +80,13 @@ def main(values: str) -> None:
 
 def _memory_of(config: settings.Config) -> Any:
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
-    offload, count = config.optimizer.offload != "off", config.mesh.devices
+    count = devices_for(config, config.mesh.devices)
+    offload = config.optimizer.offload != "off" and count == config.mesh.devices
     if offload:
         config = _with_kernels(config)
-    mesh = mesh_of(config, jax.devices("cpu")[:count] if offload else gpu_compiler.devices(count))
-    _, step = make_step(config, make_schedule(config.schedule, config.run.steps), mesh)
+    workers = mesh_of(config, jax.devices("cpu")[:count] if offload else gpu_compiler.devices(count))
+    _, step = make_step(config, make_schedule(config.schedule, config.run.steps), workers)
+    mesh = step.mesh
     if offload:
         return gpu_compiler.compiled(_lowered(config, step, mesh), count).get_compiled_memory_stats()
     with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):

@@ -18,6 +18,7 @@ import jax
 
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import Progress
+from scape_gasloc.train._link_clock import LinkClock
 from scape_gasloc.train.schedules import Schedule
 
 
@@ -36,11 +37,13 @@ class RunLog:
         in_flight: int = 2,  # enough to hide the host's work, few enough to stop quickly
         collect: Callable[[list[dict[str, Any]]], list[dict[str, Any]]] = jax.device_get,
         peak_share: float | None = None,  # of one token a second
+        clock: LinkClock | None = None,
     ):
         self._writer, self._progress, self._max_in_flight = writer, progress, in_flight
-        self._collect, self._peak_share = collect, peak_share
+        self._collect, self._peak_share, self._clock = collect, peak_share, clock
+        self._simulated: dict[str, float] = {}  # as of the last completed step
         self._tokens_per_step, self._schedule = tokens_per_step, schedule
-        self._in_flight: collections.deque[tuple[int, dict[str, Any]]] = collections.deque()
+        self._in_flight: collections.deque[tuple[int, dict[str, Any], float]] = collections.deque()
         self._window: list[tuple[int, dict[str, Any]]] = []  # measurements of steps since the last `_count`
         self._counted: list[dict[str, Any]] = []  # the same on the host, since the last line
         self._due: dict[int, dict[str, Any]] = {}  # further figures of steps whose line is not written yet
@@ -54,12 +57,12 @@ class RunLog:
         self._mark: tuple[int, float, int] | None = None  # of the last line
         self._done = self._start
 
-    def add(self, step: int, measured: dict[str, Any]) -> None:
+    def add(self, step: int, measured: dict[str, Any], sent_bytes: float = 0.0) -> None:
         """Takes the measurements of step number `step` (1-based), and waits until at most two steps are in flight.
 
         A round is added once, under the number of its last step, with the `tokens` and `updates` of its workers.
         """
-        self._in_flight.append((step, measured))
+        self._in_flight.append((step, measured, sent_bytes))
         if self._mark is None:  # the first step of this process waits for the compiler
             self._complete_oldest()
             self._mark = self._done
@@ -91,10 +94,14 @@ class RunLog:
         self._paused_secs += time.perf_counter() - began
 
     def _complete_oldest(self) -> None:
-        step, measured = self._in_flight.popleft()
+        step, measured, sent_bytes = self._in_flight.popleft()
         jax.block_until_ready(measured)
         tokens = measured.get("tokens", self._tokens_per_step)
-        self._done = (step, time.perf_counter() - self._paused_secs, self._done[2] + tokens)
+        now = time.perf_counter() - self._paused_secs
+        if self._clock is not None:
+            secs = None if self._mark is None else now - self._done[1]
+            self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)
+        self._done = (step, now, self._done[2] + tokens)
         self._window.append((step, measured))
         if step in self._due:
             self._write(step)
@@ -138,6 +145,7 @@ class RunLog:
             "tokens_per_sec": (self._done[2] - since[2]) / max(self._done[1] - since[1], 1e-9),
             **{name: value for name, value in last.items() if name != "loss"},
             **known,
+            **self._simulated,
         }
         if self._peak_share is not None:
             record["flops_utilisation"] = record["tokens_per_sec"] * self._peak_share

@@ -10,11 +10,13 @@ from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.train._guard import Guard
 from scape_gasloc.train._hardware import memory_in_use, peak_share
+from scape_gasloc.train._link_clock import SIMULATED, LinkClock
 from scape_gasloc.train._live_report import LiveReport
 from scape_gasloc.train._log import RunLog
 from scape_gasloc.train._run import Outcome, Run
 from scape_gasloc.train._state import State, Trouble, save
 from scape_gasloc.train._validation import record_validation, validate
+from scape_gasloc.train.method import Sent
 from scape_gasloc.train.summary import resume_hint, startup_text
 
 
@@ -43,6 +45,7 @@ class Loop:
             skipped=self._method.skipped(state.opt_state) if state.step else 0,
             in_flight=self._method.in_flight,
             collect=self._method.collect,
+            clock=self._link_clock(),
             peak_share=peak_share(
                 run.setup.model,
                 self._config.data.length,
@@ -54,6 +57,17 @@ class Loop:
         if state.told:
             run.progress.note(state.told)
 
+    def _link_clock(self) -> LinkClock | None:
+        state, link = self._state, self._config.link
+        if link.rates and (state.step == 0 or SIMULATED in state.totals):
+            return LinkClock(self._config, self._run.setup.workers_per_device, state.step, state.totals)
+        if link.rates:
+            self._run.progress.note(
+                f"link.bandwidth is ignored: the first {state.step} steps were taken without it"
+            )
+        state.totals.pop(SIMULATED, None)
+        return None
+
     def steps(self) -> Trouble | None:
         """Takes the remaining steps, until a signal arrives or too many steps in a row were skipped."""
         config, state = self._config, self._state
@@ -63,8 +77,7 @@ class Loop:
             if trouble is not None:
                 return trouble
             before = state.step
-            self._advance()
-            self._write_line(before)
+            self._write_line(before, self._advance())
             if _passed(config.eval.every, before, state.step) and state.step < total:
                 with self._log.pause():
                     self._validate(config.eval.batches)
@@ -80,7 +93,7 @@ class Loop:
         self._log.flush()
         return self._trouble()
 
-    def _advance(self) -> None:
+    def _advance(self) -> Sent:
         """Takes one step or round."""
         state, method = self._state, self._method
         self._run.watchdog.doing("first step" if state.step == self._first_step else "step")
@@ -89,12 +102,13 @@ class Loop:
         state.params, state.opt_state, measured = method.advance(state.params, state.opt_state, batch, steps)
         self._run.stop.nothing_to_save(False)
         state.step += steps
-        self._log.add(state.step, measured)
+        sent = method.sent(state.step, steps)
+        self._log.add(state.step, measured, sent.total_bytes)
+        return sent
 
-    def _write_line(self, before: int) -> None:
+    def _write_line(self, before: int, sent: Sent) -> None:
         """Adds up what was sent since step `before`, and writes a line of metrics when one is due."""
         state, method = self._state, self._method
-        sent = method.sent(state.step, state.step - before)
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
         if _passed(self._config.log.every, before, state.step) or state.step == self._config.run.steps:

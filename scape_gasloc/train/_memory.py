@@ -15,11 +15,14 @@ from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._available_memory import available_bytes, device_bytes
+from scape_gasloc.train._sharing import devices_for, devices_here, works_together
 
 _TRUSTED = 0.8  # share of the memory that recommended settings may take, since the estimate is not exact
 _STATE_BYTES_PER_PARAMETER = {
     "scape": 4.25, "adams": 4, "adamw": 8, "topk_adams": 8, "topk_adamw": 12, "demo": 4, "sparseloco": 12, "onebit": 4,
 }  # fmt: skip
+# The part of these that is the same on all workers.
+_COMMON_BYTES_PER_PARAMETER = {"scape": 0.25, "adams": 4, "adamw": 8, "topk_adams": 4, "topk_adamw": 8}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,21 +49,64 @@ class MemoryEstimate:
         return f"{amount(self.total_bytes)} per device ({', '.join(parts)})"
 
 
-def estimate_memory(config: Config, *, on_gpu: bool | None = None) -> MemoryEstimate:
-    """Estimates from shapes alone; nothing is allocated. `on_gpu` defaults to the kind of device that JAX found."""
+def estimate_memory(
+    config: Config, *, on_gpu: bool | None = None, devices: int | None = None
+) -> MemoryEstimate:
+    """Estimates from shapes alone; nothing is allocated.
+
+    Args:
+      on_gpu: by default the kind of device that JAX found.
+      devices: that the workers share; by default as many as the settings ask for.
+    """
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
     model = config.model.build()
     parameters = models.num_params(model) // config.mesh.devices_of_worker
     # Masters in float32 and a bfloat16 copy to compute with. With optimizer.sharded the masters are part of its state.
     copies = 6 if model.dtype == "bfloat16" and not config.optimizer.sharded else 4
     outer = 0 if config.outer.name == "none" else _outer_bytes_per_parameter(config, on_gpu)
-    return MemoryEstimate(
+    of_one = MemoryEstimate(
         parameters_bytes=parameters * copies,
         gradients_bytes=parameters * 4 * (2 if config.data.accumulate > 1 else 1),
         optimizer_bytes=int(parameters * _state_bytes_per_parameter(config, on_gpu)),
         update_bytes=parameters * 4,
         activations_bytes=_activations_bytes(config, on_gpu),
         outer_bytes=parameters * outer,
+    )
+    sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
+    return (
+        of_one
+        if sharing == 1
+        else _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
+    )
+
+
+def _shared(
+    config: Config, one: MemoryEstimate, workers: int, parameters: int, together: bool
+) -> MemoryEstimate:
+    """The bytes of a device with this many workers, from those of a device with one."""
+    optimizer, model_bytes = config.optimizer, 4 * parameters
+    # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
+    members = min(workers, config.mesh.data)
+    islands = workers // members
+    state, common = (
+        _state_bytes_per_parameter(config, on_gpu=False),
+        _COMMON_BYTES_PER_PARAMETER.get(optimizer.name, 0),
+    )
+    state_of_island = int(parameters * (common + members * (state - common)))
+    # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
+    busy_islands, computing = (islands, workers) if together else (1, 1)
+    copies = islands + (islands > 1 and not together)
+    waiting = members if members > 1 and not together else 0
+    # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
+    update = busy_islands * members * one.update_bytes if optimizer.is_sparse else 0
+    outer = parameters * (_outer_bytes_per_parameter(config, on_gpu=False) - 8) if one.outer_bytes else 0
+    return MemoryEstimate(
+        parameters_bytes=copies * model_bytes + busy_islands * (one.parameters_bytes - model_bytes),
+        gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
+        optimizer_bytes=copies * state_of_island,
+        update_bytes=max(one.update_bytes, update - computing * one.activations_bytes),
+        activations_bytes=computing * one.activations_bytes,
+        outer_bytes=islands * outer,
     )
 
 
@@ -122,14 +168,15 @@ def memory_problem(config: Config) -> str | None:
     """An error message with settings that would fit, if the run does not fit into this machine's memory."""
     on_cpu = jax.default_backend() == "cpu"
     available = available_bytes() if on_cpu else device_bytes()
-    if available is None or _needed_bytes(config) <= available:
+    devices = devices_here(config)
+    if available is None or _needed_bytes(config, devices) <= available:
         return None
-    estimate, devices = estimate_memory(config), config.mesh.devices
+    estimate = estimate_memory(config, devices=devices)
     have = f"{amount(available)} are available"
     if on_cpu:
-        local_workers = min(devices, jax.local_device_count())
+        local_workers = config.mesh.devices // jax.process_count()
         lines = [
-            f"memory: {local_workers} workers on one CPU need about {amount(_needed_bytes(config))}, {have}."
+            f"memory: {local_workers} workers on one CPU need about {amount(_needed_bytes(config, devices))}, {have}."
         ]
     else:
         lines = [f"memory: each GPU needs about {amount(estimate.total_bytes)}, {have} on one."]
@@ -139,21 +186,21 @@ def memory_problem(config: Config) -> str | None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
         flags = " ".join(f"--{key} {value}" for key, value in fitting.items())
-        need = amount(_needed_bytes(update(config, fitting)))
+        need = amount(_needed_bytes(update(config, fitting), devices))
         lines.append(f"Here it fits with {flags} (about {need}), or take a smaller --config.")
     if on_cpu:
+        count = devices_for(config, config.mesh.devices)
         gpu = 1.1 * estimate_memory(config, on_gpu=True).total_bytes
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
-        lines.append(
-            f"As it is set it needs a machine with {devices} GPUs of {amount(gpu)} or more{platform}."
-        )
+        lines.append(f"As it is set it needs a machine with {count} GPUs of {amount(gpu)} or more{platform}.")
     return "\n    ".join(lines)
 
 
-def _needed_bytes(config: Config) -> int:
+def _needed_bytes(config: Config, devices: int) -> int:
     """Bytes for one device, or on a CPU for all workers of this process, which share the machine's memory."""
-    sharing = min(config.mesh.devices, jax.local_device_count()) if jax.default_backend() == "cpu" else 1
-    return estimate_memory(config).total_bytes * sharing
+    devices = min(devices, config.mesh.devices)
+    sharing = min(devices, jax.local_device_count()) if jax.default_backend() == "cpu" else 1
+    return estimate_memory(config, devices=devices).total_bytes * sharing
 
 
 def what_fits(config: Config, available: float) -> dict[str, Any] | None:
@@ -161,19 +208,22 @@ def what_fits(config: Config, available: float) -> dict[str, Any] | None:
 
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
-    batch = config.data.global_batch
-    counts = [config.mesh.data]
+    batch, devices = config.data.global_batch, devices_here(config)
+    # With a list of steps or links for each worker, these have to stay as many.
+    alike = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
+    name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
+    counts = [dotted(config)[name]]
     # Fewer workers help only where they share the memory.
-    while jax.default_backend() == "cpu" and counts[-1] % 2 == 0:
+    while alike and (jax.default_backend() == "cpu" or devices < config.mesh.devices) and counts[-1] % 2 == 0:
         counts.append(counts[-1] // 2)
     for workers in counts:
         for remat in sorted({config.model.build().remat, True}):
-            parts = workers * config.mesh.worker * config.mesh.fsdp
+            parts = workers * config.mesh.batch_parts // counts[0]
             for accumulate in range(config.data.accumulate, batch // parts + 1):
                 if batch % (parts * accumulate):
                     continue
-                wanted = {"mesh.data": workers, "data.accumulate": accumulate, "model.remat": remat}
-                if _needed_bytes(update(config, wanted)) <= available:
+                wanted = {name: workers, "data.accumulate": accumulate, "model.remat": remat}
+                if _needed_bytes(update(config, wanted), devices) <= available:
                     now = dotted(config) | {"model.remat": config.model.build().remat}
                     return {key: value for key, value in wanted.items() if value != now[key]}
     return None

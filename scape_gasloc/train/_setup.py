@@ -12,9 +12,11 @@ import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
+from pallas_kernels.workers.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
-from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, Config, division_of
+from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.train import preflight
+from scape_gasloc.train._sharing import devices_here, works_together
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import inner_optimizer, make_round
@@ -24,17 +26,27 @@ from scape_gasloc.train.schedules import Schedule, make_schedule
 def build(config: Config) -> Setup:
     """Checks that this machine can run the settings, and makes everything that stays fixed during the run.
 
-    The devices must exist (mesh.prepare_devices). Nothing is compiled yet.
+    Workers share the devices that exist if these are too few; `prepare_for` makes virtual ones. Nothing is compiled yet.
     """
     preflight.check(config)
     mesh, schedule = mesh_of(config), make_schedule(config.schedule, config.run.steps)
     tx, step = make_step(config, schedule, mesh)
-    return Setup(config, config.model.build(), mesh, preflight.open_data(config), schedule, tx, step)
+    return Setup(config, config.model.build(), step.mesh, preflight.open_data(config), schedule, tx, step)
 
 
-def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Mesh:
-    """The mesh that the settings describe, over the given devices or those of all processes."""
+def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Workers:
+    """The mesh of the workers that the settings describe, over the given devices or those of all processes."""
     mesh, in_rounds = config.mesh, config.outer.name != "none"
+    count = devices_here(config) if devices is None else len(devices)
+    if count < mesh.devices:
+        devices = devices or jax.devices()[:count]
+        if len(devices) < count:
+            raise ValueError(
+                f"mesh.workers_per_device = {mesh.workers_per_device} needs {count} devices, this process has "
+                f"{len(devices)} ({jax.default_backend()}). Use 0 to share those."
+            )
+        shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
+        return shared_mesh(shape, devices, together=works_together(config, devices[0].platform != "cpu"))
     return make_mesh(
         mesh.data,
         islands=mesh.worker if in_rounds else None,
@@ -44,7 +56,7 @@ def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Mesh:
     )
 
 
-def make_step(config: Config, schedule: Schedule, mesh: Mesh) -> tuple[Any, Any]:
+def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
     """`tx` and `step` of a Setup: an optimizer, and the step or round that applies it."""
     tx = make_optimizer(config, schedule, AXIS_NAME)
     if config.outer.name != "none":
@@ -67,6 +79,7 @@ class Setup:
     """Everything that stays fixed during a run.
 
     Attributes:
+      mesh: the devices; `step.workers` is the mesh of the workers, which may be more.
       tx: the optimizer of every step, or the inner optimizer of rounds.
       step: a scape_jax.TrainStep, or a gasloc_jax.Round if the workers train in rounds.
     """
@@ -83,6 +96,10 @@ class Setup:
     def parameters(self) -> int:
         """Number of parameters of the model."""
         return models.num_params(self.model)
+
+    @property
+    def workers_per_device(self) -> int:
+        return self.config.mesh.devices // self.mesh.size
 
     @property
     def in_rounds(self) -> bool:

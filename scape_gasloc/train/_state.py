@@ -13,6 +13,7 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
+from scape_gasloc.train._link_clock import SIMULATED
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds
@@ -48,6 +49,11 @@ class State:
             "bytes_sent_total": self.totals["bytes_sent"],
             "dense_bytes_total": self.totals["dense_bytes"],
         }
+
+    @property
+    def simulated_time(self) -> dict[str, float]:
+        """The time over `link.bandwidth` for metrics and summary, as of the last completed step; {} if it is not known."""
+        return {SIMULATED: self.totals[SIMULATED]} if self.totals.get(SIMULATED) else {}
 
 
 def start(setup: Setup, note: Callable[[str], Any] = print) -> State:

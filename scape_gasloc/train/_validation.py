@@ -10,7 +10,7 @@ import jax
 from scape_gasloc.data import EvalBatches, eval_batches
 from scape_gasloc.evaluate import Evaluation, evaluate
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
-from scape_gasloc.report.progress import Progress, quantity
+from scape_gasloc.report.progress import Progress, duration, quantity
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State
 
@@ -29,7 +29,7 @@ def validate(
         setup.model,
         params,
         own_rows,
-        setup.mesh,
+        setup.step.workers,
         setup.batch_axes,
         division=setup.division,
         should_stop=should_stop,
@@ -65,7 +65,7 @@ def record_validation(
     if setup.data.validation.tokenizer_name == "byte":
         record["bits_per_byte"] = result.bits_per_token
     apart = result.disagreement
-    writer.write({**record, **apart, **state.bytes_so_far})
+    writer.write({**record, **apart, **state.bytes_so_far, **state.simulated_time})
     text = f"step {state.step}  validation loss {result.loss:.4f} ({quantity(result.tokens)} tokens)"
     if apart:
         progress.consensus_distance = apart["consensus_distance"]
@@ -74,4 +74,6 @@ def record_validation(
             lowest, highest = apart["validation_loss_worker_min"], apart["validation_loss_worker_max"]
             text += f", single workers {lowest:.4f} to {highest:.4f}"
         text += f", consensus distance {apart['consensus_distance']:.3g}"
+    for secs in state.simulated_time.values():
+        text += f", after {duration(secs)} over the simulated links"
     progress.note(text)

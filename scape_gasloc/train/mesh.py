@@ -21,6 +21,10 @@ _TIMEOUTS = ("xla_cpu_collective_call_terminate_timeout_seconds", "xla_cpu_colle
 _MAX_VIRTUAL = 1024  # each device has threads of its own; with more the process hangs before it fails
 
 
+class TooFewDevices(ValueError):
+    """The platform has no device for each worker."""
+
+
 def prepare_devices(
     workers: int,
     platform: Literal["auto", "cpu", "gpu"] = "auto",
@@ -72,7 +76,7 @@ def prepare_devices(
             possible = available // devices_of_worker
             fitting = f"--mesh.data {possible}" if possible else "a smaller --mesh.fsdp or --mesh.tensor"
         advice = f"Use {fitting}, or --mesh.platform cpu for up to {_MAX_VIRTUAL} virtual workers."
-        raise ValueError(_too_few(workers, islands, devices_of_worker, advice))
+        raise TooFewDevices(_too_few(workers, islands, devices_of_worker, advice))
 
 
 def _extend_timeouts() -> None:

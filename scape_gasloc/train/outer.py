@@ -7,16 +7,16 @@ import math
 from typing import Any
 
 import optax
-from jax.sharding import Mesh
 
 import gasloc_jax
 import scape_jax
+from pallas_kernels.workers.shared_mesh import Workers, devices_of
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of, update
 from scape_gasloc.config._outer_section import WITHOUT_STEP
 
 
-def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Mesh) -> gasloc_jax.Round:
+def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
     """Rounds of the model in `config`, with the inner optimizer `tx` of `inner_optimizer`."""
     o, loss_fn = config.outer, models.loss_fn(config.model.build(), division_of(config))
     return gasloc_jax.make_round(
@@ -33,19 +33,19 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Mesh) -> gasloc_ja
     )
 
 
-def inner_optimizer(config: Config, tx: scape_jax.Optimizer, mesh: Mesh) -> scape_jax.Optimizer:
+def inner_optimizer(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> scape_jax.Optimizer:
     """Adapts `tx` to local steps, for workers of several devices."""
     replica = replica_of(config, mesh)
     return tx if replica is None else scape_jax.on_parts(tx, replica)
 
 
-def replica_of(config: Config, mesh: Mesh) -> Any:
+def replica_of(config: Config, mesh: Workers) -> Any:
     """How the parameters are split over the devices of a worker; None if a worker is one device."""
     division, model = division_of(config), config.model.build()
     if division is None:
         return None
     specs, axes = models.param_specs(model, division), (WORKER_AXIS, AXIS_NAME)
-    return scape_jax.make_replica(models.abstract_params(model), specs, mesh, axes)
+    return scape_jax.make_replica(models.abstract_params(model), specs, devices_of(mesh), axes)
 
 
 def local_step(loss_fn: Any, tx: optax.GradientTransformation, accumulate: int) -> gasloc_jax.LocalStep:

@@ -20,6 +20,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax
 import scape_jax
+from pallas_kernels.workers.mapped import mapped
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader
@@ -187,14 +188,14 @@ class Rounds:
         """Means over the islands of SCAPE's figures, and the largest max_age. Communicates a few scalars."""
         if self._telemetry is None:
             replica = self._round.replica
-            mapped = jax.shard_map(
+            of_all = mapped(
                 functools.partial(_telemetry, None if replica is None else replica.parts),
-                mesh=self._round.mesh,
+                mesh=self._round.workers,
                 in_specs=(self._round.specs(opt_state).inner,),
                 out_specs=PartitionSpec(),
                 check_vma=False,
             )
-            self._telemetry = jax.jit(mapped)
+            self._telemetry = jax.jit(of_all)
         figures = self._telemetry(opt_state.inner)
         return jax.block_until_ready(figures) if self._waits else figures
 
@@ -215,7 +216,7 @@ class Rounds:
                 self._model,
                 params,
                 batches,
-                self._round.mesh,
+                self._round.workers,
                 WORKER_AXIS,
                 AXIS_NAME,
                 division=division_of(self._config),

@@ -25,6 +25,10 @@ def startup_text(setup: Setup, folder: Path, state: State) -> str:
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.is_sparse else ""
     optimizer, device = config.optimizer.name + density, setup.mesh.devices.flat[0].device_kind
+    divided = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
+    devices = f" x {divided}{device}"
+    if setup.workers_per_device > 1:
+        devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
     rows = [
         ("run", f"{folder}" + (f", going on from step {step}" if step else "")),
         ("model", f"{config.model.preset}, {setup.parameters:,} parameters"),
@@ -32,27 +36,28 @@ def startup_text(setup: Setup, folder: Path, state: State) -> str:
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
     if setup.in_rounds:
-        rows += _rows_of_rounds(setup, device, optimizer)
+        rows += _rows_of_rounds(setup, devices, optimizer)
     else:
         wire = setup.step.wire_bytes(config.run.steps)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
         if wire.total_bytes:
             sent += f" ({wire.dense_total_bytes / wire.total_bytes:.1f}x fewer)"
-        divided = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
         rows += [
-            ("workers", f"{mesh.data} x {divided}{device}"),
+            ("workers", f"{mesh.data}{devices}"),
             ("optimizer", optimizer),
             ("exchange", sent),
         ]
+    if config.link.rates:
+        rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
-        ("memory", f"about {estimate_memory(config)}"),
+        ("memory", f"about {estimate_memory(config, devices=setup.mesh.size)}"),
         ("curves", f"{folder / REPORT_FILE}" + f", tensorboard --logdir {folder}" * config.log.tensorboard),
     ]
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
 
-def _rows_of_rounds(setup: Setup, device: str, optimizer: str) -> list[tuple[str, str]]:
+def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
     """Rows about islands, rounds and the outer optimizer, with warnings about settings that work against each other."""
     config, outer = setup.config, setup.config.outer
     workers, data = config.mesh.worker, config.mesh.data
@@ -62,7 +67,7 @@ def _rows_of_rounds(setup: Setup, device: str, optimizer: str) -> list[tuple[str
     length = f"{steps if isinstance(outer.local_steps, int) else outer.local_steps} steps a round"
     adapted = f", adapted from {outer.fewest_steps} to {steps}" if outer.adapt else ""
     rows = [
-        ("workers", f"{workers} islands of {data} x {device}"),
+        ("workers", f"{workers} islands of {data}{devices}"),
         ("inner", f"{optimizer}, {sent} inside an island"),
         ("outer", f"{outer.name}, {length}{adapted}; {make_outer(config).describe(params, workers)}"),
     ]
@@ -114,6 +119,7 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         "bits_per_byte": final.bits_per_token if setup.data.validation.tokenizer_name == "byte" else None,
         "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged),
         "secs": state.totals["secs"],
+        **state.simulated_time,
         "parameters": setup.parameters,
         "workers": config.mesh.worker * config.mesh.data,
         **(_settings_of_rounds(config) if setup.in_rounds else {}),

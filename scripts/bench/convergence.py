@@ -5,7 +5,7 @@
     JAX_PLATFORMS=cpu python scripts/bench/convergence.py --steps 40 --learning-rates 3e-3 --methods onebit_d1 --out runs/a
 
 Every method trains the same model on the same batches, for the same number of tokens; only the optimizer differs. The
-workers are simulated on one device (scape_gasloc/train/simulated.py), with the optimizers that a cluster runs. The table
+workers share one device (docs/one-device.md), and take the steps that a cluster takes. The table
 shows each method with the learning rate that has the lowest mean validation loss. Finished runs are not repeated, so an
 interrupted bench continues where it was, and the table shows all runs in the folder. Writes convergence.md, .json and .png.
 """
@@ -23,6 +23,7 @@ import jax
 import numpy as np
 from rich.console import Console
 
+import scape_jax
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, OptimizerConfig, preset, update
@@ -30,7 +31,8 @@ from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.report.progress import duration
-from scape_gasloc.train import simulated
+from scape_gasloc.train import prepare_for
+from scape_gasloc.train._setup import mesh_of
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
@@ -122,6 +124,7 @@ def configuration(settings: Settings, method: str, rate: float, seed: int) -> Co
         optimizer = dataclasses.replace(optimizer, density_warmup_fraction=warmup, revision=settings.revision)
     changes = {
         "run.steps": settings.steps, "run.seed": seed, "mesh.data": settings.workers,
+        "mesh.platform": "auto", "mesh.workers_per_device": settings.workers,
         "model.n_layers": settings.n_layers, "model.width": settings.width, "model.n_heads": settings.width // 32,
         "model.n_kv_heads": max(1, settings.width // 64), "model.ff_width": settings.width * 11 // 4,
         "model.dtype": settings.dtype, "model.vocab_size": vocabulary(settings.source),
@@ -142,18 +145,21 @@ def train(
 ) -> dict[str, Any]:
     """Trains, and returns losses, bytes and size of the state; `note` gets a message every minute."""
     began, steps, workers = time.perf_counter(), config.run.steps, config.mesh.data
+    prepare_for(config)
     model, text = config.model.build(), open_data(config)
     tx = make_optimizer(config, make_schedule(config.schedule, steps), AXIS)
     params = models.init_params(model, config.run.seed)
     size = models.num_params(model)
     sent = np.cumsum([tx.wire(params, num_workers=workers, step=i + 1).total_bytes for i in range(steps)])
-    state, loss_fn = simulated.begin(tx, params, workers, AXIS), models.loss_fn(model)
-    state_bytes = simulated.state_bytes(state.opt_state, workers, AXIS) / size
-    advance, evaluate = simulated.make_steps(loss_fn, tx, workers, AXIS), jax.jit(loss_fn)
+    loss_fn = models.loss_fn(model)
+    step, evaluate = scape_jax.make_train_step(loss_fn, tx, mesh_of(config)), jax.jit(loss_fn)
+    state = step.init(params)
+    of_worker = lambda x, spec: x.nbytes / (workers if AXIS in spec else 1)  # noqa: E731
+    state_bytes = sum(jax.tree.leaves(jax.tree.map(of_worker, state, scape_jax.state_specs(state)))) / size
     held_out = list(eval_batches(text.validation, 64, LENGTH, max_batches=16, vocab_size=model.vocab_size))
 
     def validation() -> float:
-        return float(np.mean([evaluate(state.params, batch) for batch in held_out]))
+        return float(np.mean([evaluate(params, batch) for batch in held_out]))
 
     losses: list[float] = []
     curve, last_note = [], time.perf_counter()
@@ -166,9 +172,9 @@ def train(
             batches = [next(loader) for _ in range(min(steps_of_a_point, steps - len(losses)))]
             if own_text:
                 batches = [by_blanks(batch) for batch in batches]
-            stacked = {name: np.stack([batch[name] for batch in batches]) for name in batches[0]}
-            state, new_losses = advance(state, stacked)
-            losses += np.asarray(new_losses).tolist()
+            for batch in batches:
+                params, state, metrics = step(params, state, batch)
+                losses.append(float(metrics["loss"]))
             curve.append([len(losses), float(np.mean(losses[-len(batches) :])), int(sent[len(losses) - 1])])
             if (now := time.perf_counter()) > last_note + 60:
                 last_note, left = now, (now - began) * (steps / len(losses) - 1)

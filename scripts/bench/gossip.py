@@ -36,7 +36,8 @@ from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.evaluate import evaluate
 from scape_gasloc.report import log_ticks
-from scape_gasloc.train.mesh import make_mesh, prepare_devices
+from scape_gasloc.train._sharing import mesh_for
+from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._link_bench import save
 
@@ -121,14 +122,13 @@ def train_point(
 ) -> dict[str, Any]:
     """Trains with one outer optimizer, and returns the results as plain JSON.
 
-    With `average_gradients` the workers are devices of one island, which averages its gradients in every step. This is plain
+    With `average_gradients` the workers are one island, which averages its gradients in every step. This is plain
     data parallelism.
     """
     task.check_fits(local_steps, workers)
+    mesh = mesh_for({"worker": 1, "data": workers} if average_gradients else {"worker": workers})
     start, config, inner = time.perf_counter(), task.model(), task.inner()
-    mesh = gasloc_jax.make_mesh(workers, devices=jax.devices()[:workers])
     if average_gradients:
-        mesh = gasloc_jax.make_mesh(1, workers, devices=jax.devices()[:workers])
         inner = optax.chain(optax.stateless(lambda grads, _: lax.pmean(grads, "data")), inner)
     round = gasloc_jax.make_round(gasloc_jax.make_local_step(models.loss_fn(config), inner), outer, mesh)
     params = models.init_params(config, task.seed)
@@ -200,7 +200,7 @@ class Settings(Task):
     points: tuple[str, ...] = POINTS
     """Points to run, as METHOD:H. The table also shows earlier results from the folder."""
     workers: int = 8
-    """Number of virtual workers."""
+    """Number of workers, which share the devices at hand."""
     repeats: int = 1
     """Number of runs of each point, with the seeds seed, seed + 1, ..."""
 
@@ -306,7 +306,7 @@ def main(settings: Settings) -> None:
             f"workers must be at least 2 and repeats at least 1, got {settings.workers} and {settings.repeats}. One worker "
             "meets nobody."
         )
-    prepare_devices(settings.workers)
+    mesh_for({"worker": settings.workers})  # the devices of all points
     settings.out.mkdir(parents=True, exist_ok=True)
     path, console = settings.out / "gossip.json", Console()
     excluded = ("out", "points", "repeats")

@@ -26,7 +26,7 @@ from rich.console import Console
 
 import gasloc_jax
 from scape_gasloc.commands import _command
-from scape_gasloc.train.mesh import prepare_devices
+from scape_gasloc.train._sharing import mesh_for
 from scripts.bench.gossip import Task, train_point
 
 TOPOLOGIES: dict[str, Callable[[int], gasloc_jax.Topology]] = {
@@ -72,7 +72,7 @@ class Settings(Task):
     topologies: tuple[Topology, ...] = ("random_pairs", "random_ring", "complete")
     """Graphs that say which workers exchange in a round."""
     workers: tuple[int, ...] = (8,)
-    """Numbers of virtual workers, which share the same global batch."""
+    """Numbers of workers, which share the same global batch."""
     rows: Axis = "momentum"
     """Setting in the rows of a heat map."""
     columns: Axis = "outer_learning_rate"
@@ -186,7 +186,7 @@ def picture(results: dict[Point, dict[str, Any]], rows: Axis, columns: Axis, pan
 def main(settings: Settings) -> None:
     """Trains the points that the folder lacks, and writes table and picture."""
     settings.check()
-    prepare_devices(max(settings.workers))
+    mesh_for({"worker": max(settings.workers)})  # the devices of all points
     settings.out.mkdir(parents=True, exist_ok=True)
     path, console = settings.out / "sweep.jsonl", Console()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}

@@ -85,8 +85,29 @@ def convergence_table(result: dict[str, Any]) -> str:
     return convergence.table(result["methods"]).rstrip()
 
 
+def sharing_table(result: dict[str, Any]) -> str:
+    """Shows how many times as fast each form is as the first, and the time of that."""
+    own, *shared = next(iter(result["methods"].values()))
+    lines = [f"| method | {own} | {' | '.join(shared)} |", "|---" * (2 + len(shared)) + "|"]
+    for method, forms in result["methods"].items():
+        cells = ["{speed_up:.2f} ({min:.2f} .. {max:.2f})".format(**forms[name]) for name in shared]
+        lines.append(f"| {method} | {1e3 * forms[own]['step_secs']:.0f} ms | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def shared_memory_table(reports: Any) -> str:
+    """Shows the memory of a card in XLA's plan and in the trainer's estimate."""
+    lines = ["| GB | between steps | planned in all | estimated |", "|---|---|---|---|"]
+    for r in reports:
+        sizes = r["kept_bytes"], r["kept_bytes"] + r["temporary_bytes"], r["estimated_bytes"]
+        lines.append(f"| {r['way']} | {' | '.join(f'{size / 1e9:.1f}' for size in sizes)} |")
+    return "\n".join(lines)
+
+
 TABLES: dict[str, tuple[pathlib.Path, Callable[[dict[str, Any]], str]]] = {
     "comm": (RESULTS / "comm" / "comm.json", comm_table),
+    "sharing": (RESULTS / "sharing.json", sharing_table),
+    "shared memory": (RESULTS / "shared_memory.json", shared_memory_table),
     "straggler": (RESULTS / "straggler" / "straggler.json", straggler_table),
     "convergence": (RESULTS / "convergence" / "convergence.json", convergence_table),
     "longer": (RESULTS / "longer" / "convergence.json", convergence_table),

@@ -4,7 +4,7 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.simulate.compiled_memory import compiled_memory
-from tests.gpu_compile import compile_memory
+from tests.gpu_compile import compile_memory, compile_shared
 from tests.helpers import long
 
 pytestmark = long
@@ -41,3 +41,11 @@ def test_divided_workers_with_flash_attention(compiler, mesh):
     divided = {"mesh.fsdp": 2, "mesh.tensor": 2}
     found = compiled_memory(settings.update(settings.preset("demo"), small | divided | mesh))
     assert 0 < found.kept_bytes < found.total_bytes
+
+
+@pytest.mark.parametrize("way", compile_shared.WAYS)
+def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
+    """Into the three quarters of 80 GB that JAX takes."""
+    report = compile_shared.report(way)
+    planned = report["kept_bytes"] + report["temporary_bytes"]
+    assert planned < 60e9 and report["estimated_bytes"] == pytest.approx(planned, rel=1 / 3)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 import gasloc_jax
 import scape_jax
 from scape_gasloc import simulate as sim
-from scape_gasloc.simulate import _collectives as collectives
+from scape_gasloc.network import _collectives as collectives
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _simulate
 from scape_gasloc.simulate._methods import method_of, scape_method

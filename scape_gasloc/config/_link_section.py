@@ -1,0 +1,53 @@
+"""The settings of a simulated network."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import ClassVar
+
+from scape_gasloc.config._fields import Settings
+from scape_gasloc.config._problems import require
+from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
+
+
+@dataclasses.dataclass(frozen=True)
+class LinkConfig(Settings):
+    """Links between the workers over which the time of the run is simulated. Training does not change, and does not wait."""
+
+    section: ClassVar[str] = "link"
+
+    bandwidth: str | tuple[str, ...] = ""
+    """Rate of each worker's link, such as 100mbit, or one rate for each worker. Empty simulates nothing."""
+    latency: str = "0s"
+    """Time that a message travels, such as 20ms."""
+    step_secs: float = 0.0
+    """Seconds of one worker's step on a device of its own. 0 measures them in the run."""
+
+    @property
+    def rates(self) -> tuple[str, ...]:
+        return tuple(filter(None, (self.bandwidth,))) if isinstance(self.bandwidth, str) else self.bandwidth
+
+    @property
+    def bits_per_sec(self) -> float | tuple[float, ...]:
+        rates = tuple(map(parse_bandwidth, self.rates))
+        return rates[0] if len(rates) == 1 else rates
+
+    @property
+    def latency_secs(self) -> float:
+        return parse_latency(self.latency)
+
+    def check(self) -> None:
+        for name, parsed in (("bandwidth", "bits_per_sec"), ("latency", "latency_secs")):
+            try:
+                getattr(self, parsed)
+            except ValueError as error:
+                require(False, f"link.{name}: {error}")
+        require(
+            0 <= self.step_secs < math.inf,
+            f"link.step_secs must be finite and at least 0, got {self.step_secs}. 0 measures them.",
+        )
+        require(
+            bool(self.rates) or (self.latency, self.step_secs) == ("0s", 0),
+            "link.bandwidth must be given with link.latency or link.step_secs, got none. Set one such as 100mbit.",
+        )

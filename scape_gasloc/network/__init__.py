@@ -1,0 +1,1 @@
+"""The time that messages and collectives take over links of given speeds."""

@@ -1,0 +1,83 @@
+"""The time that a run would take if each worker had a device of its own, and a link of `link.bandwidth` to the others.
+
+A worker's step takes the time that it takes here, where the workers of a device share it. Messages go over the links of
+scape_gasloc/network after the steps, or with `outer.delay` beside them. Each worker has its own clock, and waits for its
+peers only. Links inside an island cost nothing.
+"""
+
+from __future__ import annotations
+
+import collections
+import statistics
+from collections.abc import Sequence
+
+import numpy as np
+
+import gasloc_jax
+from scape_gasloc.config import Config
+from scape_gasloc.network import _collectives as collectives
+from scape_gasloc.network._links import Links, Network
+from scape_gasloc.train.outer import make_outer
+
+SIMULATED = "simulated_secs"  # in metrics.jsonl, summary.json and the totals of a checkpoint
+_RECENT = 9  # measurements of which the median counts: a few include a compilation or a checkpoint
+
+
+class LinkClock:
+    """Follows the steps or rounds of a run.
+
+    Args:
+      workers_per_device: that share the measured time.
+      step: from which the run goes on.
+      totals: of the run; the clock starts from its entry `SIMULATED` and keeps it up to date.
+    """
+
+    def __init__(self, config: Config, workers_per_device: int, step: int, totals: dict[str, float]):
+        link, outer, workers = config.link, config.outer, config.linked_workers
+        self._outer, self._given_secs, self._sharing, self._totals = (
+            outer,
+            link.step_secs,
+            workers_per_device,
+            totals,
+        )
+        self._links = Links(
+            Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs), workers
+        )
+        self._pool = (
+            gasloc_jax.complete().build(workers) if outer.name == "none" else make_outer(config).pool(workers)
+        )
+        self._round = -(-step // outer.steps_per_round)
+        self._now = np.full(workers, totals.setdefault(SIMULATED, 0.0))
+        self._step_secs: collections.deque[float] = collections.deque(maxlen=_RECENT)
+        self._waiting: list[tuple[np.ndarray, float]] = []  # for the first measurement
+
+    def add(
+        self, local_steps: int | Sequence[int], sent_bytes: float, secs: float | None
+    ) -> dict[str, float]:
+        """Advances by a step or round, and returns figures for its line of metrics; none until one was timed.
+
+        Args:
+          local_steps: of all workers, or of each.
+          sent_bytes: by the busiest worker.
+          secs: that it took here; None if that includes a compilation.
+        """
+        steps = np.broadcast_to(local_steps, self._now.shape)
+        self._waiting.append((steps, sent_bytes))
+        if secs is not None:
+            self._step_secs.append(secs / (steps.mean() * self._sharing))
+        if not (self._given_secs or self._step_secs):
+            return {}
+        step_secs = self._given_secs or statistics.median(self._step_secs)
+        while self._waiting:
+            self._advance(*self._waiting.pop(0), step_secs)
+        self._totals[SIMULATED] = float(self._now.max())
+        return {SIMULATED: self._totals[SIMULATED]}
+
+    def _advance(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
+        delay, pool = self._outer.delay, self._pool
+        graph = self._round // self._outer.fragments if pool.in_turn else self._round
+        ready = self._now if delay else self._now + steps * step_secs
+        done = collectives.over_graph(self._links, ready, pool, graph, sent_bytes)
+        if delay:
+            done = np.maximum(done, ready + delay * step_secs) + (steps - delay) * step_secs
+        self._now, self._round = done, self._round + 1

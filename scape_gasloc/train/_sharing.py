@@ -1,0 +1,151 @@
+"""How many devices a run takes: one for each worker, or fewer that the workers share."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Mapping
+
+import jax
+
+from pallas_kernels.workers.heap import keep_heap
+from pallas_kernels.workers.shared_mesh import SharedMesh, largest_divisor, shared_mesh
+from scape_gasloc.config import Config
+from scape_gasloc.distributed import gpu_models
+from scape_gasloc.train.mesh import TooFewDevices, left_out, prepare_devices
+
+_FEW_ACTIVATIONS = 2**26  # roughly, values of all workers together: 256 MiB
+
+
+def prepare_for(config: Config, processes: int = 1) -> None:
+    """`prepare_devices` for a run; call it before the first use of JAX. A CPU gets the virtual devices that are fastest."""
+    mesh = config.mesh
+    if config.run.keep_heap and (mesh.platform == "cpu" or left_out() or not gpu_models()):
+        keep_heap()
+    if mesh.workers_per_device == 1 or _needs_own_devices(config, processes):
+        _check_may_share(config, processes)
+        try:
+            options = {"islands": mesh.worker, "devices_of_worker": mesh.devices_of_worker}
+            prepare_devices(mesh.data, mesh.platform, **options, processes=processes)
+        except TooFewDevices as error:
+            raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
+        return
+    _make_cpu_devices(_on_cpu(config, _cores()))
+    prepare_devices(1, mesh.platform)
+
+
+def mesh_for(shape: Mapping[str, int]) -> SharedMesh:
+    """These workers on as many of the devices as divide them, for programs that train without a run's settings."""
+    first = next(iter(shape.values()))
+    if left_out() or not gpu_models():
+        keep_heap()
+    _make_cpu_devices(largest_divisor(first, _cores()))
+    prepare_devices(1)
+    return shared_mesh(shape, jax.devices()[: largest_divisor(first, jax.device_count())])
+
+
+def _cores() -> int:
+    """The best number of virtual devices: XLA spreads the small operations of one badly over cores, and more repeat work."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def _make_cpu_devices(count: int) -> None:
+    if jax.config.jax_num_cpu_devices < count:
+        with contextlib.suppress(
+            RuntimeError
+        ):  # JAX is running already, and its devices are shared as they are
+            jax.config.update("jax_num_cpu_devices", count)
+
+
+def devices_for(config: Config, available: int) -> int:
+    """The number of devices that a run takes where there are `available`; its settings may ask for more.
+
+    Raises:
+      ValueError: the workers cannot be dealt evenly, or are told to share devices and cannot.
+    """
+    mesh, (name, parts) = config.mesh, _dealt(config)
+    _check_may_share(config, 1)
+    if mesh.workers_per_device == 1 or _needs_own_devices(config, 1):
+        return mesh.devices
+    possible = [mesh.workers // devices for devices in range(parts, 0, -1) if parts % devices == 0]
+    if mesh.workers_per_device:
+        each = min(mesh.workers_per_device, mesh.workers)
+        if each not in possible:
+            raise ValueError(
+                f"mesh.workers_per_device must deal {name} = {parts} evenly over the devices, got {each}. Use one of "
+                f"{', '.join(map(str, sorted({1, *possible})))}."
+            )
+        return mesh.workers // each
+    if available >= mesh.workers:
+        return mesh.workers
+    fitting = largest_divisor(parts, available)
+    if fitting < available:
+        raise ValueError(
+            f"{name} must be divisible by the {available} devices that its workers share, got {parts}. Use --{name} "
+            f"{-(-parts // available) * available}, or --mesh.workers_per_device {mesh.workers // fitting} for {fitting} of "
+            "the devices."
+        )
+    return available
+
+
+def devices_here(config: Config) -> int:
+    """`devices_for` those that JAX has. Workers of several processes exchange for real, so each has its own."""
+    _check_may_share(config, jax.process_count())
+    if jax.process_count() > 1:
+        return config.mesh.devices
+    return (_on_cpu if jax.default_backend() == "cpu" else devices_for)(config, jax.device_count())
+
+
+def works_together(config: Config, on_gpu: bool) -> bool:
+    """Whether the workers of a device compute at once. By default they do where that was measured to be faster."""
+    if config.mesh.together is not None:
+        return config.mesh.together
+    model, tokens = config.model.build(), config.tokens_per_step // config.data.accumulate
+    of_token = (
+        model.n_layers * (32 * model.width + 4 * model.n_heads * config.data.length) + 3 * model.vocab_size
+    )
+    return not on_gpu and config.outer.name == "none" and tokens * of_token <= _FEW_ACTIVATIONS
+
+
+def _on_cpu(config: Config, available: int) -> int:
+    """`devices_for` virtual devices, of which some may stay idle: the others then use their cores."""
+    if available < config.mesh.workers:
+        available = (
+            1 if works_together(config, on_gpu=False) else largest_divisor(config.linked_workers, available)
+        )
+    return devices_for(config, available)
+
+
+def _dealt(config: Config) -> tuple[str, int]:
+    """Name and value of the setting whose parts are dealt over the devices: workers, or in rounds whole islands."""
+    return "mesh.data" if config.outer.name == "none" else "mesh.worker", config.linked_workers
+
+
+def _needs_own_devices(config: Config, processes: int) -> str | None:
+    """The setting with which workers cannot share devices, if there is one."""
+    optimizer = config.optimizer
+    reasons = {
+        "several processes": processes > 1,
+        "mesh.fsdp or mesh.tensor above 1": config.mesh.devices_of_worker > 1,
+        "optimizer.offload on": optimizer.offload == "on",
+        f"optimizer.implementation {optimizer.implementation}": optimizer.implementation
+        not in ("auto", "xla"),
+    }
+    return next((reason for reason, holds in reasons.items() if holds), None)
+
+
+def _why_not_shared(config: Config, processes: int) -> str:
+    reason = _needs_own_devices(config, processes)
+    return (
+        f"Workers cannot share devices with {reason}."
+        if reason
+        else "--mesh.workers_per_device 0 shares the devices."
+    )
+
+
+def _check_may_share(config: Config, processes: int) -> None:
+    each = config.mesh.workers_per_device
+    if each > 1 and _needs_own_devices(config, processes):
+        raise ValueError(
+            f"mesh.workers_per_device must be 0 or 1, got {each}. {_why_not_shared(config, processes)}"
+        )
