@@ -12,7 +12,7 @@ from pathlib import Path
 
 import jax
 
-_PACKAGES = ("training", "models", "scape_jax", "gasloc_jax", "pallas_kernels")
+_PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels")
 _VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", "optax", "numpy")
 _GPUS = Path("/proc/driver/nvidia/gpus")
 _MAX_SHOWN = 8  # processes or differences in a message
@@ -31,7 +31,9 @@ def facts_of(settings: Mapping[str, object]) -> dict[str, str]:
         if spec is not None and spec.origin:
             # Sources rather than a commit: they are what runs, also without git and after a change.
             folder = Path(spec.origin).parent
-            facts[f"code of {package}"] = _digest(folder, sorted(folder.rglob("*.py")))
+            facts[f"code of {package}"] = _digest(
+                folder, sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
+            )
     facts["Python"] = platform.python_version()
     for name in _VERSIONS:
         try:

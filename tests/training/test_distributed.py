@@ -13,6 +13,7 @@ import pytest
 
 from scape_gasloc import distributed
 from scape_gasloc.distributed import Flags, Group, _rendezvous, describe, take_flags
+from scape_gasloc.distributed._facts import facts_of
 from scape_gasloc.distributed._group import NO_FLAGS
 from scape_gasloc.distributed._launchers import hosts_of
 from tests.helpers import long
@@ -399,3 +400,8 @@ def test_an_abort_after_the_end_is_a_loss():
     )
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert ended.returncode == 75 and "process 0 was lost" in ended.stderr
+
+
+def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
+    compared = {name.removeprefix("code of ") for name in facts_of({}) if name.startswith("code of ")}
+    assert compared - {"the command"} == {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels"}
