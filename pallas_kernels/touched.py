@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from pallas_kernels.bits import pack, unpack
+from pallas_kernels.compact import materialize
 
 MIN_COLUMNS = MIN_ROWS = 32  # flags of shorter sides would cost more than they tell
 
@@ -78,8 +79,7 @@ def to_words(flags: Sequence[jax.Array], parts: int) -> jax.Array:
 
 def masks(words: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
     """The message of all leaves -> `mask_of` each leaf."""
-    flags, ends = (
-        unpack(words.reshape(-1), 32 * words.size),
-        np.cumsum([num_flags(shape) for shape in shapes]),
-    )
+    # Stored, or XLA would unpack a flag again for each entry of its row.
+    flags = materialize(unpack(words.reshape(-1), 32 * words.size))
+    ends = np.cumsum([num_flags(shape) for shape in shapes])
     return [mask_of(x, shape) for x, shape in zip(jnp.split(flags, ends)[:-1], shapes, strict=True)]

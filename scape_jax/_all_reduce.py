@@ -103,7 +103,9 @@ def adams(
     )
     rule = widening_float16(optax.chain(exchange, moments))
     wire = {"method": "all_reduce", "payload_dtype": payload_dtype}
-    return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    return make_optimizer(
+        rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=skip_nonfinite, **wire
+    )
 
 
 def adamw(
@@ -139,4 +141,6 @@ def adamw(
     )
     rule = widening_float16(optax.chain(exchange, moments))
     wire = {"method": "all_reduce", "payload_dtype": payload_dtype}
-    return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    return make_optimizer(
+        rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=skip_nonfinite, **wire
+    )

@@ -8,6 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from pallas_kernels.compact import is_computed, materialize
+from pallas_kernels.workers.finite import any_nonfinite
 from scape_jax._adams import output_dtypes
 from scape_jax._checks import check_rates, decays
 from scape_jax._exchange import communicates, communicating_states
@@ -75,6 +77,23 @@ def hold_on_skip(tx: optax.GradientTransformationExtraArgs) -> optax.GradientTra
     return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
+def applied(params: Any, updates: Any, old_state: Any, new_state: Any) -> tuple[Any, Any]:
+    """(parameters, state) after an update, or bit for bit those from before if its exchange skipped the step."""
+    ok = step_was_taken(old_state, new_state)
+    # An update of 0 is none: added to it, the -0.0 of a frozen parameter would become 0.0.
+    moved = optax.apply_updates(params, jax.tree.map(lambda u: jnp.where(u == 0, -0.0, u), updates))
+    new_params = jax.tree.map(functools.partial(jnp.where, ok), moved, params)
+
+    def after_parameters() -> jax.Array:
+        # XLA on a CPU makes a loop for each result. That of the parameters reads the old moments, which it therefore
+        # copies, unless they are overwritten later. On a GPU one kernel has all results.
+        computed = map(is_computed, jax.tree.leaves(new_params))
+        return materialize(functools.reduce(jnp.logical_and, computed, ok))
+
+    write = jax.lax.platform_dependent(cpu=after_parameters, default=lambda: ok)
+    return new_params, keep_if(write, new_state, old_state)
+
+
 def step_was_taken(old_state: Any, new_state: Any) -> jax.Array:
     """bool (): no exchange in this optax state skipped the step."""
     pairs = zip(communicating_states(old_state), communicating_states(new_state), strict=True)
@@ -96,10 +115,13 @@ def make_optimizer(
     learning_rate: optax.ScalarOrSchedule,
     weight_decay: Any,
     weight_decay_mask: Any,
+    *,
+    norm_finds_nonfinite: bool = False,
     **wire: Any,
 ) -> Optimizer:
     """theta <- theta - eta (rule + lam theta), in which every part stands still if the exchange inside `rule` skips.
 
+    norm_finds_nonfinite: `rule` skips a step by the norm of the mean of all entries, which spares `apply` a pass over them.
     wire: the method and its options, as `wire_bytes` takes them.
 
     Raises:
@@ -111,5 +133,12 @@ def make_optimizer(
         parts.append(optax.add_decayed_weights(weight_decay, weight_decay_mask))
     parts.append(optax.scale_by_learning_rate(learning_rate))
     optimizer = Optimizer(*hold_on_skip(optax.chain(*parts)))
+
+    def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+        nonfinite = any_nonfinite([] if norm_finds_nonfinite else jax.tree.leaves(grads))
+        updates, new_state = optimizer.update(grads, state, params, **{"nonfinite": nonfinite} | extra)
+        return applied(params, updates, state, new_state)
+
+    optimizer.apply = apply
     optimizer.wire = functools.partial(wire_bytes, **wire)
     return optimizer

@@ -103,6 +103,11 @@ def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
     return lax.all_gather(x, axis_name, tiled=False, to="invarying")
 
 
+def all_to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:
+    """(W, n) on each worker -> (W, n): row w of every worker, on worker w."""
+    return x if axis_size(axis_name) == 1 else lax.all_to_all(x, axis_name, 0, 0)
+
+
 def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
     """(W, n) on each worker -> float32 (n,): the sum over the workers of row w, on worker w.
 

@@ -33,9 +33,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from pallas_kernels import touched
+from pallas_kernels import one_bit, touched
 from pallas_kernels.apply_pass import usable_eps
-from pallas_kernels.few_bits import rotated
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
 from scape_jax._checks import check_hyperparameters, check_number
@@ -71,11 +70,6 @@ class OneBitState(NamedTuple):
 
 OneBitState.per_worker = ("residual", "momentum")  # type: ignore[attr-defined]
 OneBitState.per_device = ("momentum",)  # type: ignore[attr-defined]
-
-
-def _to_rows(x: jax.Array, row: int) -> jax.Array:
-    """A leaf -> (rows, B), the last one filled up with zeros."""
-    return jnp.pad(x.reshape(-1), (0, -x.size % row)).reshape(-1, row)
 
 
 def scale_by_onebit(
@@ -122,30 +116,29 @@ def scale_by_onebit(
             stats=exchange.init_stats(),
         )
 
-    def send(level, residuals, m, moves, count):
+    def send(level, count, **arguments):
         """`BitExchange.send` at a level of the density warm-up; None for the level of this step."""
         branches = [
-            functools.partial(in_bits.send, turns, residuals, m, moves, count) for turns in levels.levels
+            functools.partial(in_bits.send, turns, count=count, **arguments) for turns in levels.levels
         ]
         if level is None and levels.last > 0:
             return lax.switch(levels.index_after(count), branches)
         return branches[levels.last if level is None else level]()
 
-    def steps_in_bits(grads, factor, layouts, residuals, m, level, count):
+    def steps_in_bits(grads, factor, layouts, residuals, m, level, count, ok):
         """((new residuals, new momentum), steps of size 1) of the leaves that travel in bits."""
-        grown = [
-            b1 * x.reshape(-1, row) + rotated(_to_rows(factor * g, row))
-            for g, x in zip(grads, residuals, strict=True)
-        ]
+        rows = [x.reshape(-1, row) for x in residuals]
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
         moves = jnp.zeros((num_workers, 0), jnp.uint32)
         if revision > 1:
-            moves = touched.to_words([touched.flags_of(g) for g in grads], num_workers)
-        left, m, moved, moves = send(level, grown, m, moves, count)
+            moves = touched.to_words([one_bit.flags_of(g) for g in grads], num_workers)
+        left, m, moved, moves = send(
+            level, count, grads=grads, factor=factor, residuals=rows, m=m, moves=moves, ok=ok
+        )
         masks: list[Any] = touched.masks(moves, shapes) if revision > 1 else [True] * len(shapes)
         steps = []
         for lay, x, mask in zip(layouts, moved, masks, strict=True):
-            signs = jnp.sign(equal_on_workers(x, axis_name)).reshape(-1)
+            signs = equal_on_workers(x, axis_name).astype(jnp.float32).reshape(-1)
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
         return ([x.reshape(-1) for x in left], m), steps
 
@@ -164,12 +157,12 @@ def scale_by_onebit(
         residuals = treedef.flatten_up_to(state.residual)
         own = functools.partial(jax.tree.map, lambda x: own_on_workers(x, axis_name)[0])
         residuals, m = own(([residuals[i] for i in sparse_leaves], state.momentum))
-        old = new = residuals, m
+        new = residuals, m
         if sparse_leaves:
             grads = exchange.for_residual([gradients.float32[i] for i in sparse_leaves])
             sparse_layouts = [layouts[i] for i in sparse_leaves]
             new, signs = steps_in_bits(
-                grads, factor, sparse_layouts, residuals, m, extra_args.get("level"), state.count
+                grads, factor, sparse_layouts, residuals, m, extra_args.get("level"), state.count, ok
             )
             for i, step in zip(sparse_leaves, signs, strict=True):
                 if not exchange.skip_nonfinite:  # a sign cannot show that a gradient was not finite
@@ -177,7 +170,7 @@ def scale_by_onebit(
                 steps[i] = step
 
         keep = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
-        kept, m = jax.tree.map(lambda x: x[None], keep(new, old))
+        kept, m = jax.tree.map(lambda x: x[None], new)
         residual_of = dict(zip(sparse_leaves, kept, strict=True))
         return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), OneBitState(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),

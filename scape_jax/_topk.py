@@ -163,5 +163,5 @@ def topk(
         moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = topk_gradients(density, axis_name, clip_norm, skip_nonfinite, block_size, skip_spike)
     rule = widening_float16(optax.chain(exchange, moments))
-    wire = {"method": "topk", "density": density, "block_size": block_size}
+    wire: dict[str, Any] = {"method": "topk", "density": density, "block_size": block_size}
     return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)

@@ -16,7 +16,7 @@ from pallas_kernels.workers.replica import Parts
 from pallas_kernels.workers.state import agreed, own_keys
 from pallas_kernels.workers.weights import share_of
 from scape_jax import _collectives as collectives
-from scape_jax._chain import keep_if, step_was_taken
+from scape_jax._chain import applied, step_was_taken
 from scape_jax._exchange import communicating_states
 from scape_jax._layout import path_name
 from scape_jax._telemetry import telemetry
@@ -136,15 +136,7 @@ def optimizer_step(
         extra |= {"nonfinite": any_nonfinite(jax.tree.leaves(grads))}
         update = optax.with_extra_args_support(tx).update
         updates, new_state = update(grads, opt_state, params, **extra)
-        ok = step_was_taken(opt_state, new_state)
-        # An update of 0 is none: added to it, the -0.0 of a frozen parameter would become 0.0.
-        new_params = jax.tree.map(
-            lambda n, o, u: jnp.where(ok & (u != 0), n, o),
-            optax.apply_updates(params, updates),
-            params,
-            updates,
-        )
-        new_state = keep_if(ok, new_state, opt_state)
+        new_params, new_state = applied(params, updates, opt_state, new_state)
     stats = communicating_states(new_state)[0].stats._asdict()
     metrics = {name: value for name, value in stats.items() if value is not None}
     if telemetry_over is not None:

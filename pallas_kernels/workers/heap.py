@@ -18,6 +18,10 @@ def keep_heap() -> bool:
 
     Returns:
       Whether it worked; only glibc has these settings.
+
+    Example:
+      >>> import scape_jax
+      >>> is_kept = scape_jax.keep_heap()  # doctest: +SKIP
     """
     if platform.libc_ver()[0] != "glibc":
         return False

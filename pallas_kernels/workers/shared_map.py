@@ -156,6 +156,12 @@ def one_by_one(fn: Callable) -> Callable:
     return wrapped
 
 
+def on_own_device(fn: Callable) -> Callable:
+    """`one_by_one` if the workers are dealt over several devices, for a kernel: XLA would run all of it on each."""
+    place = _place.get()
+    return one_by_one(fn) if place and place.axis and place.workers.mesh.shape[place.axis] > 1 else fn
+
+
 def _twins(args: Any, results: Any) -> list[int | None]:
     """For each leaf of the results the number of the leaf of the arguments that has its path and type."""
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from pathlib import Path
 
 import jax
+import numpy as np
 
+from pallas_kernels import one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._here import here
 from scape_gasloc.config import Config
@@ -14,6 +17,7 @@ from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
+from scape_gasloc.distributed._processes import gathered
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer
@@ -63,6 +67,13 @@ def missing_kernel(config: Config) -> str | None:
     except NotImplementedError as error:
         return f"{asked}cannot run with these settings: {error}"
     return None
+
+
+def agree_on_kernels(config: Config) -> None:
+    """Lets no process use the CPU kernels of onebit unless all have them, since one compiles the programs of all."""
+    if config.optimizer.name == "onebit" and jax.process_count() > 1:
+        if not gathered(np.array([one_bit.has_kernels()], np.int32)).all():
+            os.environ["SCAPE_NATIVE"] = "0"
 
 
 def old_gpu(config: Config) -> str | None:

@@ -44,6 +44,8 @@ class Settings:
     """Also time the update with sharded=True at density 0.1, for each of these numbers of workers."""
     repeats: int = 15
     """Number of turns, in each of which every method runs once."""
+    keep_heap: bool = True
+    """Keep freed memory with the process, as the trainer does."""
     out: pathlib.Path | None = None
     """JSON file for the figures."""
 
@@ -84,6 +86,7 @@ def one_worker_of(num_workers: int) -> Iterator[None]:
         mock.patch.object(
             collectives, "all_gather", lambda x, _: jnp.broadcast_to(x, (num_workers, *x.shape))
         ),
+        mock.patch.object(collectives, "all_to_all", lambda x, _: x),
         mock.patch.object(collectives, "all_sum", lambda tree, _: tree),
         mock.patch.object(collectives, "reduce_scatter", lambda x, _: x[0].astype(jnp.float32)),
     ):
@@ -136,6 +139,8 @@ def main(settings: Settings) -> dict[str, Any]:
             "million must be at least 25, repeats and workers at least 1; got "
             f"{settings.million:g}, {settings.repeats}, {settings.workers}."
         )
+    if settings.keep_heap:
+        scape_jax.keep_heap()
     params = llama_like(settings.million)
     size = sum(p.size for p in params.values())
     key = jax.random.key(1)
@@ -160,13 +165,14 @@ def main(settings: Settings) -> dict[str, Any]:
             1,
             1,
         ),
-        "adams": updater(scape_jax.adams(1e-3, **options), params, grads, 1, 1),
     }
-    for density in (0.1, 0.01):
-        tx = scape_jax.scape(1e-3, density, **options)
-        for fused in (True, False):
-            name = f"scape d={density}" + ("" if fused else ", optax form")
-            methods[name] = updater(tx, params, grads, settings.workers, 3, fused, level=tx.final_level)
+    ours = {"adamw": scape_jax.adamw(1e-3, **options), "adams": scape_jax.adams(1e-3, **options)}
+    ours |= {f"onebit d={density}": scape_jax.onebit(1e-3, density, **options) for density in (1, 0.25)}
+    ours |= {f"scape d={density}": scape_jax.scape(1e-3, density, **options) for density in (0.1, 0.01)}
+    for name, tx in ours.items():
+        final = {"level": tx.final_level} if tx.final_level else {}
+        methods[name] = updater(tx, params, grads, settings.workers, 3, True, **final)
+        methods[f"{name}, optax form"] = updater(tx, params, grads, settings.workers, 3, False, **final)
     for workers in settings.sharded:
         tx = scape_jax.scape(1e-3, 0.1, sharded=True, **options)
         once = updater(tx, params, grads, workers, 3, True, level=tx.final_level)
@@ -184,11 +190,12 @@ def main(settings: Settings) -> dict[str, Any]:
     bandwidth = 8 * size / float(np.median(copies))
     # Bytes that must be moved for each parameter: adamw reads g, m, v, p and writes m, v, p; scape reads g, h, p and writes
     # h, p.
-    floor_bytes = {"optax.adamw": 28, "optax.clip + adamw": 32, "adams": 24}
+    floor_bytes = {"optax.adamw": 28, "optax.clip + adamw": 32, "adamw": 32, "adams": 24, "onebit": 24}
     result: dict[str, Any] = {
         "params": size,
         "workers": settings.workers,
         "repeats": settings.repeats,
+        "keep_heap": settings.keep_heap,
         "python": platform.python_version(),
         "jax": jax.__version__,
         "device": str(jax.devices()[0].device_kind),
@@ -198,16 +205,26 @@ def main(settings: Settings) -> dict[str, Any]:
     table = Table(
         title=f"{size / 1e6:.1f} M parameters, one worker of {settings.workers}, {jax.devices()[0].device_kind}"
     )
-    for column in ("method", "ms (median)", "ratio to adamw", "min .. max", "floor bytes/param", "floor ms"):
+    for column in (
+        "method",
+        "ms (median)",
+        "ratio to adamw",
+        "min .. max",
+        "to clip + adamw",
+        "floor bytes/param",
+        "floor ms",
+    ):
         table.add_column(column, justify="left" if column == "method" else "right")
     base = np.array(rows["optax.adamw"])
     for name, times in rows.items():
         ratio = np.array(times) / base
-        moved = floor_bytes.get(name, 20)
+        to_clipped = np.quantile(np.array(times) / rows["optax.clip + adamw"], [0, 0.5, 1])
+        moved = floor_bytes.get(name.split(",")[0].split(" d=")[0], 20)
         floor_ms = moved * size / bandwidth * 1e3
         result["methods"][name] = {
             "median_ms": float(np.median(times) * 1e3),
             "ratio_median": float(np.median(ratio)),
+            "ratio_to_clipped": to_clipped.round(3).tolist(),
             "ratio_min": float(ratio.min()),
             "ratio_max": float(ratio.max()),
             "floor_bytes_per_param": moved,
@@ -218,6 +235,7 @@ def main(settings: Settings) -> dict[str, Any]:
             f"{np.median(times) * 1e3:.1f}",
             f"{np.median(ratio):.2f}",
             f"{ratio.min():.2f} .. {ratio.max():.2f}",
+            f"{to_clipped[1]:.2f}",
             str(moved),
             f"{floor_ms:.1f}",
         )

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import scape_jax
+from pallas_kernels import one_bit
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import linear_loss
 
@@ -91,3 +92,14 @@ def test_leaves_are_searched_together() -> None:
         return str(jax.make_jaxpr(tx.update)(params, state, params)).count(" while[")
 
     assert loops(8) == loops(2) > 0
+
+
+@pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams, scape_jax.onebit])
+def test_a_step_that_may_be_skipped_copies_no_state(make: Any) -> None:
+    """A copy of one moment would take 4 bytes a parameter; the signs of onebit take one."""
+    if make is scape_jax.onebit and not one_bit.has_kernels():
+        pytest.skip("there is no C compiler")
+    tx, params = make(1e-3, weight_decay=0.1), {"w": jax.ShapeDtypeStruct((1024, 1024), np.float32)}
+    step = jax.jit(lambda params, state, grads: tx.apply(grads, state, params), donate_argnums=(0, 1))
+    lowered = step.lower(params, jax.eval_shape(tx.init, params), params)
+    assert lowered.compile().memory_analysis().temp_size_in_bytes < 2 * P

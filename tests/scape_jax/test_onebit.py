@@ -105,7 +105,9 @@ def test_what_is_not_unsent_was_sent() -> None:
         np.testing.assert_allclose(size, np.broadcast_to(size[..., :1], size.shape), atol=1e-6)
         assert np.abs(np.delete(sent, now, axis=-1)).max(initial=0.0) < 1e-6
         told = np.zeros(found.shape)
-        told[:, now] = np.sign(sent.mean(axis=0)[:, now])
+        told[:, now] = np.where(
+            sent.mean(axis=0)[:, now] > -1e-8, 1, -1
+        )  # scales in bfloat16 can cancel exactly
         moved = told @ rotate
         moved[np.abs(moved) < 1e-9] = 0.0
         real = found != 0  # the others fill a leaf's last row

@@ -1,0 +1,218 @@
+/* The passes of onebit for CPUs; reference.py says what they compute.
+
+   Each takes a row through all of its work while the row is in the first cache, so an array passes through memory once. Sums
+   have a fixed order, so all processors and any number of threads give the same bits. */
+
+#include <float.h>
+#include <math.h>
+
+#include "_native.h"
+
+enum { MAX_ROW = 16384 }; /* as in __init__.py; a row lies on the stack */
+#define NEARLY_ALL 0.9f   /* as in few_bits.py */
+
+typedef float f8 __attribute__((vector_size(32), aligned(4), may_alias));
+typedef int32_t i8 __attribute__((vector_size(32), aligned(4), may_alias));
+
+#define INLINE static inline __attribute__((always_inline))
+#define UNROLLED _Pragma("GCC unroll 8")
+#define ROW(name) f8 name[MAX_ROW / 8] __attribute__((aligned(64)))
+#ifdef __clang__
+#define SHUFFLE(x, ...) __builtin_shufflevector(x, x, __VA_ARGS__)
+#else
+#define SHUFFLE(x, ...) __builtin_shuffle(x, (i8){__VA_ARGS__})
+#endif
+
+static const i8 LANE_BITS = {1, 2, 4, 8, 16, 32, 64, 128};
+
+/* The rotation ---------------------------------------------------------------------------------------------------- */
+
+/* The three levels of sums and differences inside a vector. */
+INLINE f8 within(f8 x) {
+  x = SHUFFLE(x, 1, 0, 3, 2, 5, 4, 7, 6) + x * (f8){1, -1, 1, -1, 1, -1, 1, -1};
+  x = SHUFFLE(x, 2, 3, 0, 1, 6, 7, 4, 5) + x * (f8){1, 1, -1, -1, 1, 1, -1, -1};
+  return SHUFFLE(x, 4, 5, 6, 7, 0, 1, 2, 3) + x * (f8){1, 1, 1, 1, -1, -1, -1, -1};
+}
+
+/* The levels among groups of `radix` vectors that lie `step` apart, in registers. */
+INLINE void among(f8 *x, int64_t vectors, int64_t step, int radix) {
+  for (int64_t start = 0; start < vectors; start += radix * step)
+    for (f8 *at = x + start; at < x + start + step; at++) {
+      f8 v[8];
+      UNROLLED for (int i = 0; i < radix; i++) v[i] = at[i * step];
+      UNROLLED for (int level = 0; level < 3; level++)
+        UNROLLED for (int i = 0; i < radix; i++) {
+          int other = i ^ 1 << level;
+          if (i < other && other < radix) {
+            f8 a = v[i], b = v[other];
+            v[i] = a + b, v[other] = a - b;
+          }
+        }
+      UNROLLED for (int i = 0; i < radix; i++) at[i * step] = v[i];
+    }
+}
+
+/* Completes the Hadamard transform of vectors that went through `within`; the result is not normalised. */
+static void between(f8 *x, int64_t vectors) {
+  int64_t step = 1;
+  for (; 8 * step <= vectors; step *= 8) among(x, vectors, step, 8);
+  for (; step < vectors; step *= 2) among(x, vectors, step, 2);
+}
+
+/* Messages: a bit for each of k entries, then a word with the scale and the first entry in bfloat16 ---------------- */
+
+typedef union {
+  float number;
+  uint32_t bits;
+} Word;
+
+static float scale_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] & 0xFFFF0000}.number; }
+static float first_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] << 16}.number; }
+
+static uint32_t to_bfloat16(float x) {
+  uint32_t bits = (Word){.number = x}.bits;
+  return x != x ? 0x7FC0 : (bits + 0x7FFF + (bits >> 16 & 1)) >> 16;
+}
+
+INLINE float sum_of(f8 x) { return ((x[0] + x[1]) + (x[2] + x[3])) + ((x[4] + x[5]) + (x[6] + x[7])); }
+
+INLINE uint8_t packed(i8 is_set) {
+#ifdef __AVX2__
+  return __builtin_ia32_movmskps256((f8)is_set);
+#else
+  i8 x = is_set & LANE_BITS;
+  return x[0] | x[1] | x[2] | x[3] | x[4] | x[5] | x[6] | x[7];
+#endif
+}
+
+/* Vector number i of a message: `size` where the bit is set, else -size. */
+INLINE f8 unpacked(const uint32_t *message, int64_t i, float size) {
+  i8 is_negative = (LANE_BITS & (int32_t)((const uint8_t *)message)[i]) == 0;
+  return (f8)((is_negative & INT32_MIN) ^ (int32_t)(Word){.number = size}.bits);
+}
+
+static void to_message(const f8 *x, int64_t k, uint32_t *message) {
+  f8 sizes[4] = {{0}}, squares[4] = {{0}};
+  float first = x[0][0];
+  sizes[0][0] = -fabsf(first); /* leaves it out exactly, however large it is */
+  for (int64_t i = 0; i < k / 8; i += 4)
+    UNROLLED for (int j = 0; j < 4; j++) {
+      f8 v = x[i + j];
+      sizes[j] += (f8)((i8)v & INT32_MAX), squares[j] += v * v;
+      ((uint8_t *)message)[i + j] = packed(v >= 0);
+    }
+  float others = sum_of((sizes[0] + sizes[1]) + (sizes[2] + sizes[3]));
+  bool is_all = first * first > NEARLY_ALL * sum_of((squares[0] + squares[1]) + (squares[2] + squares[3]));
+  uint32_t scale = to_bfloat16(is_all ? others / (k - 1) : (others + fabsf(first)) / k);
+  message[k / 32] = scale << 16 | (is_all ? to_bfloat16(first) : first >= 0 ? scale : scale ^ 0x8000);
+}
+
+/* x += sign * the values of a message. */
+static void add_message(f8 *x, int64_t k, const uint32_t *message, float sign) {
+  float first = x[0][0] + sign * first_of(message, k), size = sign * scale_of(message, k);
+  for (int64_t i = 0; i < k / 8; i++) x[i] += unpacked(message, i, size);
+  x[0][0] = first;
+}
+
+/* The passes, each for one row ------------------------------------------------------------------------------------ */
+
+#define SCALAR(type, number) ((const type *)argument(call, number)->data)[worker]
+
+/* Where the k entries of this step begin in a row. */
+static int64_t start_of(int32_t count, int64_t k, int64_t size) { return (count & (size / k - 1)) * k; }
+
+static void encode_row(const Call *call, int64_t item) {
+  int64_t rows = dimension(result(call, 1), -2), size = dimension(result(call, 0), -1) / rows;
+  int64_t words = dimension(result(call, 1), -1), k = 32 * (words - 1), entries = dimension(argument(call, 1), -1);
+  int64_t worker = item / rows, offset = item % rows * size;
+  f8 *residual = (f8 *)result(call, 0)->data + item * size / 8;
+  uint32_t *message = (uint32_t *)result(call, 1)->data + item * words;
+  if (!SCALAR(bool, 5)) {
+    memset(message, 0, 4 * words);
+    return;
+  }
+  ROW(x);
+  const f8 *g = (const f8 *)((const float *)argument(call, 1)->data + worker * entries + offset);
+  if (entries - offset < size) g = memcpy(memset(x, 0, 4 * size), g, 4 * (entries - offset));
+  float factor = SCALAR(float, 2), decay = SCALAR(float, 3), norm = 1 / sqrtf(size);
+  for (int64_t i = 0; i < size / 8; i++) {
+    __builtin_prefetch(residual + i, 1, 2);
+    x[i] = within(factor * g[i]);
+  }
+  between(x, size / 8);
+  for (int64_t i = 0; i < size / 8; i++) residual[i] = decay * residual[i] + norm * x[i];
+  f8 *sent = residual + start_of(SCALAR(int32_t, 4), k, size) / 8;
+  to_message(sent, k, message);
+  add_message(sent, k, message, -1);
+}
+
+static void combine_row(const Call *call, int64_t item) {
+  int64_t rows = dimension(result(call, 0), -2), size = dimension(result(call, 0), -1), worker = item / rows;
+  int64_t words = dimension(result(call, 1), -1), k = 32 * (words - 1), senders = dimension(argument(call, 1), -3);
+  f8 *m = (f8 *)result(call, 0)->data + (item * size + start_of(SCALAR(int32_t, 4), k, size)) / 8;
+  uint32_t *message = (uint32_t *)result(call, 1)->data + item * words;
+  if (!SCALAR(bool, 5)) {
+    memset(message, 0, 4 * words);
+    return;
+  }
+  ROW(x);
+  memset(x, 0, 4 * k);
+  const uint32_t *received = (const uint32_t *)argument(call, 1)->data + (worker * senders * rows + item % rows) * words;
+  for (int64_t sender = 0; sender < senders; sender++) add_message(x, k, received + sender * rows * words, 1);
+  float decay = SCALAR(float, 2), momentum = SCALAR(float, 3), share = 1.0f / senders;
+  for (int64_t i = 0; i < k / 8; i++) {
+    f8 mean = share * x[i];
+    m[i] = decay * m[i] + mean;
+    x[i] = mean + momentum * m[i];
+  }
+  to_message(x, k, message);
+}
+
+static void decode_row(const Call *call, int64_t item) {
+  int64_t rows = dimension(result(call, 0), -2), size = dimension(result(call, 0), -1), worker = item / rows;
+  int64_t words = dimension(argument(call, 0), -1), k = 32 * (words - 1);
+  const uint32_t *message = (const uint32_t *)argument(call, 0)->data + item * words;
+  int8_t *restrict signs = (int8_t *)result(call, 0)->data + item * size;
+  float scale = scale_of(message, k), first = first_of(message, k), unit = scale > 0;
+  ROW(x);
+  f8 head = unpacked(message, 0, unit);
+  head[0] = fabsf(first) > scale ? first / fmaxf(scale, FLT_MIN) : (first > 0) - (first < 0);
+  x[0] = within(head);
+  for (int64_t i = 1; i < k / 8; i++) x[i] = within(unpacked(message, i, unit));
+  between(x, k / 8);
+  const float *sums = (const float *)x;
+  for (int64_t i = 0; i < k; i++) signs[i] = (sums[i] > 0) - (sums[i] < 0);
+  /* H of a row with one block of k entries is H of that block, repeated with the signs of a row of the smaller H. */
+  int64_t start = start_of(SCALAR(int32_t, 1), k, size);
+  for (int64_t block = k; block < size; block += k) {
+    int8_t sign = __builtin_parityll(block & start) ? -1 : 1;
+    for (int64_t i = 0; i < k; i++) signs[block + i] = sign * signs[i];
+  }
+}
+
+/* Stops looking as soon as a flag is set, so of a usual gradient it reads one row and one column. */
+static void flag_matrix(const Call *call, int64_t item) {
+  int64_t rows = dimension(argument(call, 0), -2), columns = dimension(argument(call, 0), -1);
+  const float *x = (const float *)argument(call, 0)->data + item * rows * columns;
+  uint8_t *restrict of_row = (uint8_t *)result(call, 0)->data + item * rows;
+  uint8_t *restrict of_column = memset((uint8_t *)result(call, 1)->data + item * columns, 0, columns);
+  int64_t low = 0, high = columns; /* all columns outside are flagged */
+  for (int64_t row = 0; row < rows; row++, x += columns) {
+    int any = x[0] != 0;
+    if (!any)
+      for (int64_t i = 0; i < columns; i++) any |= x[i] != 0;
+    of_row[row] = any;
+    if (!any) continue;
+    for (int64_t i = low; i < high; i++) of_column[i] |= x[i] != 0;
+    while (low < high && of_column[low]) low++;
+    while (low < high && of_column[high - 1]) high--;
+  }
+}
+
+#define FOR_EACH_ROW(name, work) HANDLER(name, work, count_before(result(call, 0), -1), dimension(result(call, 0), -1))
+
+HANDLER(one_bit_encode, encode_row, count_before(result(call, 1), -1),
+        dimension(result(call, 0), -1) / dimension(result(call, 1), -2))
+FOR_EACH_ROW(one_bit_combine, combine_row)
+FOR_EACH_ROW(one_bit_decode, decode_row)
+FOR_EACH_ROW(one_bit_flags, flag_matrix)
