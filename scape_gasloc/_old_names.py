@@ -38,6 +38,7 @@ _NEW_PATHS["training.mixture"] = "scape_gasloc.data._mixture"
 
 # New path -> names that lie elsewhere now, and where.
 _ELSEWHERE = {
+    "scape_gasloc.commands.pretrain": {"prepare_devices": "scape_gasloc.train.mesh"},
     "scape_gasloc.train.mesh": {"Config": "scape_gasloc.config", "division_of": "scape_gasloc.config"},
     "scape_gasloc.train.method": {"TYPE_CHECKING": "typing"},
     "scape_gasloc.train.preflight": {

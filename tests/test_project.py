@@ -64,6 +64,10 @@ def commands_of(page: Path) -> list[str]:
 def program_of(words: list[str]) -> Path:
     """The file that does what `python WORDS` asks for."""
     file = ROOT / (words[1].replace(".", "/") + ".py" if words[0] == "-m" else words[0])
+    if file.is_file() and (
+        stub := re.search(r'earlier_name\(__name__, "(.+)"\)', file.read_text(encoding="utf-8"))
+    ):
+        return program_of(["-m", stub[1]])
     return ROOT / "scape_gasloc" / "commands" / file.name if file.stem in NAMES else file
 
 

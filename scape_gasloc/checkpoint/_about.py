@@ -15,6 +15,7 @@ import jax
 
 from scape_gasloc.config import Config
 
+CPU_DEVICES = "virtual devices"
 _PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 
 
@@ -29,6 +30,7 @@ def about(config: Config) -> dict[str, Any]:
         "commit": _commit(),
         "versions": {"Python": platform.python_version()} | {name: _version(name) for name in _PACKAGES},
         "machine": f"{platform.platform()}, {devices}",
+        **({CPU_DEVICES: jax.device_count()} if device.platform == "cpu" else {}),
         "model": config.model.build().to_dict(),
     }
 

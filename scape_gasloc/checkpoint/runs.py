@@ -19,7 +19,7 @@ except ImportError:  # Windows
 from scape_gasloc._files import ABOUT, expand, replace_atomically
 from scape_gasloc._here import here
 from scape_gasloc.checkpoint import _run_data
-from scape_gasloc.checkpoint._about import about
+from scape_gasloc.checkpoint._about import CPU_DEVICES, about
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
 from scape_gasloc.config import Config, _stored_settings, to_dict, update
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
@@ -72,6 +72,14 @@ def save_config(config: Config, folder: Path) -> None:
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
     with replace_atomically(path) as file:
         file.write((json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
+
+
+def cpu_devices(folder: Path) -> int | None:
+    """The number of virtual devices that a run had; None if it ran on others, or does not say."""
+    try:
+        return max(1, int(json.loads((folder / CONFIG_FILE).read_bytes())[ABOUT][CPU_DEVICES]))
+    except (ValueError, KeyError, TypeError):
+        return None
 
 
 def _numbered(name: str) -> Path:

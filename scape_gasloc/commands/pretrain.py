@@ -45,6 +45,7 @@ from rich.table import Table
 from scape_gasloc import config as settings
 from scape_gasloc._files import expand
 from scape_gasloc._here import here
+from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands._command import print_anywhere, program
 from scape_gasloc.config.presets import PRESETS
@@ -55,11 +56,12 @@ from scape_gasloc.distributed._processes import from_first, is_first, require_sa
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
 from scape_gasloc.report import REPORT_FILE, summary_rows
-from scape_gasloc.train import NOT_WRITTEN, Outcome, build, prepare_for, train
+from scape_gasloc.train import NOT_WRITTEN, Outcome, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
+__getattr__ = elsewhere(__name__)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -72,7 +74,7 @@ def main(arguments: list[str] | None = None) -> int:
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if processes > 1 and sys.stdout is not None:
             _keep_output_to_python()
-        prepare_for(config, processes)
+        prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
         require_same_devices()
         if processes > 1:
             compile_once(PROGRAMS)
@@ -81,6 +83,7 @@ def main(arguments: list[str] | None = None) -> int:
         setup = build(config)
         connect(setup, peers())
         require_same("the token files", f"{setup.data.train.checksum} {setup.data.validation.checksum}")
+        preflight.agree_on_kernels(config)
         folder = resumed or Path(from_first(lambda: str(runs.new_folder(config))))
         outcome = train(setup, folder, resume=resumed is not None)
     except (ValueError, OSError) as error:

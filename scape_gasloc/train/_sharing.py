@@ -17,8 +17,12 @@ from scape_gasloc.train.mesh import TooFewDevices, left_out, prepare_devices
 _FEW_ACTIVATIONS = 2**26  # roughly, values of all workers together: 256 MiB
 
 
-def prepare_for(config: Config, processes: int = 1) -> None:
-    """`prepare_devices` for a run; call it before the first use of JAX. A CPU gets the virtual devices that are fastest."""
+def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = None) -> None:
+    """`prepare_devices` for a run; call it before the first use of JAX.
+
+    cpu_devices: the virtual devices of a run that goes on, which then rounds as before on a machine with other cores. By
+      default a CPU gets as many as are fastest.
+    """
     mesh = config.mesh
     if config.run.keep_heap and (mesh.platform == "cpu" or left_out() or not gpu_models()):
         keep_heap()
@@ -30,7 +34,7 @@ def prepare_for(config: Config, processes: int = 1) -> None:
         except TooFewDevices as error:
             raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
         return
-    _make_cpu_devices(_on_cpu(config, _cores()))
+    _make_cpu_devices(_on_cpu(config, cpu_devices or _cores()))
     prepare_devices(1, mesh.platform)
 
 

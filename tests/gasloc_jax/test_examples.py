@@ -27,6 +27,6 @@ def test_examples(name):
 
 def test_every_public_function_has_an_example():
     public = {name for name in gasloc_jax.__all__ if name[0].islower()} - {"layers_are_stacked"}
-    with_example = {test.name.split(".")[-1] for name in MODULES for test in examples_of(name)}
+    with_example = {name for name in public if ">>>" in getattr(gasloc_jax, name).__doc__}
     # Two take nothing and say all in a line.
     assert public - with_example == {"complete", "exponential", "make_payload", "ring"}

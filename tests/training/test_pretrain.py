@@ -169,7 +169,16 @@ def test_large_model_in_a_process_of_its_own(tmp_path):
         (["--resume", "nowhere", "--config", "demo"], "leave --config out"),
         (["--config", "tiny", "--config-file", "absent.json"], "no settings file at absent.json"),
         (
-            ["--config", "tiny", "--mesh.data", "512", "--data.global_batch", "512"],
+            [
+                "--config",
+                "tiny",
+                "--mesh.data",
+                "512",
+                "--data.global_batch",
+                "512",
+                "--mesh.workers_per_device",
+                "1",
+            ],
             "needs 512 devices, this process has 8 (cpu). JAX had already started",
         ),
         (["--config", "tiny", "--data.source", "absent"], "absent must hold train.tokens"),

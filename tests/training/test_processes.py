@@ -19,7 +19,7 @@ from scape_gasloc.report import metrics
 from scape_gasloc.train.mesh import prepare_devices
 from tests.helpers import long
 from tests.training.rounds_process import BOUNDS, PROCESSES, STEPS, settings_of
-from tests.training.runs_for_tests import ROOT, environment, options
+from tests.training.runs_for_tests import ROOT, environment, options, tiny
 
 LENGTH, WINDOWS = 32, 11  # five batches of two sequences an epoch: it ends in every other round of three
 
@@ -170,3 +170,19 @@ def test_no_group(corpus):
     )
     with pytest.raises(ValueError, match=r"mesh.worker must be divisible by the processes, 2, got 3\. Use 4"):
         prepare_devices(1, "cpu", islands=3, processes=2)
+
+
+@long
+def test_onebit_trains_where_one_machine_lacks_its_kernels(corpus, tmp_path):
+    config = tiny(
+        corpus,
+        optimizer__name="onebit",
+        optimizer__density=1.0,
+        mesh__data=2,
+        data__length=LENGTH,
+        data__global_batch=2,
+        run__compare_every=5,
+    )
+    command, (first, second) = ["scape_gasloc", "train", *options(config)], group()
+    ended = together(command, command, variables=(first, second | {"SCAPE_NATIVE": "0"}), cwd=tmp_path)
+    assert [code for code, _, _ in ended] == [0, 0], ended

@@ -459,7 +459,9 @@ def test_more_islands_than_devices(corpus):
     with pytest.raises(
         ValueError, match=r"mesh.worker x mesh.data = 8 x 2 needs 16 devices, this process has 8"
     ):
-        build(in_rounds(corpus, mesh__worker=8, mesh__data=2, data__global_batch=16))
+        build(
+            in_rounds(corpus, mesh__worker=8, mesh__data=2, data__global_batch=16, mesh__workers_per_device=1)
+        )
 
 
 @long
@@ -473,7 +475,7 @@ def test_demo_shrunk(corpus, tmp_path):
         "--config", "gasloc-demo", *(str(x) for k, v in flags.items() for x in (f"--{k}", v)), cwd=tmp_path
     )
     assert ended.returncode == 0, ended.stderr
-    assert "8 islands of 1 x cpu" in ended.stdout and "step 30/30" in ended.stdout
+    assert "8 islands of 1" in ended.stdout and "step 30/30" in ended.stdout
     folder = tmp_path / "runs" / "gasloc-demo-1"
     losses = [r["validation_loss"] for r in metrics.read(folder) if "validation_loss" in r]
     assert len(losses) == 2 and losses[1] < losses[0] and (folder / "report.html").is_file()

@@ -25,7 +25,7 @@ METHODS = {
     "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
     "scape in islands": ROUNDS | {"mesh.data": 2},
 }
-OF_THE_MACHINE = {"secs", "tokens_per_sec", "memory_bytes"}
+OF_THE_MACHINE = {"secs", "tokens_per_sec", "memory_bytes", "local_secs", "exchange_secs"}
 
 
 @pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[1:]))
