@@ -9,9 +9,7 @@ def any_nonfinite(leaves: list[jax.Array]) -> jax.Array:
 
     Reads each leaf once: a sum of squares is the fastest reduction that NaN and infinity cannot pass unseen.
     """
-    total = sum(
-        (jnp.sum(jnp.square(x.astype(jnp.float32).reshape(-1))) for x in leaves), jnp.zeros((), jnp.float32)
-    )
+    total = sum((jnp.sum(jnp.square(x.astype(jnp.float32))) for x in leaves), jnp.zeros((), jnp.float32))
     return flag_of_squares(total)
 
 
