@@ -49,12 +49,12 @@ class LinkClock:
         self._round = -(-step // outer.steps_per_round)
         self._now = np.full(workers, totals.setdefault(SIMULATED, 0.0))
         self._step_secs: collections.deque[float] = collections.deque(maxlen=_RECENT)
-        self._waiting: list[tuple[np.ndarray, float]] = []  # for the first measurement
+        self._waiting: list[tuple[np.ndarray, float]] = []  # for the first measurements
 
     def add(
         self, local_steps: int | Sequence[int], sent_bytes: float, secs: float | None
     ) -> dict[str, float]:
-        """Advances by a step or round, and returns figures for its line of metrics; none until one was timed.
+        """Advances by a step or round, and returns figures for its line of metrics; none until enough were timed.
 
         Args:
           local_steps: of all workers, or of each.
@@ -65,7 +65,8 @@ class LinkClock:
         self._waiting.append((steps, sent_bytes))
         if secs is not None:
             self._step_secs.append(secs / (steps.mean() * self._sharing))
-        if not (self._given_secs or self._step_secs):
+        # The second step may wait for the program of the final density; a round has one program.
+        if not self._given_secs and len(self._step_secs) < (3 if self._outer.name == "none" else 1):
             return {}
         step_secs = self._given_secs or statistics.median(self._step_secs)
         while self._waiting:

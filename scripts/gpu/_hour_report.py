@@ -5,7 +5,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from scape_gasloc.report.progress import amount, duration, quantity
+from scape_gasloc.report.progress import amount, quantity
 from scripts.gpu._hour_plan import METHODS
 from scripts.gpu._report import table
 
@@ -59,7 +59,7 @@ def text(result: dict[str, Any]) -> str:
                 method, f"{first['rate']:g}", len({run["rate"] for run in runs}), len(best),
                 _mean_and_range([run["loss"] for run in best.values()], ".3f"),
                 "" if method == "adamw" else _mean_and_range(gaps, "+.3f"),
-                amount(first["bytes_sent"]), duration(first["simulated_secs"]), quantity(first["tokens_per_sec"]),
+                amount(first["bytes_sent"]), f"{first['simulated_secs']:,.1f} s", quantity(first["tokens_per_sec"]),
             ])  # fmt: skip
         parts.append(
             table(f"{title}; nats per byte, links of {result['task']['bandwidth']}", _COLUMNS, lines)

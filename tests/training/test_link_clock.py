@@ -43,7 +43,7 @@ def test_measured_time_is_shared_by_the_workers_of_a_device_and_leaves_out_compi
     totals = {SIMULATED: 100.0}
     measuring = clock({"link.step_secs": 0.0}, totals)
     assert measuring.add(1, MB, None) == {}
-    for secs in (2.0, 2.0, 60.0, 2.0):
+    for secs in (60.0, 2.0, 2.0, 2.0):
         measuring.add(1, MB, secs)
     assert totals[SIMULATED] == pytest.approx(100 + 5 * (0.5 + 1))
 
