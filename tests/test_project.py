@@ -74,7 +74,7 @@ def program_of(words: list[str]) -> Path:
 def defines_option(program: Path, option: str) -> bool:
     """Whether the program has such a flag or a field of settings, or a module has from which it takes its settings."""
     text = program.read_text(encoding="utf-8")
-    field = rf"^    {option.replace('-', '_')}: "
+    field = rf"^    (no_)?{option.removeprefix('no-').replace('-', '_')}: "
     if f'"--{option}"' in text or re.search(field, text, re.MULTILINE):
         return True
     imports = re.findall(r"^from ((?:scripts|scape_gasloc)[\w.]*) import (\([^)]*\)|.+)", text, re.MULTILINE)

@@ -85,6 +85,22 @@ def convergence_table(result: dict[str, Any]) -> str:
     return convergence.table(result["methods"]).rstrip()
 
 
+def update_table(result: dict[str, Any]) -> str:
+    """Shows the time of each optimizer's update, relative to AdamW with clipping."""
+    lines = ["| method | ratio | in the optax form | ms | floor, ms |", "|---|---|---|---|---|"]
+    ratios = {
+        name: "{1:.2f} ({0:.2f} .. {2:.2f})".format(*r["ratio_to_clipped"])
+        for name, r in result["methods"].items()
+    }
+    for name, r in result["methods"].items():
+        if "," not in name:
+            other = ratios.get(f"{name}, optax form", "")
+            lines.append(
+                f"| {name} | {ratios[name]} | {other} | {r['median_ms']:.0f} | {r['floor_ms']:.0f} |"
+            )
+    return "\n".join(lines)
+
+
 def sharing_table(result: dict[str, Any]) -> str:
     """Shows how many times as fast each form is as the first, and the time of that."""
     own, *shared = next(iter(result["methods"].values()))
@@ -106,6 +122,7 @@ def shared_memory_table(reports: Any) -> str:
 
 TABLES: dict[str, tuple[pathlib.Path, Callable[[dict[str, Any]], str]]] = {
     "comm": (RESULTS / "comm" / "comm.json", comm_table),
+    "update": (RESULTS / "bench_step.json", update_table),
     "sharing": (RESULTS / "sharing.json", sharing_table),
     "shared memory": (RESULTS / "shared_memory.json", shared_memory_table),
     "straggler": (RESULTS / "straggler" / "straggler.json", straggler_table),
