@@ -19,7 +19,7 @@ from pallas_kernels.workers.axis import alike
 from pallas_kernels.workers.host_memory import HOST
 from pallas_kernels.workers.model import Rest
 from pallas_kernels.workers.replica import is_spec
-from pallas_kernels.workers.shared_mesh import SharedMesh
+from pallas_kernels.workers.shared_mesh import SharedMesh, result_sharding
 from pallas_kernels.workers.state import own_keys
 
 
@@ -40,7 +40,7 @@ class Programs:
         init, specs = self._init(params, rest)
 
         def place(spec: PartitionSpec, part: Any) -> Any:
-            sharding = self._layout.sharding(spec)
+            sharding = result_sharding(self._layout.mesh, spec)
             return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), part)
 
         def wait(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:

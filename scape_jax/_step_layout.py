@@ -14,7 +14,7 @@ from pallas_kernels.workers import replica as replicas
 from pallas_kernels.workers.host_memory import HOST
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import Parts, Replica, axes_in, is_spec, make_replica
-from pallas_kernels.workers.shared_mesh import Workers, devices_of, for_tracing
+from pallas_kernels.workers.shared_mesh import Workers, devices_of, for_tracing, result_sharding
 from pallas_kernels.workers.start import placed
 from pallas_kernels.workers.trees import kind_of
 from scape_jax._exchange import communicating_states
@@ -168,7 +168,7 @@ class StepLayout:
         """Shardings of the optimizer state between steps."""
 
         def sharding_of(spec: PartitionSpec, on_host: bool) -> NamedSharding:
-            sharding = NamedSharding(self.mesh, spec)
+            sharding = result_sharding(self.workers, spec)
             return sharding.with_memory_kind(HOST) if on_host else sharding
 
         return jax.tree.map(sharding_of, self.state.specs, self.on_host, is_leaf=is_spec)

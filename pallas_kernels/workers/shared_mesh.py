@@ -12,7 +12,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import AbstractMesh, AxisType, Mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
 
 @dataclasses.dataclass(frozen=True)
@@ -117,6 +117,12 @@ def as_workers(mesh: Workers | int, axis_name: Any) -> Workers:
 def devices_of(workers: Workers) -> Mesh:
     """The mesh on which the workers' arrays lie."""
     return workers.mesh if isinstance(workers, SharedMesh) else workers
+
+
+def result_sharding(workers: Workers, spec: PartitionSpec) -> NamedSharding:
+    """The sharding of a result as JAX spells it, without axes on one device; another spelling is compiled again."""
+    is_one = isinstance(workers, SharedMesh) and workers.mesh.size == 1
+    return NamedSharding(devices_of(workers), PartitionSpec() if is_one else spec)
 
 
 def for_tracing(workers: Workers) -> Mesh | AbstractMesh:

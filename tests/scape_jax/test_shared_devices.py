@@ -100,6 +100,15 @@ def test_the_mesh_of_the_devices_may_be_set():
     assert_close(found, records("adamw", make_mesh(W)), "params")
 
 
+def test_a_restored_state_takes_the_program_of_a_new_one():
+    step = scape_jax.make_train_step(linear_loss, METHODS["onebit"](axis_name="data"), shared())
+    params, (batch,) = step.place(make_params(shapes=SHAPES)), make_batches(W, 1, shapes=SHAPES)
+    new, restored = (
+        step.lower(params, make(params), batch).as_text() for make in (step.init, step.abstract_state)
+    )
+    assert new == restored
+
+
 def test_activations_and_parameters_are_held_once():
     params, rows = {"w": jnp.ones((16, 16))}, 4096
 
