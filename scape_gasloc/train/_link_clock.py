@@ -54,7 +54,7 @@ class LinkClock:
     def add(
         self, local_steps: int | Sequence[int], sent_bytes: float, secs: float | None
     ) -> dict[str, float]:
-        """Advances by a step or round, and returns figures for its line of metrics; none until enough were timed.
+        """Advances by a step or round, and returns figures for its line of metrics.
 
         Args:
           local_steps: of all workers, or of each.
@@ -65,13 +65,16 @@ class LinkClock:
         self._waiting.append((steps, sent_bytes))
         if secs is not None:
             self._step_secs.append(secs / (steps.mean() * self._sharing))
-        # The second step may wait for the program of the final density; a round has one program.
-        if not self._given_secs and len(self._step_secs) < (3 if self._outer.name == "none" else 1):
-            return {}
-        step_secs = self._given_secs or statistics.median(self._step_secs)
-        while self._waiting:
-            self._advance(*self._waiting.pop(0), step_secs)
+        step_secs = self._given_secs or statistics.median_low(self._step_secs or [0.0])
+        before = self._now, self._round
+        for waiting in self._waiting:
+            self._advance(*waiting, step_secs)
         self._totals[SIMULATED] = float(self._now.max())
+        # The second step may wait for a second program, so the first ones are counted again until three are timed.
+        if self._given_secs or len(self._step_secs) >= 3:
+            self._waiting.clear()
+        else:
+            self._now, self._round = before
         return {SIMULATED: self._totals[SIMULATED]}
 
     def _advance(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:

@@ -42,7 +42,7 @@ def test_gossip_waits_for_peers_only():
 def test_measured_time_is_shared_by_the_workers_of_a_device_and_leaves_out_compilations():
     totals = {SIMULATED: 100.0}
     measuring = clock({"link.step_secs": 0.0}, totals)
-    assert measuring.add(1, MB, None) == {}
+    assert measuring.add(1, MB, None) == pytest.approx({SIMULATED: 101})  # its bytes count at once
     for secs in (60.0, 2.0, 2.0, 2.0):
         measuring.add(1, MB, secs)
     assert totals[SIMULATED] == pytest.approx(100 + 5 * (0.5 + 1))
