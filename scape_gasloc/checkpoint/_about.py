@@ -26,7 +26,7 @@ def about(config: Config) -> dict[str, Any]:
         f" in {processes} processes" if processes > 1 else ""
     )
     return {
-        "command": shlex.join([Path(sys.argv[0]).name, *sys.argv[1:]]),
+        "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
         "commit": _commit(),
         "versions": {"Python": platform.python_version()} | {name: _version(name) for name in _PACKAGES},
         "machine": f"{platform.platform()}, {devices}",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import html
 import io
+import itertools
 import json
 import math
 import textwrap
@@ -221,7 +222,7 @@ def _has(run: RunResults, key: str) -> bool:
 def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]]) -> None:
     """Draws workers by steps, with colours from 0 up. A column ends at the step at which it was logged."""
     edges = [steps[0] - (steps[1] - steps[0] if len(steps) > 1 else 1), *steps]
-    rows = np.transpose(lists)
+    rows = np.array(list(itertools.zip_longest(*lists, fillvalue=np.nan)))  # a resume may change the workers
     drawn = axes.pcolormesh(edges, np.arange(len(rows) + 1) - 0.5, rows, vmin=0, rasterized=len(steps) > 200)
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.set_ylabel("worker")

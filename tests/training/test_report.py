@@ -11,7 +11,7 @@ from scape_gasloc import config as settings
 from scape_gasloc import report
 from scape_gasloc.commands import compare as command
 from scape_gasloc.commands import pretrain
-from scape_gasloc.report import compare
+from scape_gasloc.report import _report, compare
 from scape_gasloc.report.metrics import MetricsWriter
 from scape_gasloc.train import Outcome
 
@@ -207,3 +207,9 @@ def test_compare_refuses_clearly(tmp_path, capsys):
     assert "must hold config.json" in capsys.readouterr().err
     assert command.main([str(make_run(tmp_path / "a")), "--out", "picture.jpg"]) == 2
     assert "--out must end in .png" in capsys.readouterr().err
+
+
+def test_workers_may_become_fewer(tmp_path):
+    records = [{"step": 4, "local_steps": [4, 4, 1]}, {"step": 8, "local_steps": [4, 2]}]
+    figure = _report.run_figure(_report.RunResults(tmp_path, {}, records, {}))
+    assert figure.axes[0].collections[0].get_array().tolist() == [[4, 4], [4, 2], [1, None]]
