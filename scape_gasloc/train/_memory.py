@@ -211,6 +211,8 @@ def what_fits(config: Config, available: float) -> dict[str, Any] | None:
     batch, devices = config.data.global_batch, devices_here(config)
     # With a list of steps or links for each worker, these have to stay as many.
     alike = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
+    # Fewer workers leave the load of a device as it is if that is set.
+    alike &= not 1 < config.mesh.workers_per_device < config.mesh.workers
     name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
     counts = [dotted(config)[name]]
     # Fewer workers help only where they share the memory.

@@ -224,7 +224,10 @@ def spend(settings: Settings, device: dict[str, Any], result: dict[str, Any], un
         result["runs"][trial.name] = run
         save(path, result)
         print(f"  {run.get('error') or 'validation loss ' + str(run['loss'])}", flush=True)
-        shutil.rmtree(work / trial.name, ignore_errors=True)  # a checkpoint of eight workers takes gigabytes
+        if "error" not in run:
+            shutil.rmtree(
+                work / trial.name, ignore_errors=True
+            )  # a checkpoint of eight workers takes gigabytes
     return True
 
 
@@ -239,6 +242,10 @@ def main(settings: Settings) -> int:
     parse_bandwidth(settings.bandwidth)
     until, out = time.monotonic() + 60 * settings.minutes, settings.out
     (out / "work").mkdir(parents=True, exist_ok=True)
+    if "XLA_PYTHON_CLIENT_MEM_FRACTION" not in os.environ:
+        _ENVIRONMENT["XLA_CLIENT_MEM_FRACTION"] = os.environ.get(
+            "XLA_CLIENT_MEM_FRACTION", "0.9"
+        )  # of the card
     device, call = find_device(), surroundings()
     jax.config.update(
         "jax_platforms", "cpu"
@@ -267,7 +274,7 @@ def show(result: dict[str, Any], out: Path, is_done: bool) -> None:
     if result["kernels"]:
         print(f"\nkernels, {result['kernels']['verdict']}")
     print(f"results: {', '.join(map(str, files))}")
-    print("All runs are done." if is_done else "The same command goes on from here.")
+    print("All runs were tried." if is_done else "The same command goes on from here.")
 
 
 if __name__ == "__main__":
