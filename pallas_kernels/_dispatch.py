@@ -48,6 +48,7 @@ def run(
     implementation: str | None = None,
     unsupported: str | None = None,
     interpret: bool = False,
+    plain_if_divided: bool = False,
 ) -> Any:
     """Runs reference(*args), or a kernel that computes the same.
 
@@ -62,6 +63,8 @@ def run(
       unsupported: why no kernel supports this call, None if one does. If no kernel was named, the reference runs instead,
         and a warning is logged once for each operation and reason, when the program is lowered for CUDA.
       interpret: run the named kernel by its language's interpreter, on CPU. Slow; for tests.
+      plain_if_divided: if no kernel was named, and only the lowering finds that XLA divides the arrays over devices, run the
+        reference instead of raising an error.
 
     Raises:
       ValueError: `implementation` is none of the above, or `interpret` comes without a named kernel.
@@ -79,6 +82,8 @@ def run(
         best = next((kernel for name, kernel in kernels.items() if missing(name) is None), None)
         if unsupported is None and best is not None:
             by_kernel = lambda x, *rest: best(_note(x, op=op, reason="", before="open kernel"), *rest)  # noqa: E731
+            if plain_if_divided:
+                by_kernel = lambda *args: lax.cond(_divided_p.bind(), reference, best, *args)  # noqa: E731
             return lax.platform_dependent(*args, cuda=by_kernel, default=reference)
         unsupported = unsupported or "; ".join(filter(None, map(missing, kernels)))
         return reference(_note(args[0], op=op, reason=unsupported, before="reference"), *args[1:])
@@ -149,6 +154,13 @@ def _divided(ctx: Any) -> bool:
     if mesh is None:
         return (getattr(where, "num_devices", None) or 1) > 1
     return mesh.size > 1 and not set(mesh.axis_names) <= set(where.manual_axes)
+
+
+# `_divided` as a constant of the program, so that XLA keeps one branch of a choice.
+_divided_p = Primitive("pallas_kernels_divided")
+_divided_p.def_abstract_eval(lambda: jax.core.ShapedArray((), bool))
+_divided_p.def_impl(lambda: True)  # without jit no lowering knows the devices
+mlir.register_lowering(_divided_p, lambda ctx: [mlir.ir_constant(_divided(ctx))])
 
 
 def _lower_elsewhere(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
