@@ -160,7 +160,7 @@ def _divided(ctx: Any) -> bool:
 _divided_p = Primitive("pallas_kernels_divided")
 _divided_p.def_abstract_eval(lambda: jax.core.ShapedArray((), bool))
 _divided_p.def_impl(lambda: True)  # without jit no lowering knows the devices
-mlir.register_lowering(_divided_p, lambda ctx: [mlir.ir_constant(_divided(ctx))])
+mlir.register_lowering(_divided_p, lambda ctx: mlir.lower_fun(lambda: [_divided(ctx)])(ctx))
 
 
 def _lower_elsewhere(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:

@@ -50,7 +50,7 @@ def call(
       The outputs, flat; those in `into` as long as the array that they replace.
     """
     into = into or {}
-    arrays = _equally_varying([jnp.ravel(x) for x in (*operands, *into.values())])
+    arrays = equally_varying([jnp.ravel(x) for x in (*operands, *into.values())])
     shapes = [into[i].size if i in into else size for i, (size, _) in enumerate(outputs)]
     kind = jax.typeof(arrays[0]).manual_axis_type
     out_shape = [
@@ -77,7 +77,7 @@ def warps(block: int, entries_a_thread: int) -> int:
     return max(block // (32 * entries_a_thread), 1)
 
 
-def _equally_varying(arrays: list[jax.Array]) -> list[jax.Array]:
+def equally_varying(arrays: list[jax.Array]) -> list[jax.Array]:
     """For shard_map's check_vma: types all arrays as varying as the outputs, which depend on all of them."""
     axes = frozenset().union(*(jax.typeof(x).manual_axis_type.varying for x in arrays))
 

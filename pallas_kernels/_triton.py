@@ -48,6 +48,27 @@ def twin(op: str, function: str) -> Callable[..., Any]:
     return run
 
 
+def stacked(function: Callable[..., list[jax.Array]]) -> Callable[..., list[jax.Array]]:
+    """From a function of the stacked arrays of several workers, that of one worker. Under `vmap` it is still one call.
+
+    Both return flat arrays.
+    """
+
+    @functools.wraps(function)
+    def of_one(*arrays: jax.Array, **options: Any) -> list[jax.Array]:
+        of_all = jax.custom_batching.custom_vmap(lambda *stacks: function(*stacks, **options))
+
+        @of_all.def_vmap
+        def of_more(size: int, batched: list[bool], *stacks: jax.Array) -> tuple[list[jax.Array], list[bool]]:
+            whole = [x if own else lax.broadcast(x, (size,)) for x, own in zip(stacks, batched, strict=True)]
+            results = of_all(*(lax.collapse(x, 0, 2) for x in whole))
+            return [x.reshape(size, -1) for x in results], [True] * len(results)
+
+        return of_all(*(x[None] for x in arrays))
+
+    return of_one
+
+
 @functools.cache
 def missing() -> str | None:
     """Why no twin can be compiled here; imports Triton and jax-triton."""

@@ -47,18 +47,27 @@ def interpret(
 
 @functools.cache
 def _mend() -> None:
-    """Triton 3.9's interpreter truncates a float32 to a bfloat16; a GPU rounds to the nearest."""
+    """Triton 3.9's interpreter truncates a float32 to a bfloat16; a GPU rounds to the nearest.
+
+    It also multiplies matrices of bfloat16 as the integers that hold their bits.
+    """
     from triton.runtime import interpreter
 
     builder = interpreter.interpreter_builder
-    cut = builder.create_fp_trunc
+    cut, dot = builder.create_fp_trunc, builder.create_dot
 
     def truncate(x: Any, to: Any) -> Any:
         if (x.dtype.scalar.name, to.scalar.name) == ("fp32", "bf16"):
             return interpreter.TensorHandle(x.data.astype(jnp.bfloat16).view(np.uint16), to.scalar)
         return cut(x, to)
 
-    builder.create_fp_trunc = truncate
+    def multiply(a: Any, b: Any, total: Any, *options: Any) -> Any:
+        if a.dtype.scalar.name == "bf16":
+            wide = [x.data.view(jnp.bfloat16).astype(np.float32) for x in (a, b)]
+            a, b = (interpreter.TensorHandle(x, total.dtype.scalar) for x in wide)
+        return dot(a, b, total, *options)
+
+    builder.create_fp_trunc, builder.create_dot = truncate, multiply
 
 
 def _unwritten(shape: jax.ShapeDtypeStruct) -> np.ndarray:

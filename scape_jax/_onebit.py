@@ -23,6 +23,7 @@ in DRIVE, would spread such a row, too, but cost much in training (docs/research
 `plain.onebit_step` is the same in a few lines of readable JAX.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -33,8 +34,9 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from pallas_kernels import one_bit, touched
+from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
+from pallas_kernels.workers.finite import any_nonfinite
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
 from scape_jax._checks import check_hyperparameters, check_number
@@ -42,6 +44,8 @@ from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._onebit_exchange import BitExchange
 from scape_jax._onebit_layout import REVISION, layouts_in_bits, rows_of_owner, turn_levels
+from scape_jax._onebit_passes import check_implementation, passes_of
+from scape_jax._options import Implementation
 from scape_jax._worker_types import AxisName, equal_on_workers, own_on_workers
 
 MOMENTUM = 0.3
@@ -87,6 +91,7 @@ def scale_by_onebit(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
     revision: int = REVISION,
+    implementation: Implementation = None,
 ) -> optax.GradientTransformationExtraArgs:
     """The bare rule of `onebit`: no learning rate, no decay."""
     row = BLOCK_SIZE if block_size is None else block_size
@@ -98,8 +103,9 @@ def scale_by_onebit(
         raise ValueError(
             f"revision must be 1 or 2, got {revision!r}. Leave it out unless the first release began the run."
         )
+    check_implementation(implementation, row, revision)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    in_bits = BitExchange(row, b1, momentum, revision, axis_name)
+    in_bits = BitExchange(row, b1, momentum, axis_name)
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
 
     def init(params):
@@ -125,15 +131,26 @@ def scale_by_onebit(
             return lax.switch(levels.index_after(count), branches)
         return branches[levels.last if level is None else level]()
 
-    def steps_in_bits(grads, factor, layouts, residuals, m, level, count, ok):
+    def surveyed(passes, gradients, sparse_leaves):
+        """(gradients for `Exchange.clip_own`, which needs only the norms of leaves that travel in bits; their flags)."""
+        found = {i: passes.survey(gradients.leaves[i]) for i in sparse_leaves}
+        float32 = [found[i][0] if i in found else g for i, g in enumerate(gradients.float32)]
+        control = gradients.control
+        if not exchange.skip_nonfinite:  # else the norm skips the step
+            control = control._replace(nonfinite=jnp.maximum(control.nonfinite, any_nonfinite(float32)))
+        return dataclasses.replace(gradients, float32=float32, control=control), [
+            x for _, x in found.values()
+        ]
+
+    def steps_in_bits(passes, grads, flags, factor, layouts, residuals, m, level, count, ok):
         """((new residuals, new momentum), steps of size 1) of the leaves that travel in bits."""
         rows = [x.reshape(-1, row) for x in residuals]
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
         moves = jnp.zeros((num_workers, 0), jnp.uint32)
         if revision > 1:
-            moves = touched.to_words([one_bit.flags_of(g) for g in grads], num_workers)
+            moves = touched.to_words(flags, num_workers)
         left, m, moved, moves = send(
-            level, count, grads=grads, factor=factor, residuals=rows, m=m, moves=moves, ok=ok
+            level, count, passes=passes, grads=grads, factor=factor, residuals=rows, m=m, moves=moves, ok=ok
         )
         masks: list[Any] = touched.masks(moves, shapes) if revision > 1 else [True] * len(shapes)
         steps = []
@@ -143,10 +160,12 @@ def scale_by_onebit(
         return ([x.reshape(-1) for x in left], m), steps
 
     def update(updates, state, params=None, **extra_args):
-        gradients = exchange.gradients(updates, state, init, extra_args)
+        gradients = exchange.gradients(updates, state, init, {"nonfinite": jnp.float32(0)} | extra_args)
         layouts, treedef = layouts_in_bits(updates, row, dense)
         dense_leaves = [i for i, lay in enumerate(layouts) if not lay.sparse]
         sparse_leaves = [i for i, lay in enumerate(layouts) if lay.sparse]
+        passes = passes_of(implementation, row, revision, exchange)
+        gradients, flags = surveyed(passes, gradients, sparse_leaves)
         factor, means, stats, ok = exchange.clip_own(gradients, state.stats, dense_leaves)
         mean_of = dict(zip(dense_leaves, means, strict=True))
         steps, adam_state = adam.update(
@@ -159,10 +178,10 @@ def scale_by_onebit(
         residuals, m = own(([residuals[i] for i in sparse_leaves], state.momentum))
         new = residuals, m
         if sparse_leaves:
-            grads = exchange.for_residual([gradients.float32[i] for i in sparse_leaves])
+            grads, level = [gradients.leaves[i] for i in sparse_leaves], extra_args.get("level")
             sparse_layouts = [layouts[i] for i in sparse_leaves]
             new, signs = steps_in_bits(
-                grads, factor, sparse_layouts, residuals, m, extra_args.get("level"), state.count, ok
+                passes, grads, flags, factor, sparse_layouts, residuals, m, level, state.count, ok
             )
             for i, step in zip(sparse_leaves, signs, strict=True):
                 if not exchange.skip_nonfinite:  # a sign cannot show that a gradient was not finite
@@ -201,6 +220,7 @@ def onebit(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
     revision: int = REVISION,
+    implementation: Implementation = None,
 ) -> Optimizer:
     """Steps of one size from one bit an entry: 32 times fewer bytes than dense float32 at density 1, 124 at 0.25.
 
@@ -225,10 +245,13 @@ def onebit(
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
       revision: 2; 1 continues a run of the first release exactly as it began, in which parameters without a gradient move,
         and those with nearly equal gradients do not learn.
+      implementation: None takes kernels where they fit, on GPUs with a block_size from 256 to 8192. "xla" is plain JAX;
+        "pallas" and "triton" name the GPU kernels.
 
     Raises:
       ValueError: a setting is outside its range.
       TypeError: a parameter is not a real floating-point array; names its path.
+      NotImplementedError: the named implementation is not for these settings or this device.
 
     Example:
       >>> import jax.numpy as jnp, scape_jax
@@ -256,8 +279,17 @@ def onebit(
         axis_name=axis_name,
         skip_nonfinite=skip_nonfinite,
         skip_spike=skip_spike,
+        implementation=implementation,
     )
-    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="onebit", **shape)
+    tx = make_optimizer(
+        rule,
+        learning_rate,
+        weight_decay,
+        weight_decay_mask,
+        norm_finds_nonfinite=True,
+        method="onebit",
+        **shape,
+    )
     levels = turn_levels(density, block_size or BLOCK_SIZE, density_warmup_steps)
     tx.final_level, tx.final_count = levels.last, levels.final_count
     return tx

@@ -7,9 +7,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import one_bit
 from scape_jax import _collectives as collectives
 from scape_jax._kept import split_rows
+from scape_jax._onebit_passes import Passes
 from scape_jax._worker_types import AxisName
 
 
@@ -20,13 +20,13 @@ class BitExchange:
     row: int  # B, entries that are rotated together
     b1: Any  # decay of the momentum in each step
     momentum: Any  # mu
-    revision: int  # see `onebit`
     axis_name: AxisName
 
     def send(
         self,
         turns: int,
         *,
+        passes: Passes,
         grads: list[jax.Array],
         factor: jax.Array,
         residuals: list[jax.Array],
@@ -39,6 +39,7 @@ class BitExchange:
 
         Args:
           turns: 1/d.
+          passes: the form in which the work is done.
           grads, factor: this worker's gradients, and the factor that clips them.
           residuals: r^n of each leaf, (rows, B), rotated.
           m: the momentum of the rows that this worker owns, (owned rows, B).
@@ -49,9 +50,9 @@ class BitExchange:
         Returns:
           (new residuals, new momentum, sign(H q) of each leaf, words of what has a gradient on any worker).
         """
-        num_workers, with_first = collectives.axis_size(self.axis_name), self.revision > 1
+        num_workers = collectives.axis_size(self.axis_name)
         rows = [x.shape[0] for x in residuals]
-        encode = functools.partial(one_bit.encode, k=self.row // turns, with_first=with_first)
+        encode = functools.partial(passes.encode, k=self.row // turns)
         encoded = [encode(r, g, factor, self.b1, count, ok) for r, g in zip(residuals, grads, strict=True)]
 
         filling = m.shape[0] * num_workers - sum(rows)
@@ -61,12 +62,10 @@ class BitExchange:
         to_owners, moves = jnp.split(to_owners, [to_owners.shape[1] - moves.shape[1]], axis=1)
         to_owners = to_owners.reshape(num_workers, m.shape[0], -1)
         # Between two turns of an entry its momentum decays as often as that of an entry sent in every step.
-        m, signs = one_bit.combine(
-            m, to_owners, self.b1**turns, self.momentum, count, ok, with_first=with_first
-        )
+        m, signs = passes.combine(m, to_owners, self.b1**turns, self.momentum, count, ok)
 
         to_all = jnp.concatenate([signs.reshape(-1), functools.reduce(jnp.bitwise_or, list(moves))])
         from_owners, moves = jnp.split(collectives.all_gather(to_all, self.axis_name), [signs.size], axis=1)
         of_leaves = split_rows(from_owners.reshape(-1, signs.shape[1])[: sum(rows)], rows)
-        steps = [one_bit.decode(x, count, row=self.row, with_first=with_first) for x in of_leaves]
+        steps = [passes.decode(x, count, row=self.row) for x in of_leaves]
         return [residual for residual, _ in encoded], m, steps, moves

@@ -1,0 +1,39 @@
+"""Calls of the passes in `gpu.py` on real shapes."""
+
+import jax.numpy as jnp
+from jax import ShapeDtypeStruct as Like
+
+from pallas_kernels._arg_specs import Call, Leaf
+
+WORKERS = 8
+# llama500m's leaves, then shapes that no row divides.
+LEAVES = {
+    "mlp": Leaf((16, 4096, 1536), 1.0),
+    "attention_bfloat16_25": Leaf((16, 1536, 768), 0.25, "bfloat16"),
+    "odd_tail": Leaf((1000, 37), 0.25),
+    "vector_one_word": Leaf((4097,), 1 / 128),
+    "short_rows": Leaf((3, 41, 37), 0.5, block=256),
+    "long_rows": Leaf((9001, 3), 1.0, block=8192),
+}
+_COUNT = Like((), jnp.int32)
+_SCALARS = Like((), jnp.float32), Like((), jnp.float32), _COUNT, Like((), bool)
+
+
+def _message(leaf: Leaf, *rows: int) -> Like:
+    return Like((*rows, leaf.rows.k // 32 + 1), jnp.uint32)
+
+
+def _encode(leaf: Leaf) -> Call:
+    return Call((Like((leaf.rows.count, leaf.block), jnp.float32), leaf.entries(), *_SCALARS), leaf.cut("k"))
+
+
+def _combine(leaf: Leaf) -> Call:
+    """An owner has rows of all leaves, here as many as this one has."""
+    rows = leaf.rows.count
+    return Call((Like((rows, leaf.block), jnp.float32), _message(leaf, WORKERS, rows), *_SCALARS), {})
+
+
+SURVEY = {name: Call((leaf.entries(),), {}) for name, leaf in LEAVES.items()}
+ENCODE = {name: _encode(leaf) for name, leaf in LEAVES.items()}
+COMBINE = {name: _combine(leaf) for name, leaf in LEAVES.items()}
+DECODE = {name: Call((_message(x, x.rows.count), _COUNT), {"row": x.block}) for name, x in LEAVES.items()}

@@ -1,0 +1,97 @@
+"""The GPU kernels of onebit, in the interpreters of both languages, against their plain forms."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from pallas_kernels.few_bits import from_bits, hadamard, rotated, to_bits
+from pallas_kernels.one_bit import gpu
+from tests.helpers import assert_bit_equal, assert_close, long
+from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
+from tests.pallas_kernels.triton_on_cpu import needs_triton
+
+pytestmark = pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=needs_triton)])
+# Entries of a row, and those that travel: every density of the usual row, and every other row.
+OTHERS = [(4096, 32 << i) for i in range(8)] + [(256, 32), (1024, 512), (2048, 256), (8192, 8192)]
+SIZES = pytest.mark.parametrize(("row", "k"), [(512, 128), *(pytest.param(*x, marks=long) for x in OTHERS)])
+ROWS, TAKEN = 6, (True, False, True)
+
+
+def both(language, fn, *args, **options):
+    """`fn` of each worker, (by the kernel, by plain JAX)."""
+    choices = {"implementation": language, "interpret": True}, {"implementation": "xla"}
+    return [jax.jit(jax.vmap(functools.partial(fn, **options, **choice)))(*args) for choice in choices]
+
+
+@SIZES
+def test_encode(language, row, k):
+    """The second worker skips the step: a NaN must not reach its residual, and -0.0 has to stay."""
+    old, g = -numbers(WORKERS, ROWS, row), numbers(WORKERS, ROWS, row, seed=1).reshape(WORKERS, -1)[:, :-5]
+    g[1, 7] = np.nan
+    (new, message), wanted = both(language, gpu.encode, old, g, *scalars(TAKEN), k=k)
+    assert_bit_equal([message[::2], new[1]], [wanted[1][::2], old[1]])
+    assert_close(new, wanted[0], "model")
+
+
+@SIZES
+def test_combine(language, row, k):
+    messages = jax.jit(to_bits)(numbers(WORKERS, 4, ROWS, k).reshape(-1, k))[0].reshape(WORKERS, 4, ROWS, -1)
+    old = -numbers(WORKERS, ROWS, row, seed=1)
+    found, wanted = both(language, gpu.combine, old, messages, *scalars(TAKEN))
+    assert_close(found, wanted, "exact")
+    assert_bit_equal(found[0][1], old[1])
+
+
+@SIZES
+def test_decode(language, row, k):
+    rows = numbers(WORKERS, ROWS, k)
+    rows[:, 4, 1:] = 0  # a first entry without a scale
+    rows[:, 5, 0] = -20 * k**0.5  # one that travels as a number, and is not far above the sums of the others
+    assert_bit_equal(*both(language, gpu.decode, jax.jit(jax.vmap(to_bits))(rows)[0], COUNTS, row=row))
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [(2, 70, 133), *(pytest.param(x, marks=long) for x in [(8193,), (2, 5000), (9001, 1), (3, 40, 5, 9)])],
+)
+def test_survey(language, shape):
+    shares = np.reshape([0.0, 0.005, 0.5], (WORKERS, *[1] * len(shape)))
+    g = -3 * np.float32(np.random.default_rng(0).random((WORKERS, *shape)) < shares)
+    assert_bit_equal(*both(language, gpu.survey, g))
+
+
+@long
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.float16])
+def test_what_is_not_finite_shows_in_the_norm_alone(language, dtype):
+    g = numbers(WORKERS, ROWS, 256).astype(dtype)
+    g[0, 1, 5], g[1, 1, 6] = np.nan, -np.inf
+    (norm, flags), wanted = both(language, gpu.survey, g, finite=True)
+    assert np.isfinite(norm).tolist() == [False, False, True] and not flags[:, 1].any()
+    assert_bit_equal(flags, wanted[1])
+    assert_close(*both(language, gpu.encode, numbers(*g.shape), g, *scalars(), k=64, finite=True), "exact")
+
+
+@long
+def test_the_rotation_has_the_precision_of_float32(language):
+    """Whole numbers would not show it if one of the three parts in bfloat16 were lost."""
+    g = np.random.default_rng(0).standard_normal((4, 1024)).astype(np.float32)
+    left, message = gpu.encode(0 * g, g, 1, 0, 0, True, k=1024, implementation=language, interpret=True)
+    exact = np.float64(g) @ hadamard(1024) / 32
+    found = np.float64(left) + np.float64(from_bits(message))
+    assert np.abs(found - exact).max() <= 2 * np.abs(np.float64(rotated(g)) - exact).max()
+
+
+@long
+def test_derivatives_are_those_of_plain_jax(language):
+    def slope(g, **choice):
+        return jax.grad(lambda g: gpu.encode(g, g, 1.0, 0.5, 0, True, k=64, **choice)[0].sum())(g)
+
+    assert_close(*both(language, slope, numbers(WORKERS, ROWS, 256)))
+
+
+def test_a_named_kernel_runs_or_raises(language):
+    with pytest.raises(NotImplementedError, match="rows of 128 entries"):
+        gpu.decode(jnp.zeros((1, 2), jnp.uint32), 0, row=128, implementation=language, interpret=True)

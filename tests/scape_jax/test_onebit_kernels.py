@@ -1,0 +1,67 @@
+"""Whole steps of onebit through its GPU kernels, interpreted, against steps in plain JAX."""
+
+from typing import Any
+
+import jax
+import numpy as np
+import pytest
+
+import scape_jax
+from pallas_kernels._dispatch import interpreted
+from pallas_kernels.workers.shared_mesh import shared_mesh
+from scape_jax import _onebit_passes
+from tests.helpers import assert_bit_equal, assert_close, long
+from tests.pallas_kernels.triton_on_cpu import needs_triton
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.side_by_side import linear_loss, make_batches, make_mesh, make_params, on_host, state_of
+from tests.scape_jax.test_onebit import BLOCK, SHAPES, with_idle_parts
+
+# Name -> the workers, settings.
+CASES: dict[str, Any] = {
+    "own devices": (lambda: make_mesh(2), {}),
+    "warm-up": (lambda: make_mesh(3), {"density": 0.25, "density_warmup_steps": 2}),
+    "alone": (lambda: make_mesh(1), {"density": 0.125, "clip_norm": None}),
+    "one device": (lambda: shared_mesh({"data": 4}, jax.devices()[:1]), {"density": 0.5}),
+    "two devices": (lambda: shared_mesh({"data": 4}, jax.devices()[:2]), {}),
+}
+
+
+def steps(case: str, implementation: str | None) -> list[Any]:
+    """(parameters, state) after each of five steps, of which the third is skipped."""
+    mesh, settings = CASES[case][0](), CASES[case][1] | {"implementation": implementation}
+    tx = scape_jax.onebit(0.01, weight_decay=0.1, block_size=BLOCK, axis_name="data", **settings)
+    step, params = scape_jax.make_train_step(linear_loss, tx, mesh), make_params(shapes=SHAPES)
+    batches = with_idle_parts(make_batches(mesh.size, 5, shapes=SHAPES), mesh.size)
+    batches[2]["a"][-1, 0, 0] = np.inf
+    state, records = step.init(params), []
+    for batch in batches:
+        params, state, _ = step(params, state, batch)
+        for x in jax.tree.leaves(params):
+            assert len({np.array(shard.data).tobytes() for shard in x.addressable_shards}) == 1
+        records.append(on_host((params, state_of(state, scape_jax.OneBitState)._replace(stats=None))))
+    assert_bit_equal(records[2], records[1])
+    return records
+
+
+@pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=[needs_triton, long])])
+@pytest.mark.parametrize("case", [x if x == "own devices" else pytest.param(x, marks=long) for x in CASES])
+def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:
+    with interpreted():
+        found = steps(case, language)
+    assert_close(found, steps(case, "xla"), "params")
+
+
+@long
+@pytest.mark.parametrize("case", ["own devices", "one device", "two devices"])
+def test_a_step_that_was_traced_for_gpus_runs_on_cpus(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_onebit_passes, "_fits_gpu", lambda *_: True)
+    assert_close(steps(case, None), steps(case, "xla"), "params")
+
+
+def test_named_kernels_are_refused_where_there_are_none() -> None:
+    with pytest.raises(NotImplementedError, match="revision 1"):
+        scape_jax.onebit(0.01, revision=1, implementation="pallas")
+    with pytest.raises(NotImplementedError, match="rows of 64 entries"):
+        scape_jax.onebit(0.01, block_size=64, implementation="triton")
+    with pytest.raises(ValueError, match="implementation must be"):
+        scape_jax.onebit(0.01, implementation="cuda")
