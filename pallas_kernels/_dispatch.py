@@ -125,7 +125,7 @@ def old_gpu() -> str | None:
 def missing(language: str) -> str | None:
     """Why kernels in "pallas" or "triton" cannot be compiled here."""
     if language == "pallas":
-        return "this JAX has no Triton lowering for Pallas any more" if _pallas.plt is None else None
+        return None if _pallas.has_backend() else "this JAX has no Triton lowering for Pallas any more"
     return _triton.missing()
 
 

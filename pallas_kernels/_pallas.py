@@ -5,21 +5,40 @@ outside, because Pallas on Triton checks no bounds. A masked lane of a store mus
 writes: the interpreter writes the old value back there.
 """
 
+import importlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels._rows import Rows
 
-plt: Any
-try:
-    from jax.experimental.pallas import triton as plt
-except ImportError:  # JAX is to lose it; the Triton twins then take over (`_dispatch`)
-    plt = None
+
+class _Later:
+    """A module that is imported at its first use, which a run on CPUs may never come to."""
+
+    def __init__(self, name: str):
+        self._name = name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # asked by tools that look through a module, such as doctest
+            raise AttributeError(name)
+        return getattr(importlib.import_module(self._name), name)
+
+
+_BACKEND = "jax.experimental.pallas.triton"
+pl: Any = _Later("jax.experimental.pallas")
+plt: Any = _Later(_BACKEND)
+
+
+def has_backend() -> bool:
+    """Whether Pallas can be lowered to Triton; imports both. JAX is to lose that, and the twins then take over."""
+    try:
+        return bool(importlib.import_module(_BACKEND))
+    except ImportError:
+        return False
 
 
 def call(

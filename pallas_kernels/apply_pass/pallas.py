@@ -6,10 +6,9 @@ Source: arXiv 2607.01678, Algorithm 1, from ghat on; the equations are in refere
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels import _pallas
-from pallas_kernels._pallas import plt
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, new_entries, older, scalars_of
 

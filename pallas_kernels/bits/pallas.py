@@ -5,10 +5,9 @@ import math
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels import _pallas
-from pallas_kernels._pallas import plt
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels.bits.reference import num_words
 
 ENTRIES_A_THREAD = 32

@@ -6,10 +6,9 @@ Row r's list starts at r * k whatever the other rows hold, because every row but
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels import _pallas
-from pallas_kernels._pallas import plt
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 from pallas_kernels.compact.reference import NO_COLUMN
 

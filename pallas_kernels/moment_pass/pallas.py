@@ -6,10 +6,9 @@ Source: arXiv 2607.01678, Algorithm 1. Neither writes into h: only after the exc
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels import _pallas
-from pallas_kernels._pallas import plt
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select.pallas import ENTRIES_A_THREAD as SELECT_ENTRIES_A_THREAD

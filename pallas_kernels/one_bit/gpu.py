@@ -4,7 +4,6 @@
 """
 
 import functools
-import importlib
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,7 @@ import jax.numpy as jnp
 
 from pallas_kernels import _dispatch, _pallas, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
-from pallas_kernels.one_bit import reference
+from pallas_kernels.one_bit import pallas, reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
 from pallas_kernels.workers.shared_map import on_own_device
 
@@ -137,9 +136,6 @@ def _run(
 ) -> Any:
     """plain(*arrays), or by(kernel, *arrays) with the function `name` of a language. Derivatives are those of `plain`."""
 
-    def in_pallas(*args: Any, **options: Any) -> Any:
-        return getattr(importlib.import_module("pallas_kernels.one_bit.pallas"), name)(*args, **options)
-
     def form(kernel: Callable[..., Any]) -> Callable[..., Any]:
         return lambda *args, **options: by(functools.partial(kernel, **options), *args)
 
@@ -149,7 +145,7 @@ def _run(
             f"{name}_bits",
             *args,
             reference=plain,
-            kernels={"pallas": form(in_pallas), "triton": form(_triton.twin("one_bit", name))},
+            kernels={"pallas": form(getattr(pallas, name)), "triton": form(_triton.twin("one_bit", name))},
             unsupported=unsupported,
             plain_if_divided=True,
             **choice,

@@ -1,6 +1,6 @@
 """The passes of `onebit` in Pallas kernels; `reference.py` says what they compute, and `gpu.py` calls them.
 
-A program holds one row as a matrix, which tensor cores rotate from both sides. All results are flat. `rates` is float32 (2,),
+A program holds one row as a matrix, which tensor cores rotate from both sides. Results are flat. `rates` is float32 (2,),
 and `step` int32 (2,): the number of the block of k entries that travels, and whether the step is taken.
 """
 
@@ -10,10 +10,9 @@ import math
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
-from jax.experimental.pallas import triton as plt
 
 from pallas_kernels import _pallas
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels.few_bits import NEARLY_ALL
 from pallas_kernels.one_bit._tiles import SIGNS_A_WORD, TINY, rotating_warps, rotation, sides, tiles_of, warps
 

@@ -11,10 +11,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.experimental import pallas as pl
 
 from pallas_kernels import _pallas
-from pallas_kernels._pallas import plt
+from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 
 # Many, for few warps a row: each count of the search crosses them.

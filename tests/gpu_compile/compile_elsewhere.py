@@ -33,7 +33,7 @@ def main() -> None:
         arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=sharding) for a in call.arrays]
         with (
             mock.patch.object(_dispatch, "capability", lambda found=capability: found),
-            mock.patch.object(_pallas, "plt", _pallas.plt if has_pallas else None),
+            mock.patch.object(_pallas, "has_backend", return_value=has_pallas),
         ):
             jax.clear_caches()
             jitted = jax.jit(functools.partial(select_rows, **call.static))

@@ -84,7 +84,7 @@ def test_plain_jax_for_gpus_that_triton_is_not_for(op, monkeypatch, caplog):
 def test_the_twins_take_over_where_pallas_cannot_be_lowered(has_triton, monkeypatch, caplog):
     """And plain JAX, with a word, where these are not installed either."""
     _dispatch._log_fallback.cache_clear()
-    monkeypatch.setattr(_dispatch._pallas, "plt", None)
+    monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
     monkeypatch.setattr(_dispatch._triton, "missing", lambda: None if has_triton else "it needs jax-triton")
     called = []
     kernels = {"pallas": None, "triton": lambda x: called.append("twin") or x + 1}
@@ -103,7 +103,8 @@ def test_the_package_does_without_pallas_triton():
         "import sys; sys.modules['jax.experimental.pallas.triton'] = None\n"
         "import jax.numpy as jnp, scape_jax\n"
         "from pallas_kernels import _pallas, bits\n"
-        "assert _pallas.plt is None; print(bits.pack_rows(jnp.ones(5, bool)))"
+        "assert not {'jax.experimental.pallas', 'triton'} & set(sys.modules), 'imported before their use'\n"
+        "assert not _pallas.has_backend(); print(bits.pack_rows(jnp.ones(5, bool)))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
     assert done.stdout == "[31]\n", done.stderr
