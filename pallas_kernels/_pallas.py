@@ -49,6 +49,7 @@ def call(
     outputs: Sequence[tuple[int, jnp.dtype]],
     *,
     into: Mapping[int, jax.Array] | None = None,
+    keep_shapes: bool = False,
     num_warps: int,
     interpret: bool = False,
 ) -> list[jax.Array]:
@@ -62,19 +63,21 @@ def call(
       outputs: (entries, dtype) of each output. Entries that no program writes are undefined.
       into: output number -> an array that it replaces, of at least as many entries. It is written in place if XLA need not
         keep the old one, and entries that no program writes stay. The kernel gets no reference to the old array.
+      keep_shapes: the arrays of `into` and their outputs are not made flat. In a branch of a conditional XLA copies a
+        buffer that reaches a kernel through a reshape.
       num_warps: of each program.
       interpret: run by Pallas' interpreter, on any device.
 
     Returns:
       The outputs, flat; those in `into` as long as the array that they replace.
     """
-    into = into or {}
-    arrays = equally_varying([jnp.ravel(x) for x in (*operands, *into.values())])
-    shapes = [into[i].size if i in into else size for i, (size, _) in enumerate(outputs)]
+    into = {i: x if keep_shapes else jnp.ravel(x) for i, x in (into or {}).items()}
+    arrays = equally_varying([*map(jnp.ravel, operands), *into.values()])
+    shapes = [into[i].shape if i in into else (size,) for i, (size, _) in enumerate(outputs)]
     kind = jax.typeof(arrays[0]).manual_axis_type
     out_shape = [
-        jax.ShapeDtypeStruct((size,), dtype, manual_axis_type=kind)
-        for size, (_, dtype) in zip(shapes, outputs, strict=True)
+        jax.ShapeDtypeStruct(shape, dtype, manual_axis_type=kind)
+        for shape, (_, dtype) in zip(shapes, outputs, strict=True)
     ]
 
     def body(*refs):

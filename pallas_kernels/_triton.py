@@ -100,6 +100,7 @@ def call(
     *,
     constants: Mapping[str, Any],
     into: Mapping[int, jax.Array] | None = None,
+    keep_shapes: bool = False,
     after: Sequence[jax.Array] = (),
     num_warps: int,
     registers: int = 128,
@@ -117,6 +118,7 @@ def call(
         call has no output for.
       into: output number -> an array that it replaces, of at least as many entries. It is written in place if XLA need not
         keep the old one, and entries that no program writes stay. The kernel gets no pointer to the old array.
+      keep_shapes: as in `_pallas.call`, but the outputs come back flat.
       after: arrays that must be computed before; the kernel gets no pointer to them.
       num_warps: of each program.
       registers: maximum number per thread. By default ptxas aims at so many programs on a multiprocessor that it spills a
@@ -128,9 +130,9 @@ def call(
     """
     into = dict(sorted((into or {}).items()))
     flat = [np.zeros(1, np.int32) if x is None else jnp.ravel(x) for x in operands]
-    old = {i: jnp.ravel(x) for i, x in into.items()}
+    old = {i: x if keep_shapes else jnp.ravel(x) for i, x in into.items()}
     shapes = [
-        jax.ShapeDtypeStruct((old[i].size if i in old else size,), dtype)
+        jax.ShapeDtypeStruct(old[i].shape if i in old else (size,), dtype)
         for i, (size, dtype) in enumerate(outputs)
     ]
     _check_process(kernel, name, interpret)
@@ -141,7 +143,7 @@ def call(
             first = [jnp.ravel(x) for x in after]
             options = {"grid": (programs,), "name": name, "num_warps": num_warps, "num_stages": 1}
             outs = _compile(kernel, first, flat, old, shapes, {**options, **constants}, registers)
-    return _as_varying_as([*flat, *old.values()], outs)
+    return _as_varying_as([*flat, *old.values()], [jnp.ravel(x) for x in outs])
 
 
 def _check_process(kernel: Any, name: str, interpret: bool) -> None:

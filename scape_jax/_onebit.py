@@ -37,6 +37,7 @@ from jax import lax
 from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.workers.finite import any_nonfinite
+from pallas_kernels.workers.shared_map import is_shared
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
 from scape_jax._checks import check_hyperparameters, check_number
@@ -144,20 +145,29 @@ def scale_by_onebit(
 
     def steps_in_bits(passes, grads, flags, factor, layouts, residuals, m, level, count, ok):
         """((new residuals, new momentum), steps of size 1) of the leaves that travel in bits."""
-        rows = [x.reshape(-1, row) for x in residuals]
+        # In the shapes that the state has on a device: XLA copies a buffer that reaches a branch through a reshape.
+        residuals, m = jax.tree.map(lambda x: x if is_shared() else x[None], (residuals, m))
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
         moves = jnp.zeros((num_workers, 0), jnp.uint32)
         if revision > 1:
             moves = touched.to_words(flags, num_workers)
         left, m, moved, moves = send(
-            level, count, passes=passes, grads=grads, factor=factor, residuals=rows, m=m, moves=moves, ok=ok
+            level,
+            count,
+            passes=passes,
+            grads=grads,
+            factor=factor,
+            residuals=residuals,
+            m=m,
+            moves=moves,
+            ok=ok,
         )
         masks: list[Any] = touched.masks(moves, shapes) if revision > 1 else [True] * len(shapes)
         steps = []
         for lay, x, mask in zip(layouts, moved, masks, strict=True):
             signs = equal_on_workers(x, axis_name).astype(jnp.float32).reshape(-1)
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
-        return ([x.reshape(-1) for x in left], m), steps
+        return ([x.reshape(-1) for x in left], m.reshape(-1, row)), steps
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, {"nonfinite": jnp.float32(0)} | extra_args)

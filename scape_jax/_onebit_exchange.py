@@ -41,8 +41,8 @@ class BitExchange:
           turns: 1/d.
           passes: the form in which the work is done.
           grads, factor: this worker's gradients, and the factor that clips them.
-          residuals: r^n of each leaf, (rows, B), rotated.
-          m: the momentum of the rows that this worker owns, (owned rows, B).
+          residuals: r^n of each leaf, rotated; whole rows of B in any shape.
+          m: the momentum of the rows that this worker owns, likewise.
           moves: words of `touched`, (W, n): what has a gradient on this worker.
           count: int32 (), steps taken before.
           ok: bool (), whether the step is taken; if not, residuals and momentum stay.
@@ -51,6 +51,8 @@ class BitExchange:
           (new residuals, new momentum, sign(H q) of each leaf, words of what has a gradient on any worker).
         """
         num_workers = collectives.axis_size(self.axis_name)
+        stored = residuals, m
+        residuals, m = jax.tree.map(lambda x: x.reshape(-1, self.row), stored)
         rows = [x.shape[0] for x in residuals]
         encode = functools.partial(passes.encode, k=self.row // turns)
         encoded = [encode(r, g, factor, self.b1, count, ok) for r, g in zip(residuals, grads, strict=True)]
@@ -68,4 +70,5 @@ class BitExchange:
         from_owners, moves = jnp.split(collectives.all_gather(to_all, self.axis_name), [signs.size], axis=1)
         of_leaves = split_rows(from_owners.reshape(-1, signs.shape[1])[: sum(rows)], rows)
         steps = [passes.decode(x, count, row=self.row) for x in of_leaves]
-        return [residual for residual, _ in encoded], m, steps, moves
+        residuals, m = jax.tree.map(lambda x, old: x.reshape(old.shape), ([r for r, _ in encoded], m), stored)
+        return residuals, m, steps, moves

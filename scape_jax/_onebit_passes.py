@@ -41,7 +41,7 @@ def check_implementation(implementation: str | None, row: int, revision: int) ->
 
 
 def passes_of(implementation: str | None, row: int, revision: int, exchange: Exchange) -> Passes:
-    """The passes of a step that is traced here. Each still chooses where it is lowered, so a wrong guess costs speed only."""
+    """The passes of a step traced here. Each still chooses where it is lowered, so a wrong guess costs speed only."""
     if implementation in ("pallas", "triton") or (implementation is None and _fits_gpu(row, revision)):
         finite = not exchange.skip_nonfinite  # as `Exchange.for_residual`
         return Passes(

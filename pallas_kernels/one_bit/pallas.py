@@ -1,6 +1,6 @@
 """The passes of `onebit` in Pallas kernels; `reference.py` says what they compute, and `gpu.py` calls them.
 
-A program holds one row as a matrix, which tensor cores rotate from both sides. Results are flat. `rates` is float32 (2,),
+A program holds one row as a matrix, which tensor cores rotate from both sides. `rates` is float32 (2,),
 and `step` int32 (2,): the number of the block of k entries that travels, and whether the step is taken.
 """
 
@@ -15,6 +15,7 @@ from pallas_kernels import _pallas
 from pallas_kernels._pallas import pl, plt
 from pallas_kernels.few_bits import NEARLY_ALL
 from pallas_kernels.one_bit._tiles import SIGNS_A_WORD, TINY, rotating_warps, rotation, sides, tiles_of, warps
+from pallas_kernels.workers.shared_map import is_shared
 
 # Named, so that a user's default precision changes nothing.
 _dot = functools.partial(jnp.dot, precision=lax.Precision.DEFAULT, preferred_element_type=jnp.float32)
@@ -64,9 +65,10 @@ def encode(
         left, right = _hadamards(h_ref, row)
         x = functools.reduce(jnp.add, [_dot(left, part) for part in _parts(x)])
         x = functools.reduce(jnp.add, [_dot(part, right) for part in _parts(x)])
-        x = rates_ref[1] * residual_ref[at] + x * (1 / math.sqrt(row))
+        entries = _at(residual_ref, at)
+        x = rates_ref[1] * plt.load(entries) + x * (1 / math.sqrt(row))
         sent = _send(message_ref, program * words, x, step_ref[0] * k if k < row else 0, k)
-        plt.store(residual_ref.at[at], x - sent, mask=jnp.broadcast_to(step_ref[1] != 0, at.shape))
+        plt.store(entries, x - sent, mask=jnp.broadcast_to(step_ref[1] != 0, at.shape))
 
     return _pallas.call(
         kernel,
@@ -74,7 +76,8 @@ def encode(
         rows,
         [g, rates, step, jnp.asarray(rotation(row))],
         [(residual.size, jnp.float32), (rows * words, jnp.uint32)],
-        into={0: residual},
+        into={0: _as_stored(residual.reshape(-1))},
+        keep_shapes=True,
         num_warps=rotating_warps(row),
         interpret=interpret,
     )
@@ -84,7 +87,7 @@ def combine(
     m: jax.Array, messages: jax.Array, rates: jax.Array, step: jax.Array, *, interpret: bool = False
 ) -> list[jax.Array]:
     """[m, in place; message]. rates: the decay of m, its weight in the direction."""
-    (senders, rows, words), row = messages.shape, m.shape[1]
+    senders, rows, words = messages.shape
     k = 32 * (words - 1)
 
     def kernel(messages_ref, rates_ref, step_ref, m_ref, message_ref):
@@ -97,10 +100,10 @@ def combine(
             return total + jnp.where(place == 0, first, jnp.where(bits, scale, -scale))
 
         total = lax.fori_loop(jnp.int32(0), jnp.int32(senders), add, jnp.zeros(place.shape, jnp.float32))
-        mean, at = total * (1 / senders), program * row + step_ref[0] * k + place
-        new = rates_ref[0] * m_ref[at] + mean
+        mean, entries = total * (1 / senders), _at(m_ref, program, step_ref[0] * k + place)
+        new = rates_ref[0] * plt.load(entries) + mean
         _send(message_ref, program * words, mean + rates_ref[1] * new, 0, k)
-        plt.store(m_ref.at[at], new, mask=jnp.broadcast_to(step_ref[1] != 0, at.shape))
+        plt.store(entries, new, mask=jnp.broadcast_to(step_ref[1] != 0, new.shape))
 
     return _pallas.call(
         kernel,
@@ -108,7 +111,8 @@ def combine(
         rows,
         [messages, rates, step],
         [(m.size, jnp.float32), (rows * words, jnp.uint32)],
-        into={0: m},
+        into={0: _as_stored(m)},
+        keep_shapes=True,
         num_warps=warps(k),
         interpret=interpret,
     )
@@ -171,6 +175,16 @@ def _send(message_ref: jax.Ref, begin: jax.Array, x: jax.Array, start: jax.Array
     message_ref[begin + k // 32] = last
     scale, first = _numbers(last)
     return jnp.where(place == 0, first, _only(others, jnp.where(x >= 0, scale, -scale)))
+
+
+def _as_stored(x: jax.Array) -> jax.Array:
+    """A buffer with the state's first axis, the workers of this device, so that all reshapes on its way cancel."""
+    return x if is_shared() else x[None]
+
+
+def _at(ref: jax.Ref, *index: jax.Array) -> jax.Ref:
+    """Entries of such a buffer."""
+    return ref.at[(0,) * (len(ref.shape) - len(index)) + index]
 
 
 def _numbers(last: jax.Array) -> list[jax.Array]:

@@ -167,7 +167,8 @@ def encode(
         [g, rates, step, jnp.asarray(rotation(row))],
         [(residual.size, jnp.float32), (workers * rows * (k // 32 + 1), jnp.uint32)],
         constants=dict(finite=finite, size=g.shape[1], k=k, height=height, width=width, norm=row**-0.5),
-        into={0: residual},
+        into={0: residual.reshape(workers, -1)},
+        keep_shapes=True,
         num_warps=rotating_warps(row),
         interpret=interpret,
     )
@@ -215,6 +216,7 @@ def combine(
         [(m.size, jnp.float32), (workers * rows * words, jnp.uint32)],
         constants=dict(senders=senders, rows=rows, row=m.shape[2], k=k),
         into={0: m},
+        keep_shapes=True,
         num_warps=warps(k),
         interpret=interpret,
     )
