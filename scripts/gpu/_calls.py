@@ -22,8 +22,11 @@ from pallas_kernels.compact import arg_specs as compact_specs
 from pallas_kernels.compact import compact_rows, index_rows, mask_rows, scatter_rows
 from pallas_kernels.moment_pass import arg_specs as moment_specs
 from pallas_kernels.moment_pass import moment_pass, select_moment
+from pallas_kernels.one_bit import arg_specs as one_bit_specs
+from pallas_kernels.one_bit import gpu as one_bit
 from pallas_kernels.select import arg_specs as select_specs
 from pallas_kernels.select import select_rows
+from scripts.gpu import _onebit_calls as in_bits
 
 # Memory is always read and written in sectors of this many bytes.
 SECTOR = 32
@@ -42,7 +45,7 @@ class Op:
       moved: returns the bytes that a kernel must read and write in a call.
       follows: maps each array that a call writes in place to the output that replaces it, both by position.
       inexact: positions of the outputs that contain a square root, a quotient or a long sum.
-      is_pass: whether this is one of the passes of a SCAPE step, which have a goal.
+      is_pass: whether this is one of the large passes of a step, which have a goal.
     """
 
     function: Callable[..., Any]
@@ -81,6 +84,10 @@ def moment_with(*arrays: Any, b1: float, **options: Any) -> tuple[Any, ...]:
 
 def select_moment_with(*arrays: Any, b1: float, **options: Any) -> jax.Array:
     return select_moment(*arrays, b1=0.5, **options)
+
+
+def _first(call: Call) -> dict[int, int]:
+    return {0: 0}
 
 
 def _follows_apply(call: Call) -> dict[int, int]:
@@ -268,9 +275,7 @@ OPS = {
     "select_rows": Op(select_rows, select_specs.SELECT_ROWS, _of_select, _moved_select, is_pass=True),
     "select_window": Op(select_window, select_specs.SELECT_WINDOW, _of_select, _moved_select),
     "compact_rows": Op(compact_rows, compact_specs.COMPACT_ROWS, _with_mask, _moved_compact),
-    "scatter_rows": Op(
-        scatter_rows, compact_specs.SCATTER_ROWS, _with_mask, _moved_compact, lambda call: {0: 0}
-    ),
+    "scatter_rows": Op(scatter_rows, compact_specs.SCATTER_ROWS, _with_mask, _moved_compact, _first),
     "index_rows": Op(index_rows, compact_specs.INDEX_ROWS, _mask_alone, _moved_index),
     "mask_rows": Op(mask_rows, compact_specs.MASK_ROWS, _columns, _moved_mask),
     "moment_pass": Op(
@@ -282,4 +287,19 @@ OPS = {
     "apply_pass": Op(
         apply_with, apply_specs.APPLY_PASS, _of_apply, _moved_apply, _follows_apply, (0,), is_pass=True
     ),
+    "survey_bits": Op(
+        one_bit.survey,
+        one_bit_specs.SURVEY,
+        in_bits.of_survey,
+        in_bits.moved_survey,
+        inexact=(0,),
+        is_pass=True,
+    ),
+    "encode_bits": Op(
+        one_bit.encode, one_bit_specs.ENCODE, in_bits.of_encode, in_bits.moved_encode, _first, (0,), True
+    ),
+    "combine_bits": Op(
+        one_bit.combine, one_bit_specs.COMBINE, in_bits.of_combine, in_bits.moved_combine, _first
+    ),
+    "decode_bits": Op(one_bit.decode, one_bit_specs.DECODE, in_bits.of_decode, in_bits.moved_decode),
 }

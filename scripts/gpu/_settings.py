@@ -22,7 +22,8 @@ class Settings:
     repeats: int = 15
     quick: bool = False
     out: Path = Path("gpu_check.json")
-    ops: tuple[str, ...] = tuple(OPS)
+    # The helpers on rows come last, in case the time does not suffice for all.
+    ops: tuple[str, ...] = tuple(sorted(OPS, key=lambda op: op.endswith(("_rows", "_window"))))
 
 
 def whole(text: str) -> int:

@@ -1,4 +1,4 @@
-"""Times a whole optimizer update on one device: SCAPE on an axis of size 1, and optax.adamw (scripts/gpu/check.py)."""
+"""Times a whole update on one device: SCAPE and onebit on an axis of size 1, and optax.adamw (scripts/gpu/check.py)."""
 
 import functools
 import time
@@ -20,8 +20,9 @@ FEW = ("layers/mlp/up/kernel", "final_norm/scale")
 # Updates in one measurement, so that the dispatch of each overlaps with the update before.
 IN_A_ROW = 5
 # For each parameter, adamw reads g, m, v, p and writes m, v, p; SCAPE reads g, h, p and writes h, p; 4 bytes each. A worker
-# alone also selects in all rows, and so reads h and g again: it needs at least 28 bytes.
-FLOOR_BYTES = {BASE: 28, "optax.clip + adamw": 32}
+# alone also selects in all rows, and so reads h and g again: it needs at least 28 bytes. onebit alone reads g twice, and
+# reads and writes r, m, p.
+FLOOR_BYTES = {BASE: 28, "optax.clip + adamw": 32, "onebit": 32}
 SCAPE_FLOOR_BYTES = 20
 
 Row = dict[str, Any]
@@ -127,7 +128,8 @@ def methods(implementation: str, few: bool = False) -> dict[str, Callable[[], An
         optimizers[name] = functools.partial(scape, density)
         if not kind and not few:  # this variant reads the gradient once less
             optimizers[f"{name}, finite_check=kept"] = functools.partial(scape, density, finite_check="kept")
-    return optimizers
+    onebit = functools.partial(scape_jax.onebit, 1e-3, axis_name="data", **settings, **kind)
+    return optimizers | {f"onebit, {implementation}" if kind else "onebit": onebit}
 
 
 def time_updates(
@@ -136,7 +138,7 @@ def time_updates(
     """Times the optimizers in turns; each ratio compares neighbouring runs.
 
     Args:
-      implementation: that of SCAPE, or "default".
+      implementation: that of SCAPE and onebit, or "default".
       parameters: approximate size of the model.
       repeats: timed turns of each method, each with IN_A_ROW updates.
       over: returns whether the time is over, after which no further turn starts; at least three are run.
@@ -162,7 +164,7 @@ def time_updates(
             secs[name].append(updater.take(IN_A_ROW))
     for name, times in secs.items():
         ratio = np.array(times) / np.array(secs.get(BASE, times))
-        floor = FLOOR_BYTES.get(name, SCAPE_FLOOR_BYTES)
+        floor = FLOOR_BYTES.get(name.partition(",")[0], SCAPE_FLOOR_BYTES)
         yield {
             "method": name,
             "params": size,

@@ -6,9 +6,9 @@
 
 Needs a CUDA GPU, JAX with optax, and this folder, which need not be installed. With Triton and jax-triton, the Triton
 kernels are checked too. Every kernel is compared with its plain-JAX reference on the same device, bit for bit if the
-operation is exact. Its bandwidth is compared with that of a copy, and a SCAPE update of 513.6 M parameters with one of
-optax.adamw, both jitted and with donated arguments. Goals: each pass by Pallas reaches 80 % of the copy's bandwidth, and the
-update takes no longer than adamw's.
+operation is exact. Its bandwidth is compared with that of a copy, and updates of 513.6 M parameters by SCAPE and onebit with
+one of optax.adamw, all jitted and with donated arguments. Goals: each pass by Pallas reaches 80 % of the copy's bandwidth,
+and SCAPE's update takes no longer than adamw's.
 
 `--quick` runs all of it on a CPU in a minute or two, with small shapes and interpreted kernels. Its times mean nothing.
 

@@ -71,10 +71,10 @@ def test_quick_run(tmp_path):
     assert sorted(timed) == ["apply_pass", "scatter_rows", "select_rows"]
     assert all(r["gb_per_sec"] > 0 and r["copy_gb_per_sec"] > 0 and r["repeats"] == 2 for r in timed.values())
     methods = {row["method"]: row for row in found["update"]}
-    assert list(methods) == ["optax.adamw", "optax.clip + adamw", "scape d=0.1", "scape d=0.01"]
+    assert list(methods) == ["optax.adamw", "optax.clip + adamw", "scape d=0.1", "scape d=0.01", "onebit"]
     assert methods["optax.adamw"]["ratio_median"] == 1 and all(r["median_ms"] > 0 for r in methods.values())
     # On a CPU there are no bandwidths of kernels, so only the update's goals are judged.
-    assert [goal["met"] is None for goal in found["goals"]] == [True] * 4 + [False] * 2
+    assert [goal["met"] is None for goal in found["goals"]] == [True] * 6 + [False] * 2
 
 
 def test_without_a_gpu_it_says_what_it_needs(tmp_path):
