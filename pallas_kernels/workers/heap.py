@@ -5,16 +5,25 @@ are freed. Every page of them is then cleared and faulted in again in every step
 """
 
 import ctypes
+import functools
+import mmap
+import os
 import platform
+import threading
+import time
 
 # Parameters of mallopt(3).
-_M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -2, -4, -8
+_GROWTH_BYTES, _WATCH_SECS = 48 << 20, 0.025
 
 
+@functools.cache
 def keep_heap() -> bool:
-    """Lets this process keep the memory that it frees, which makes steps on a CPU faster. Call it before JAX computes.
+    """Lets this process keep the memory that it frees, which makes steps on a CPU faster.
 
-    The process then stays as large as it was at its largest, and somewhat larger for the gaps in its heap.
+    Call it before anything starts threads: before JAX computes, and before `jax.distributed.initialize`.
+    The process then stays as large as it was at its largest, and somewhat larger. Whenever it outgrows that size, a thread
+    returns the gaps in its heap to the system.
 
     Returns:
       Whether it worked; only glibc has these settings.
@@ -25,6 +34,28 @@ def keep_heap() -> bool:
     """
     if platform.libc_ver()[0] != "glibc":
         return False
-    mallopt = ctypes.CDLL(None).mallopt
-    # The arenas of other threads than the first hold at most 64 MiB in one piece, and map anything larger each time.
-    return all(mallopt(*pair) for pair in ((_M_ARENA_MAX, 1), (_M_MMAP_MAX, 0), (_M_TRIM_THRESHOLD, -1)))
+    try:
+        statm = os.open("/proc/self/statm", os.O_RDONLY)
+    except OSError:
+        return False
+    libc = ctypes.CDLL(None)
+    # Each thread would get an arena of its own, which maps anything above 64 MiB anew each time. The padding keeps smaller
+    # blocks in the arenas of threads that run already, as in a notebook.
+    settings = {_M_ARENA_MAX: 1, _M_TOP_PAD: 64 << 20, _M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}
+    is_kept = all(libc.mallopt(*pair) for pair in settings.items())
+    threading.Thread(target=_return_gaps, args=(libc, statm), name="heap", daemon=True).start()
+    return is_kept
+
+
+def _return_gaps(libc: ctypes.CDLL, statm: int) -> None:
+    """Without this the heap holds a step's scratch memory several times over.
+
+    One small block in the place of the last step's makes that too short for the next, which then gets new memory.
+    """
+    largest = 0
+    while True:
+        time.sleep(_WATCH_SECS)
+        resident, of_files = map(int, os.pread(statm, 256, 0).split()[1:3])
+        if (size := (resident - of_files) * mmap.PAGESIZE) > largest + _GROWTH_BYTES:
+            libc.malloc_trim(ctypes.c_size_t(0))
+            largest = size

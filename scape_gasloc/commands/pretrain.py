@@ -58,6 +58,7 @@ from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.train import NOT_WRITTEN, Outcome, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
+from scape_gasloc.train._sharing import keep_heap_for
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
@@ -71,6 +72,7 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         config, resumed = parse(rest)
+        keep_heap_for(config)  # before the threads that join the processes
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if processes > 1 and sys.stdout is not None:
             _keep_output_to_python()

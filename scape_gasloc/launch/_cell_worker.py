@@ -23,6 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
+from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc.distributed import join
 from scape_gasloc.launch.workers import answer, commands
 
@@ -115,6 +116,7 @@ class _Cells:
 def main() -> None:
     sys.stderr.flush()
     os.dup2(1, 2)  # one stream keeps all lines in order
+    keep_heap()
     join(timeout_secs=60.0)
     cells = _Cells()
     cells.names |= {"jax": jax, "jnp": jnp, "np": np}

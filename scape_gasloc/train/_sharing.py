@@ -24,8 +24,7 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
       default a CPU gets as many as are fastest.
     """
     mesh = config.mesh
-    if config.run.keep_heap and (mesh.platform == "cpu" or left_out() or not gpu_models()):
-        keep_heap()
+    keep_heap_for(config)
     if mesh.workers_per_device == 1 or _needs_own_devices(config, processes):
         _check_may_share(config, processes)
         try:
@@ -36,6 +35,12 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
         return
     _make_cpu_devices(_on_cpu(config, cpu_devices or _cores()))
     prepare_devices(1, mesh.platform)
+
+
+def keep_heap_for(config: Config) -> None:
+    """`keep_heap` if the run is on CPUs and does not forbid it."""
+    if config.run.keep_heap and (config.mesh.platform == "cpu" or left_out() or not gpu_models()):
+        keep_heap()
 
 
 def mesh_for(shape: Mapping[str, int]) -> SharedMesh:

@@ -17,6 +17,7 @@ import jax
 import tyro
 from jax.sharding import AxisType
 
+from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.corpus import prepare_stdlib
@@ -44,6 +45,7 @@ class Task:
 
 def main(task: Task) -> None:
     """Answers commands until there are no more."""
+    keep_heap()
     join()
     compile_once(task.cache)
     config, workers = model(task.million), jax.process_count()

@@ -20,6 +20,7 @@ import optax
 import tyro
 
 import gasloc_jax
+from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.config import WORKER_AXIS
 from scape_gasloc.config._outer_section import OuterConfig
@@ -130,6 +131,7 @@ class Trainer:
 
 def main(task: Task) -> None:
     """Answers commands until there are no more."""
+    keep_heap()
     join()
     trainer: Trainer | None = None
     answer(parameters=models.num_params(model()), jax=jax.__version__)

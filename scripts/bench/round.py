@@ -23,6 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 import gasloc_jax
+from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.models._presets import of_size as model
@@ -108,6 +109,7 @@ def main(settings: Settings) -> dict[str, Any]:
             f"methods must be among {', '.join(METHODS)}, workers at least 2, repeats and local_steps at least 1; got "
             f"{unknown or 'known methods'}, {settings.workers}, {settings.repeats}, {settings.local_steps}."
         )
+    keep_heap()
     prepare_devices(settings.workers)
     names = list(dict.fromkeys(["diloco", *settings.methods]))
     print(f"{len(names)} methods: compiling, then {settings.repeats} rounds of each ...", flush=True)

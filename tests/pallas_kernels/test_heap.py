@@ -1,0 +1,42 @@
+"""What `keep_heap` does to a process, counted in pages."""
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+from pallas_kernels.workers import heap
+
+# As XLA does it: another thread than the first asks for the scratch memory of each step.
+STEPS = """
+import concurrent.futures, ctypes, resource, runpy, sys, time
+
+assert runpy.run_path(sys.argv[1])["keep_heap"]()
+libc, size, pinned = ctypes.CDLL(None), 100 << 20, []
+libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
+resident = lambda: int(open("/proc/self/statm").read().split()[1]) * resource.getpagesize() / size
+
+def step(_):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    libc.free(ctypes.memset(libc.malloc(size), 1, size))
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+for _ in range(3):
+    pinned.append(concurrent.futures.ThreadPoolExecutor(1))
+    assert min(pinned[-1].map(step, range(5))) < 20, "every step faults"
+
+gap, wall = (libc.malloc(2 * size) for _ in range(2))
+libc.free(ctypes.memset(gap, 1, 2 * size))
+ctypes.memset(libc.malloc(3 * size), 1, size)
+while resident() > 2:
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has these settings")
+def test_steps_reuse_their_pages_and_gaps_are_returned():
+    done = subprocess.run(
+        [sys.executable, "-c", STEPS, heap.__file__], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stderr
