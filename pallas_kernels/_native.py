@@ -6,6 +6,7 @@ wheel serves all processors and versions of JAX. Without a compiler, or with SCA
 
 import contextlib
 import ctypes
+import dataclasses
 import functools
 import hashlib
 import logging
@@ -17,53 +18,145 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
+import jax.numpy as jnp
+import numpy as np
+
+from pallas_kernels import _either
+from pallas_kernels.workers.shared_map import is_shared
 
 _HEADER = Path(__file__).with_suffix(".h")
-# Without contraction a product and a sum round alike on all processors.
-_FLAGS = ("-std=gnu11", "-O3", "-ffp-contract=off", "-fno-math-errno", "-shared", "-fPIC")
+_FLAGS = ("-std=gnu11", "-fno-math-errno", "-shared", "-fPIC")
 
 _logger = logging.getLogger("pallas_kernels")
-_lock = threading.Lock()  # a step traces its second program in a thread
 
 
-def registered(source: Path, names: tuple[str, ...]) -> bool:
-    """Whether `jax.ffi.ffi_call` finds these functions of a C file; the first call sees to it, or logs why it cannot."""
-    with _lock:
+@dataclasses.dataclass
+class Library:
+    """The kernels of one C file.
+
+    Attributes:
+      source: the file. The names of its handlers begin with that of its folder.
+      flags: for the compiler. Without contraction, the default here, a product and a sum round alike on all processors.
+      needs_avx2: other processors run plain JAX.
+    """
+
+    source: Path
+    flags: tuple[str, ...] = ("-O3", "-ffp-contract=off")
+    needs_avx2: bool = False
+
+    def __post_init__(self) -> None:
+        self._lock = threading.Lock()  # programs are also traced in the background
+        self._registered: set[str] = set()
+
+    def is_available(self) -> bool:
+        """Whether JAX runs on CPUs and has these kernels."""
+        return jax.default_backend() == "cpu" and self.is_built()
+
+    def is_built(self) -> bool:
+        """Whether this machine has the kernels; the first call compiles them, or logs why it cannot."""
+        if os.environ.get("SCAPE_NATIVE") == "0":
+            return False
+        with self._lock:
+            return (
+                sys.byteorder == "little" and (has_avx2() or not self.needs_avx2) and self._loaded is not None
+            )
+
+    def takes(self, *arrays: Any) -> bool:
+        """Whether the kernels are available, and these arrays lie on one CPU, as far as a trace can know."""
+        for mesh in (jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)):
+            if mesh.abstract_device is not None and mesh.abstract_device.platform != "cpu":
+                return False
+            if mesh.explicit_axes or (
+                any(mesh.shape[axis] > 1 for axis in mesh.auto_axes) and not is_shared()
+            ):
+                return False
         return (
-            os.environ.get("SCAPE_NATIVE") != "0" and sys.byteorder == "little" and _register(source, names)
-        )
+            all(isinstance(n, int) for x in arrays for n in jnp.shape(x)) and self.is_available()
+        )  # else symbolic
+
+    def kernel(
+        self, name: str, results: Any, in_place: Mapping[int, int] | None = None
+    ) -> Callable[..., Any]:
+        """A handler as a function of arrays, whose types and shapes it does not check. A vmap adds a first axis to all.
+
+        results: their shapes and dtypes.
+        in_place: number of an argument -> number of the result that overwrites it.
+        """
+        name = f"{self.source.parent.name}_{name}"
+        like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), results)
+
+        def call(*args: Any) -> Any:
+            with self._lock:
+                if name not in self._registered:
+                    jax.ffi.register_ffi_target(
+                        name, jax.ffi.pycapsule(getattr(self._loaded, name)), platform="cpu"
+                    )
+                    self._registered.add(name)
+            return jax.ffi.ffi_call(
+                name, like, vmap_method="broadcast_all", input_output_aliases=dict(in_place or {})
+            )(*args)
+
+        return call
+
+    @functools.cached_property
+    def _loaded(self) -> ctypes.CDLL | None:
+        try:
+            return load(self.source, self.flags)
+        except (OSError, subprocess.SubprocessError) as error:
+            _log_fallback(" ".join((getattr(error, "stderr", None) or str(error)).split())[:300])
+            return None
+
+
+def numbers(*values: Any) -> jax.Array:
+    """The scalars of a kernel as one float32 vector."""
+    return (
+        _stacked(*values)
+        if any(isinstance(x, jax.Array) for x in values)
+        else jnp.asarray(np.array(values, np.float32))
+    )
+
+
+@jax.jit  # traced once for all leaves
+def _stacked(*values: jax.Array) -> jax.Array:
+    return jnp.stack([jnp.asarray(x, jnp.float32).reshape(()) for x in values])
 
 
 @functools.cache
-def _register(source: Path, names: tuple[str, ...]) -> bool:
-    try:
-        library = load(source)
-    except (OSError, subprocess.SubprocessError) as error:
-        reason = " ".join((getattr(error, "stderr", None) or str(error)).split())[:300]
-        _logger.warning(
-            "%s: plain JAX instead of the faster CPU kernels, which need a C compiler (%s). Install one, name it in CC, or "
-            "set SCAPE_NATIVE=0.", source.parent.name, reason,
-        )  # fmt: skip
-        return False
-    for name in names:
+def _log_fallback(reason: str) -> None:
+    _logger.warning(
+        "plain JAX instead of the faster CPU kernels, which need a C compiler (%s). Install one, name it in CC, or set "
+        "SCAPE_NATIVE=0.", reason,
+    )  # fmt: skip
+
+
+@functools.cache
+def _reg(source, names):
+    library = Library(source)._loaded
+    for name in names if library else ():
         jax.ffi.register_ffi_target(name, jax.ffi.pycapsule(getattr(library, name)), platform="cpu")
-    return True
+    return bool(library)
 
 
-def load(source: Path) -> ctypes.CDLL:
+def run(*args):
+    return _either.run(*args, is_placed=is_shared())
+
+
+def registered(source, names):
+    return os.environ.get("SCAPE_NATIVE") != "0" and _reg(source, names)
+
+
+def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
     """The library of a C file, from the cache or compiled now.
 
     Raises:
       OSError, subprocess.SubprocessError: there is no compiler, or it failed.
     """
-    flags, headers = [*_FLAGS, *["-mavx2"] * _has_avx2()], Path(jax.ffi.include_dir())
+    flags, headers = [*_FLAGS, *own_flags, *["-mavx2", "-mfma"] * has_avx2()], Path(jax.ffi.include_dir())
     texts = [path.read_bytes() for path in (source, _HEADER, headers / "xla/ffi/api/c_api.h")]
     key = hashlib.sha256(repr((texts, flags, platform.machine(), platform.libc_ver())).encode()).hexdigest()[
         :16
@@ -93,51 +186,10 @@ def load(source: Path) -> ctypes.CDLL:
         return ctypes.CDLL(str(made))
 
 
-def _has_avx2() -> bool:
+@functools.cache
+def has_avx2() -> bool:
+    """Whether the processor has AVX2 and FMA; only Linux tells."""
     try:
-        return "avx2" in Path("/proc/cpuinfo").read_text().split()
+        return {"avx2", "fma"} <= set(Path("/proc/cpuinfo").read_text().split())
     except OSError:
         return False
-
-
-# The choice between a kernel and its plain form ---------------------------------------------------------------------
-
-
-def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: jax.Array) -> Any:
-    """kernel(*args) in a program for this process's CPUs; plain(*args) for other devices, `jax.export` and derivatives.
-
-    Both return an array, or a tuple of them. Only the one that is taken is traced in full.
-    """
-    # Under check_vma each result of a kernel varies as all its arguments do.
-    varying = [jax.typeof(x).manual_axis_type.varying for x in args]
-    lacking = [tuple(frozenset().union(*varying) - own) for own in varying]
-    typed = [
-        jax.lax.pcast(x, axes, to="varying") if axes else x for x, axes in zip(args, lacking, strict=True)
-    ]
-    flat = lambda fn: lambda *args: jax.tree.leaves(fn(*args))  # noqa: E731
-    results = _either_p.bind(*typed, kernel=flat(kernel), plain=flat(plain))
-    return results[0] if len(results) == 1 else tuple(results)
-
-
-def _lower(on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable) -> Any:
-    is_here = on_cpu and not ctx.module_context.lowering_parameters.for_export
-    return mlir.lower_fun(kernel if is_here else plain)(ctx, *args)
-
-
-def _batched(args: Any, dimensions: Any, **forms: Callable) -> tuple[Any, list[int]]:
-    results = _either_p.bind(*args, **{name: jax.vmap(fn, tuple(dimensions)) for name, fn in forms.items()})
-    return results, [0] * len(results)
-
-
-def _derivative(args: Any, tangents: Any, *, kernel: Callable, plain: Callable) -> Any:
-    return jax.jvp(plain, tuple(args), tuple(map(ad.instantiate_zeros, tangents)))
-
-
-_either_p = Primitive("cpu_kernel")
-_either_p.multiple_results = True
-_either_p.def_impl(lambda *args, kernel, plain: kernel(*args))
-_either_p.def_abstract_eval(lambda *types, kernel, plain: jax.make_jaxpr(kernel)(*types).out_avals)
-mlir.register_lowering(_either_p, functools.partial(_lower, False))
-mlir.register_lowering(_either_p, functools.partial(_lower, True), platform="cpu")
-batching.primitive_batchers[_either_p] = _batched
-ad.primitive_jvps[_either_p] = _derivative

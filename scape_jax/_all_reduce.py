@@ -11,8 +11,9 @@ import optax
 
 from pallas_kernels.apply_pass import usable_eps
 from scape_jax._adams import BiasCorrection, scale_by_adams
-from scape_jax._chain import make_optimizer, widening_float16
+from scape_jax._chain import Optimizer, make_optimizer, widening_float16
 from scape_jax._checks import check_hyperparameters, check_payload_dtype
+from scape_jax._dense_step import DenseStep
 from scape_jax._exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._layout import check_real, path_name
 from scape_jax._worker_types import AxisName
@@ -98,13 +99,16 @@ def adams(
       AdamS, arXiv 2505.16363.
     """
     moments = scale_by_adams(b1, b2, eps, bias_correction)
-    exchange = all_reduce_gradients(
-        axis_name, clip_norm, payload_dtype or "float32", skip_nonfinite, skip_spike
-    )
-    rule = widening_float16(optax.chain(exchange, moments))
-    wire = {"method": "all_reduce", "payload_dtype": payload_dtype}
-    return make_optimizer(
-        rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=skip_nonfinite, **wire
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    return _dense(
+        moments,
+        exchange,
+        payload_dtype or "float32",
+        (learning_rate, weight_decay, weight_decay_mask),
+        b1,
+        b2,
+        eps,
+        bias_correction,
     )
 
 
@@ -136,11 +140,30 @@ def adamw(
     """
     check_hyperparameters(b1, b2, eps)
     moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
-    exchange = all_reduce_gradients(
-        axis_name, clip_norm, payload_dtype or "float32", skip_nonfinite, skip_spike
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    return _dense(
+        moments,
+        exchange,
+        payload_dtype or "float32",
+        (learning_rate, weight_decay, weight_decay_mask),
+        b1,
+        b2,
+        eps,
     )
-    rule = widening_float16(optax.chain(exchange, moments))
-    wire = {"method": "all_reduce", "payload_dtype": payload_dtype}
-    return make_optimizer(
-        rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=skip_nonfinite, **wire
+
+
+def _dense(
+    moments: optax.GradientTransformation,
+    exchange: Exchange,
+    payload_dtype: Any,
+    rates: tuple[Any, Any, Any],
+    *constants: Any,
+) -> Optimizer:
+    """rates: learning rate, weight decay and its mask. constants: those of `moments`."""
+    averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
+    rule, wire = (
+        widening_float16(optax.chain(averaged, moments)),
+        {"method": "all_reduce", "payload_dtype": payload_dtype},
     )
+    chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
+    return DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()

@@ -8,11 +8,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from pallas_kernels.compact import is_computed, materialize
 from pallas_kernels.workers.finite import any_nonfinite
 from scape_jax._adams import output_dtypes
 from scape_jax._checks import check_rates, decays
 from scape_jax._exchange import communicates, communicating_states
+from scape_jax._kept import after
 from scape_jax._own_state import check_own_part
 from scape_jax._wire import wire_bytes
 
@@ -83,15 +83,7 @@ def applied(params: Any, updates: Any, old_state: Any, new_state: Any) -> tuple[
     # An update of 0 is none: added to it, the -0.0 of a frozen parameter would become 0.0.
     moved = optax.apply_updates(params, jax.tree.map(lambda u: jnp.where(u == 0, -0.0, u), updates))
     new_params = jax.tree.map(functools.partial(jnp.where, ok), moved, params)
-
-    def after_parameters() -> jax.Array:
-        # XLA on a CPU makes a loop for each result. That of the parameters reads the old moments, which it therefore
-        # copies, unless they are overwritten later. On a GPU one kernel has all results.
-        computed = map(is_computed, jax.tree.leaves(new_params))
-        return materialize(functools.reduce(jnp.logical_and, computed, ok))
-
-    write = jax.lax.platform_dependent(cpu=after_parameters, default=lambda: ok)
-    return new_params, keep_if(write, new_state, old_state)
+    return new_params, keep_if(after(new_params, ok), new_state, old_state)
 
 
 def step_was_taken(old_state: Any, new_state: Any) -> jax.Array:
@@ -108,6 +100,17 @@ def keep_if(ok: jax.Array, new_state: Any, old_state: Any) -> Any:
         old_state,
         is_leaf=communicates,
     )
+
+
+def decay_of_leaves(weight_decay: Any, weight_decay_mask: Any, params: Any) -> list[Any] | None:
+    """lam of each leaf; None if there is no decay at all."""
+    if not decays(weight_decay):
+        return None
+    if params is None:
+        raise ValueError("weight decay needs the parameters: call update(grads, state, params).")
+    chosen = weight_decay_mask(params) if callable(weight_decay_mask) else weight_decay_mask
+    chosen = jax.tree.broadcast(True if chosen is None else chosen, params)
+    return [weight_decay if c else 0.0 for c in jax.tree.leaves(chosen)]
 
 
 def make_optimizer(

@@ -23,6 +23,7 @@ from pallas_kernels.bits import num_words, pack, unpack
 from scape_jax import _collectives as collectives
 from scape_jax._checks import check_density, check_whole_number
 from scape_jax._exchange import Exchange
+from scape_jax._kept import after
 from scape_jax._layout import keep_of, leaf_layouts
 from scape_jax._worker_types import AxisName
 
@@ -238,8 +239,9 @@ def rule_in_chunks(
         old = {name: getattr(state, name) for name in kind.per_worker}
         own = {name: jax.tree.map(lambda x: x[0], tree) for name, tree in old.items()}
         steps, own = step(treedef.unflatten(grads), own, params, state.count, in_chunks)
+        write = after(steps, ok)
         new = {
-            name: jax.tree.map(lambda x, before: jnp.where(ok, x[None], before), own[name], tree)
+            name: jax.tree.map(lambda x, before: jnp.where(write, x[None], before), own[name], tree)
             for name, tree in old.items()
         }
         if not exchange.skip_nonfinite:  # a step that nobody may take for a sound one

@@ -16,8 +16,10 @@ import jax.numpy as jnp
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import (
     in_turn,
+    is_computed,
     is_scattered,
     mask_from_indices,
+    materialize,
     put_kept,
     row_indices,
     word_starts,
@@ -143,3 +145,16 @@ def kept_in_turn(turn: jax.Array, kept: Kept, layout: LeafLayout) -> Kept:
         return kept
     later = dataclasses.replace(kept, at=jnp.where(turn, kept.at, 0))
     return dataclasses.replace(later, words=later.packed(layout))
+
+
+def after(results: Any, ok: jax.Array) -> jax.Array:
+    """`ok`, but known on a CPU only once `results` are computed, so that what they read can be overwritten in place.
+
+    XLA on a CPU makes a loop for each result, and copies a buffer that one of them writes while another may still read it.
+    On a GPU one kernel has all results.
+    """
+
+    def on_cpu() -> jax.Array:
+        return materialize(functools.reduce(jnp.logical_and, map(is_computed, jax.tree.leaves(results)), ok))
+
+    return jax.lax.platform_dependent(cpu=on_cpu, default=lambda: ok)

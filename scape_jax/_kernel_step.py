@@ -9,6 +9,7 @@ import dataclasses
 import functools
 import itertools
 import logging
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -87,15 +88,23 @@ def _rows(step: Step, leaf: Leaf, index: int) -> dict[str, Any]:
 
 def gather(step: Step, codec: str) -> list[Kept]:
     """See `Form.gather`."""
-    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
     # The codec has no Triton kernels.
     implementation = None if step.opts.implementation == "triton" else step.opts.implementation
+    encode, decode = (functools.partial(fn, implementation=implementation) for fn in (index_rows, mask_rows))
+    return gather_packed(
+        encode, lambda columns, *args, **rows: decode(*_varying(step, columns), *args, **rows), step, codec
+    )
+
+
+def gather_packed(
+    encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
+) -> list[Kept]:
+    """`Form.gather` for masks that stay packed; encode and decode do what `index_rows` and `mask_rows` do."""
+    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
     own = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     if codec == "index":
         own = [
-            index_rows(
-                words, leaf.layout.owned_entries, k, block=leaf.layout.row, implementation=implementation
-            ).reshape(-1)
+            encode(words, leaf.layout.owned_entries, k, block=leaf.layout.row).reshape(-1)
             for leaf, words, k in zip(step.sparse, own, keep, strict=True)
         ]
     masks = []
@@ -104,8 +113,7 @@ def gather(step: Step, codec: str) -> list[Kept]:
         if codec == "bitmap":
             masks.append(Kept(rows[: lay.mask_words]))
             continue
-        (columns,) = _varying(step, rows.reshape(-1, k)[: lay.rows])
-        words = mask_rows(columns, lay.size, block=lay.row, implementation=implementation)
+        words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
         masks.append(Kept(equal_on_workers(words, step.opts.axis_name)))
     return masks
 
@@ -140,10 +148,7 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
     starts = [0, *itertools.accumulate(kept)]
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
-        leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
-        control = control_of([leaf.g for leaf in leaves], *step.control, opts.checks_all)
-        plain = dataclasses.replace(step, leaves=leaves, control=control)
-        return plain_step.update(plain, index, masks, selected)
+        return update_plainly(step, index, masks, selected)
 
     dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _payload(step, index, masks, starts, dense)
@@ -179,6 +184,14 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
         emitted.append(out)
         buffers.append(new)
     return Updated(emitted, buffers, stats, ok)
+
+
+def update_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
+    """The plain form's update, in a step that has left it to kernels to widen and check the gradients."""
+    leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
+    control = control_of([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
+    plain = dataclasses.replace(step, leaves=leaves, control=control)
+    return plain_step.update(plain, index, masks, selected)
 
 
 def _in_one_vector(opts: ScapeOptions) -> bool:

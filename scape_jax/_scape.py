@@ -29,8 +29,8 @@ import optax
 
 from scape_jax import _sharded as sharded_parameters
 from scape_jax._adams import BiasCorrection, output_dtypes
-from scape_jax._chain import Optimizer
-from scape_jax._checks import check_rates, decays
+from scape_jax._chain import Optimizer, decay_of_leaves
+from scape_jax._checks import check_rates
 from scape_jax._options import ClipOrder, Codec, Implementation, Rule, ScapeOptions
 from scape_jax._scape_state import init
 from scape_jax._scape_step import take_step
@@ -69,15 +69,7 @@ def _with_rates(
     decays the rest in the same pass, so no parameter-sized update ever exists.
     """
 
-    def decay_of(params):
-        """lam of each leaf; None if there is no decay at all."""
-        if not decays(weight_decay):
-            return None
-        if params is None:
-            raise ValueError("weight decay needs the parameters: call update(grads, state, params).")
-        chosen = weight_decay_mask(params) if callable(weight_decay_mask) else weight_decay_mask
-        chosen = jax.tree.broadcast(True if chosen is None else chosen, params)
-        return [weight_decay if c else 0.0 for c in jax.tree.leaves(chosen)]
+    decay_of = functools.partial(decay_of_leaves, weight_decay, weight_decay_mask)
 
     def rates(params, state):
         """(eta, lam of each leaf or None). The schedule counts the steps taken, so it waits on a skip."""
@@ -204,7 +196,7 @@ def scape(
         the stats is NaN.
       skip_spike: skip a step if the mean loss exceeds its mean over about 20 steps taken by more than this many nats;
         update() needs the `value` for that, as make_train_step gives it. None disables this.
-      implementation: None takes the GPU kernels on GPUs where they fit (block_size a power of two up to 8192) and plain JAX
+      implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
         elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
         both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them call it inside
         shard_map, as make_train_step does.

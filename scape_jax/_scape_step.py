@@ -1,7 +1,8 @@
-"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of three forms.
+"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of four forms.
 
 Source: arXiv 2607.01678, Algorithm 1, as `_scape.py` writes it. The forms are plain JAX (`_plain_step`), GPU kernels
-(`_kernel_step`) and updates by the owners of the entries (`_owner_step`). What they share is here: the order of things.
+(`_kernel_step`), CPU kernels (`_cpu_step`) and updates by the owners of the entries (`_owner_step`). What they share is
+here: the order of things.
 """
 
 import dataclasses
@@ -14,6 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from scape_jax._cpu_step import CPU_KERNELS, takes_cpu_kernels
 from scape_jax._exchange import Control, StepStats, control_of
 from scape_jax._kernel_step import KERNELS, takes_kernels
 from scape_jax._masks import current_masks, masks_at_level
@@ -44,7 +46,12 @@ def take_step(
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
     form = owners_update(scale) if opts.owners_update else KERNELS if takes_kernels(opts) else PLAIN
-    if form is KERNELS:  # which read bfloat16, too, and check the gradients while they read them
+    if form is PLAIN and takes_cpu_kernels(opts, layouts, grads):
+        form = CPU_KERNELS
+    if form in (
+        KERNELS,
+        CPU_KERNELS,
+    ):  # which take bfloat16, too, and check the gradients while they read them
         control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
     else:
         grads = [g.astype(jnp.float32) for g in grads]

@@ -17,6 +17,7 @@ import optax
 from jax import lax
 
 from pallas_kernels.apply_pass import usable_eps
+from pallas_kernels.compact import materialize
 from scape_jax._chain import make_optimizer
 from scape_jax._checks import check_hyperparameters, check_number, check_rates, decays
 from scape_jax._chunks import DENSITY, ChunkExchange, Codec, rule_in_chunks
@@ -137,7 +138,10 @@ def sparseloco(
 
     def local_step(grads, own, params, count):
         """(theta - AdamW(theta), state of Adam) of this worker."""
-        step, moments = adam.update(grads, optax.ScaleByAdamState(count, own["m"], own["v"]))
+        # With the worker axis of the state: XLA writes in place only where no reshape stands between.
+        grads, m, v = jax.tree.map(lambda x: x[None], (grads, own["m"], own["v"]))
+        step, moments = adam.update(grads, optax.ScaleByAdamState(count, m, v))
+        step, moments = jax.tree.map(lambda x: x[0], (step, moments._replace(count=None)))
         if decays(weight_decay):
             decay = optax.add_decayed_weights(weight_decay, weight_decay_mask)
             step, _ = decay.update(step, decay.init(params), params)
@@ -147,7 +151,9 @@ def sparseloco(
     def step(grads, own, params, count, in_chunks):
         change, moments = local_step(grads, own, params, count)
         unsent = jax.tree.map(lambda e, x: error_decay * e + x, own["residual"], change)
-        left, places, values = in_chunks.send_largest(in_chunks.split(unsent), _two_bits(in_chunks))
+        # Stored, or XLA on a CPU would compute it again for the residual, from copies of the old moments and parameters.
+        rows = materialize(in_chunks.split(unsent))
+        left, places, values = in_chunks.send_largest(rows, _two_bits(in_chunks))
         mean = in_chunks.join(in_chunks.mean_of_senders(places, values))
         return mean, {"m": moments.mu, "v": moments.nu, "residual": in_chunks.join(left)}
 

@@ -94,7 +94,7 @@ class Updated(NamedTuple):
 
 
 class Form(NamedTuple):
-    """The parts in which the three forms of a step differ."""
+    """The parts in which the forms of a step differ."""
 
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
     gather: Callable[[Step, str], list[Kept]]

@@ -11,19 +11,8 @@
 enum { MAX_ROW = 16384 }; /* as in __init__.py; a row lies on the stack */
 #define NEARLY_ALL 0.9f   /* as in few_bits.py */
 
-typedef float f8 __attribute__((vector_size(32), aligned(4), may_alias));
-typedef int32_t i8 __attribute__((vector_size(32), aligned(4), may_alias));
-
-#define INLINE static inline __attribute__((always_inline))
-#define UNROLLED _Pragma("GCC unroll 8")
 #define ROW(name) f8 name[MAX_ROW / 8] __attribute__((aligned(64)))
-#ifdef __clang__
-#define SHUFFLE(x, ...) __builtin_shufflevector(x, x, __VA_ARGS__)
-#else
-#define SHUFFLE(x, ...) __builtin_shuffle(x, (i8){__VA_ARGS__})
-#endif
-
-static const i8 LANE_BITS = {1, 2, 4, 8, 16, 32, 64, 128};
+#define SHUFFLE(x, ...) MIX(x, x, __VA_ARGS__)
 
 /* The rotation ---------------------------------------------------------------------------------------------------- */
 
@@ -61,28 +50,12 @@ static void between(f8 *x, int64_t vectors) {
 
 /* Messages: a bit for each of k entries, then a word with the scale and the first entry in bfloat16 ---------------- */
 
-typedef union {
-  float number;
-  uint32_t bits;
-} Word;
-
 static float scale_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] & 0xFFFF0000}.number; }
 static float first_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] << 16}.number; }
 
 static uint32_t to_bfloat16(float x) {
   uint32_t bits = (Word){.number = x}.bits;
   return x != x ? 0x7FC0 : (bits + 0x7FFF + (bits >> 16 & 1)) >> 16;
-}
-
-INLINE float sum_of(f8 x) { return ((x[0] + x[1]) + (x[2] + x[3])) + ((x[4] + x[5]) + (x[6] + x[7])); }
-
-INLINE uint8_t packed(i8 is_set) {
-#ifdef __AVX2__
-  return __builtin_ia32_movmskps256((f8)is_set);
-#else
-  i8 x = is_set & LANE_BITS;
-  return x[0] | x[1] | x[2] | x[3] | x[4] | x[5] | x[6] | x[7];
-#endif
 }
 
 /* Vector number i of a message: `size` where the bit is set, else -size. */

@@ -91,7 +91,16 @@ class ModelConfig(Settings):
             replaced["rope_scaling"] = models.RopeScaling(
                 **dict(zip(_SCALING, factors, strict=True)), original_length=round(length)
             )
-        return dataclasses.replace(models.preset(self.preset), **replaced)
+        model = dataclasses.replace(models.preset(self.preset), **replaced)
+        # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile.
+        if (
+            model.dtype == "float32"
+            and not model.remat
+            and model.width >= 128
+            and model.scan_unroll < model.n_layers <= 12
+        ):
+            return dataclasses.replace(model, scan_unroll=model.n_layers)
+        return model
 
     def shape(self) -> models.Config | None:
         """The same as `build`, or None if that raises an error, which `check` notes."""

@@ -79,7 +79,8 @@ class DecoderConfig:
         stream use ``init_std / sqrt(2 * n_layers)`` (Radford et al. 2019, section 2.3).
       dtype: what matrix products compute in. Parameters, norms, softmax and loss are always float32.
       attention: implementation of ``jax.nn.dot_product_attention``: "xla", "cudnn" (flash attention; runs
-        or raises), or None: cuDNN on a GPU where dtype and head size allow it, XLA elsewhere.
+        or raises), or None: cuDNN on a GPU where dtype and head size allow it, our kernel in float32 on a CPU,
+        XLA elsewhere.
       remat: recompute each layer's inner activations in the backward pass instead of keeping them.
       scan_unroll: layers per iteration of the scan; n_layers removes the loop, for a slower compile.
       loss_chunk: number of positions whose logits are in memory at a time in the loss; None: all.

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from flax import nnx
 from jax import Array
 
+from pallas_kernels import decoder
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
 from scape_gasloc.models._documents import attend_within, positions_in
 from scape_gasloc.models._layers import Embedding, Layer, causal, make_norm, rotary_at
@@ -82,26 +83,34 @@ class Decoder(nnx.Module):
             run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1)
         elif self.division is not None:
             run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1, policy=but_gathered)
-        x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=min(config.scan_unroll, config.n_layers))
+        if config.scan_unroll < config.n_layers or self.division is not None:
+            x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=min(config.scan_unroll, config.n_layers))
+        else:
+            # Under a vmap an unrolled scan, as jnp.unstack, puts the layers first in the gradients, which costs a transpose.
+            (leaves, treedef), traced_once = jax.tree.flatten(stacked), jax.jit(run)
+            for one_layer in zip(*(jnp.split(x, config.n_layers) for x in leaves), strict=True):
+                x_BxLxD, _ = traced_once(
+                    x_BxLxD, treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
+                )
         return self.final_norm(x_BxLxD)
 
     def logits(self, x_BxLxD: Array) -> Array:
         """Head applied to `features`: operands in the compute dtype, sums and result in float32."""
-        dtype = jnp.dtype(self.config.dtype)
-        if self.config.tied_head:
-            kernel, contract = self.embed.embedding[...], ((1,), (1,))
+        dtype, is_tied = self.config.dtype, self.config.tied_head
+        kernel = (self.embed.embedding if is_tied else self.head.kernel)[...].astype(dtype)
+        x_NxD = x_BxLxD.reshape(-1, self.config.width).astype(dtype)
+        if dtype == "float32":
+            y_NxV = decoder.product(x_NxD, kernel, transposed=is_tied)
         else:
-            kernel, contract = self.head.kernel[...], ((1,), (0,))
-        # Without the named algorithm the backward pass would multiply its float32 cotangent with a
-        # bfloat16 kernel, which falls off the fast path of tensor cores.
-        precision = jax.lax.DotAlgorithmPreset.BF16_BF16_F32 if dtype == jnp.bfloat16 else None
-        y_NxV = jax.lax.dot_general(
-            x_BxLxD.reshape(-1, self.config.width).astype(dtype),
-            kernel.astype(dtype),
-            (contract, ((), ())),
-            precision=precision,
-            preferred_element_type=jnp.float32,
-        )
+            # Without the named algorithm the backward pass would multiply its float32 cotangent with a
+            # bfloat16 kernel, which falls off the fast path of tensor cores.
+            y_NxV = jax.lax.dot_general(
+                x_NxD,
+                kernel,
+                (((1,), (1 if is_tied else 0,)), ((), ())),
+                precision=jax.lax.DotAlgorithmPreset.BF16_BF16_F32,
+                preferred_element_type=jnp.float32,
+            )
         return y_NxV.reshape(*x_BxLxD.shape[:-1], self.config.vocab_size)
 
     def __call__(self, tokens_BxL: Array) -> Array:

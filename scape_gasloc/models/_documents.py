@@ -7,7 +7,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from scape_gasloc.models._config import Config
-from scape_gasloc.models._layers import Attend, attention_implementation
+from scape_gasloc.models._layers import Attend, attention_implementation, by_cpu_kernel
 from scape_gasloc.models._partitioning import Partitioning
 
 
@@ -37,4 +37,4 @@ def attend_within(config: Config, documents_BxL: Array, division: Partitioning |
 
     if division is not None:
         return division.on_own_heads(attend, same_Bx1xLxL)
-    return lambda q_BxLxHxE, k_BxLxKxE, v_BxLxKxE: attend(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, same_Bx1xLxL)
+    return by_cpu_kernel(config, lambda q, k, v: attend(q, k, v, same_Bx1xLxL), documents_BxL)

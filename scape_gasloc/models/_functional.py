@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 from jax import Array
+from jax._src.core import trace_state_clean
 
 from pallas_kernels.workers.trees import named_leaves, path_name
 from scape_gasloc.models._config import Config
@@ -76,9 +77,11 @@ def num_params(config: Config) -> int:
 
 
 @functools.lru_cache(maxsize=64)
-def _initialiser(config: Config, sharding: Any) -> Callable[[int], Params]:
+def _initialiser(config: Config, sharding: Any, is_quick: bool = False) -> Callable[[int], Params]:
     return jax.jit(
-        lambda seed: params_of(build(config, nnx.Rngs(jax.random.key(seed)))), out_shardings=sharding
+        lambda seed: params_of(build(config, nnx.Rngs(jax.random.key(seed)))),
+        out_shardings=sharding,
+        compiler_options={"xla_backend_optimization_level": 1} if is_quick else None,
     )
 
 
@@ -88,9 +91,11 @@ def init_params(config: Config, seed: int = 0, sharding: Any = None) -> Params:
     sharding: one for all arrays, or a tree of them. Each device makes its own part, without communication. None: all on one
       device.
     """
+    # It runs once, so less optimisation pays: the same numbers in a third of the time. Only an outermost jit takes options.
+    is_quick = jax.default_backend() == "cpu" and trace_state_clean()
     if isinstance(sharding, dict):  # not hashable, so never cached
-        return _initialiser.__wrapped__(config, sharding)(seed)
-    return _initialiser(config, sharding)(seed)
+        return _initialiser.__wrapped__(config, sharding, is_quick)(seed)
+    return _initialiser(config, sharding, is_quick)(seed)
 
 
 def _shapes(tree: Any) -> dict[str, tuple[int, ...]]:

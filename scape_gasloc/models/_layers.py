@@ -18,6 +18,7 @@ import numpy as np
 from flax import nnx
 from jax import Array
 
+from pallas_kernels import decoder
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 
 Rotary = tuple[Array, Array]
@@ -34,14 +35,7 @@ class LayerNorm(nnx.Module):
         self.eps = eps
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        x = x_BxLxD.astype(jnp.float32)
-        centred = x - jnp.mean(x, axis=-1, keepdims=True)
-        variance = jnp.mean(jnp.square(centred), axis=-1, keepdims=True)
-        y = (
-            centred * jax.lax.rsqrt(variance + self.eps) * self.scale[...][None, None]
-            + self.bias[...][None, None]
-        )
-        return y.astype(x_BxLxD.dtype)
+        return decoder.norm(x_BxLxD, self.scale[...], self.bias[...], eps=self.eps)
 
 
 class RMSNorm(nnx.Module):
@@ -52,13 +46,7 @@ class RMSNorm(nnx.Module):
         self.eps = eps
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        x = x_BxLxD.astype(jnp.float32)
-        y = (
-            x
-            * jax.lax.rsqrt(jnp.mean(jnp.square(x), axis=-1, keepdims=True) + self.eps)
-            * self.scale[...][None, None]
-        )
-        return y.astype(x_BxLxD.dtype)
+        return decoder.norm(x_BxLxD, self.scale[...], eps=self.eps)
 
 
 def make_norm(config: Config) -> LayerNorm | RMSNorm:
@@ -100,10 +88,8 @@ def rotary_at(config: LlamaConfig, positions_BxL: Array) -> Rotary:
 
 
 def rotate(x_BxLxHxE: Array, rotary: Rotary) -> Array:
-    """Turns entry i with entry i + E/2 (the pairing of published Llama weights), in float32."""
-    cos, sin = rotary
-    a, b = jnp.split(x_BxLxHxE.astype(jnp.float32), 2, axis=-1)
-    return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], axis=-1).astype(x_BxLxHxE.dtype)
+    """Turns the entries of each head in pairs, by their position's angles."""
+    return decoder.rotate(x_BxLxHxE, *rotary)
 
 
 def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
@@ -128,7 +114,22 @@ def _gpu_generation() -> int:
 def causal(config: Config) -> Attend:
     """Attention of each token to itself and those before it."""
     implementation = attention_implementation(config)
-    return functools.partial(jax.nn.dot_product_attention, is_causal=True, implementation=implementation)
+    return by_cpu_kernel(
+        config, functools.partial(jax.nn.dot_product_attention, is_causal=True, implementation=implementation)
+    )
+
+
+def by_cpu_kernel(config: Config, otherwise: Attend, documents_BxL: Array | None = None) -> Attend:
+    """Causal attention by the CPU kernel, if that can run and the config names no implementation."""
+
+    def attend(q: Array, k: Array, v: Array) -> Array:
+        return (
+            decoder.attention(q, k, v, documents_BxL)
+            if decoder.has_kernels_for(q, k, v)
+            else otherwise(q, k, v)
+        )
+
+    return attend if config.attention is None else otherwise
 
 
 class Linear(nnx.Module):
@@ -145,7 +146,9 @@ class Linear(nnx.Module):
         self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if isinstance(config, GPTConfig) else None
 
     def __call__(self, x: Array) -> Array:
-        y = x.reshape(-1, x.shape[-1]).astype(self.dtype) @ self.kernel[...].astype(self.dtype)
+        y = decoder.product(
+            x.reshape(-1, x.shape[-1]).astype(self.dtype), self.kernel[...].astype(self.dtype)
+        )
         if self.bias is not None:
             y = y + self.bias[...].astype(self.dtype)[None]
         return y.reshape(*x.shape[:-1], -1)
@@ -187,7 +190,7 @@ class GeluMLP(nnx.Module):
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        return self.down(jax.nn.gelu(self.up(x_BxLxD), approximate=True))
+        return self.down(decoder.gelu(self.up(x_BxLxD)))
 
 
 class SwiGLU(nnx.Module):
@@ -199,7 +202,7 @@ class SwiGLU(nnx.Module):
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        return self.down(jax.nn.silu(self.gate(x_BxLxD)) * self.up(x_BxLxD))
+        return self.down(decoder.swiglu(self.gate(x_BxLxD), self.up(x_BxLxD)))
 
 
 class Layer(nnx.Module):

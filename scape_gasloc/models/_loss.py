@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
+from pallas_kernels import decoder
 from scape_gasloc.models._decoder import Decoder
 from scape_gasloc.models._targets import IGNORED, is_token, target_weights, unlearnable, widened
 
@@ -20,11 +21,7 @@ def token_losses(logits_BxLxV: Array, targets_BxL: Array) -> Array:
     logits_BxLxV, targets_BxL = logits_BxLxV.astype(jnp.float32), widened(targets_BxL)
     ignored_BxL = targets_BxL == IGNORED
     known_BxL = ignored_BxL | is_token(targets_BxL, logits_BxLxV.shape[-1])
-    # A masked sum instead of a gather: it fuses into the reduction, and its gradient is elementwise
-    # instead of a scatter.
-    ids_V = jax.lax.broadcasted_iota(targets_BxL.dtype, logits_BxLxV.shape, 2)
-    picked_BxL = jnp.sum(jnp.where(ids_V == targets_BxL[..., None], logits_BxLxV, 0.0), axis=-1)
-    losses_BxL = jax.nn.logsumexp(logits_BxLxV, axis=-1) - picked_BxL
+    losses_BxL = decoder.cross_entropy(logits_BxLxV, targets_BxL)
     # Multiplied, so that the gradient is NaN too, by which optimizers recognise a step to skip.
     return losses_BxL * jnp.where(ignored_BxL, 0.0, jnp.where(known_BxL, 1.0, jnp.nan))
 

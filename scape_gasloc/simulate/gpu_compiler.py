@@ -97,6 +97,7 @@ def run(
         )
     environment = os.environ | paths | {
         "JAX_PLATFORMS": "cpu",
+        "SCAPE_NATIVE": "0",  # programs are traced as on a GPU
         "CUDA_VISIBLE_DEVICES": "-1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
         # Without a device nothing can be tuned, and cuBLAS has to do the matrix products.

@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 
+from pallas_kernels import decoder
 from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.report.progress import amount
@@ -123,9 +124,9 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     total = (
         sequences * length * values * (2 if narrow and on_gpu else 4)
     )  # XLA:CPU computes bfloat16 in float32
-    if (
-        not on_gpu
-    ):  # without flash attention, scores, exponentials, probabilities and their gradient are kept as float32
+    fits_kernel = not narrow and model.attention is None and config.mesh.devices_of_worker == 1
+    if not on_gpu and not (fits_kernel and decoder.LIBRARY.is_built()):
+        # Without a kernel for attention, scores, exponentials, probabilities and their gradient are kept as float32.
         layers = 1 if model.remat else model.n_layers
         total += 4 * 4 * sequences * length * length * (model.n_heads // tensor) * layers
     if config.mesh.fsdp > 1:  # each device gathers all weights of one layer at a time, and the embedding

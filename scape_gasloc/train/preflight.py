@@ -9,7 +9,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from pallas_kernels import one_bit
+from pallas_kernels import decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._here import here
 from scape_gasloc.config import Config
@@ -70,9 +70,13 @@ def missing_kernel(config: Config) -> str | None:
 
 
 def agree_on_kernels(config: Config) -> None:
-    """Lets no process use the CPU kernels of onebit unless all have them, since one compiles the programs of all."""
-    if config.optimizer.name == "onebit" and jax.process_count() > 1:
-        if not gathered(np.array([one_bit.has_kernels()], np.int32)).all():
+    """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
+    if jax.process_count() > 1:
+        libraries = (decoder.LIBRARY, dense_pass.LIBRARY, masked.LIBRARY)
+        found = gathered(
+            np.array([one_bit.has_kernels(), *(x.is_available() for x in libraries)], np.int32)[None]
+        )
+        if (found != found[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"
 
 

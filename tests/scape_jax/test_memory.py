@@ -87,7 +87,7 @@ def test_leaves_are_searched_together() -> None:
 
     def loops(count: int) -> int:
         params = {f"{i}": jax.ShapeDtypeStruct((64, 128), np.float32) for i in range(count)}
-        tx = scape_jax.scape(1e-3, 0.1)
+        tx = scape_jax.scape(1e-3, 0.1, implementation="xla")
         state = jax.eval_shape(tx.init, params)
         return str(jax.make_jaxpr(tx.update)(params, state, params)).count(" while[")
 

@@ -1,0 +1,158 @@
+"""Chooses between a CPU kernel and its plain form where the program is lowered, and keeps JAX's transformations working.
+
+A kernel serves for values and for gradients. Forward mode, higher derivatives, `jax.export` and other devices get plain JAX.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from pallas_kernels._dispatch import _divided
+from pallas_kernels.workers.shared_map import is_shared, on_own_device
+
+
+def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any, is_placed: bool = False) -> Any:
+    """kernel(*args) in a program for this process's CPUs, else plain(*args).
+
+    Both return an array, or a tuple of them. Only the one that is taken is traced in full. XLA cannot divide a kernel over
+    devices, so plain JAX runs where it would have to, unless the call `is_placed`.
+    """
+    results = _either_p.bind(
+        *_of_one_type(args), kernel=_flat(kernel), plain=_flat(plain), is_placed=is_placed
+    )
+    return results[0] if len(results) == 1 else tuple(results)
+
+
+def run_on_own_device(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any) -> Any:
+    """`run`, which also takes the kernel for workers that are dealt over several devices."""
+    return on_own_device(functools.partial(run, kernel, plain, is_placed=is_shared()))(*args)
+
+
+def with_gradient(
+    forward: Callable, back: Callable, plain: Callable, *args: Any, after: bool = False
+) -> jax.Array:
+    """forward(*args), which equals plain(*args), with a gradient of its own. Only the arguments are kept for that.
+
+    back: (*args, cotangent) -> the gradients of the floating-point arguments, which are the first ones.
+    after: `back` overwrites an argument, so it has to wait for the value, and gets that before the cotangent.
+    """
+    count, floats = len(args), _num_floats(args)
+
+    def tangent(known: Sequence[Any], tangents: Sequence[Any]) -> jax.Array:
+        return jax.jvp(lambda *x: plain(*x, *known[floats:count]), tuple(known[:floats]), tuple(tangents))[1]
+
+    def derivative(values: Any, tangents: Any) -> tuple[Any, Any]:
+        value = differentiable(*values)
+        known, forms = [*values, *[value] * after], {"tangent": tangent, "back": _flat(back)}
+        return value, _tangent_p.bind(
+            *known, *tangents[:floats], known=len(known), like=jax.typeof(value), **forms
+        )
+
+    differentiable: Any = jax.custom_jvp(lambda *values: forward(*values))
+    differentiable.defjvp(derivative)
+    return differentiable(*_of_one_type(args))
+
+
+def run_with_gradient(
+    kernel: Callable, back: Callable, plain: Callable, *args: Any, after: bool = False
+) -> jax.Array:
+    """`with_gradient` for two kernels, each chosen as by `run`."""
+    count, floats = len(args), _num_floats(args)
+
+    def plain_back(*values: Any) -> Any:
+        return jax.vjp(lambda *x: plain(*x, *values[floats:count]), *values[:floats])[1](values[-1])
+
+    forward, back = functools.partial(run, kernel, plain), functools.partial(run, back, plain_back)
+    return with_gradient(forward, back, plain, *args, after=after)
+
+
+def _num_floats(args: Sequence[Any]) -> int:
+    return sum(jnp.issubdtype(x.dtype, jnp.floating) for x in args)
+
+
+def _flat(fn: Callable) -> Callable:
+    return lambda *args: jax.tree.leaves(fn(*args))
+
+
+def _of_one_type(args: Sequence[Any]) -> list[Any]:
+    """Under check_vma each result of a kernel varies as all its arguments do."""
+    varying = [jax.typeof(x).manual_axis_type.varying for x in args]
+    lacking = [tuple(frozenset().union(*varying) - own) for own in varying]
+    return [
+        jax.lax.pcast(x, axes, to="varying") if axes else x for x, axes in zip(args, lacking, strict=True)
+    ]
+
+
+def _derivative(plain: Callable, args: Any, tangents: Any) -> Any:
+    return jax.jvp(plain, tuple(args), tuple(map(ad.instantiate_zeros, tangents)))
+
+
+# The choice -------------------------------------------------------------------------------------------------------------
+
+
+def _types(*types: Any, kernel: Callable, **_: Any) -> list[Any]:
+    # `ffi_call` types its results as the same on all workers.
+    return [
+        x.update(manual_axis_type=types[0].manual_axis_type) for x in jax.make_jaxpr(kernel)(*types).out_avals
+    ]
+
+
+def _lower(on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable, is_placed: bool) -> Any:
+    is_here = (
+        on_cpu and not ctx.module_context.lowering_parameters.for_export and (is_placed or not _divided(ctx))
+    )
+    return mlir.lower_fun(kernel if is_here else plain)(ctx, *args)
+
+
+def _batched(args: Any, dimensions: Any, *, is_placed: bool, **forms: Callable) -> tuple[Any, list[int]]:
+    forms = {name: jax.vmap(fn, tuple(dimensions)) for name, fn in forms.items()}
+    results = _either_p.bind(*args, is_placed=is_placed, **forms)
+    return results, [0] * len(results)
+
+
+_either_p = Primitive("cpu_kernel")
+_either_p.multiple_results = True
+_either_p.def_impl(lambda *args, kernel, **_: kernel(*args))
+_either_p.def_abstract_eval(_types)
+mlir.register_lowering(_either_p, functools.partial(_lower, False))
+mlir.register_lowering(_either_p, functools.partial(_lower, True), platform="cpu")
+batching.primitive_batchers[_either_p] = _batched
+ad.primitive_jvps[_either_p] = lambda args, tangents, *, plain, **_: _derivative(plain, args, tangents)
+
+
+# The tangent of a kernel's result: plain JAX, whose transpose is a kernel. `jax.custom_vjp` would forbid forward mode. ---
+
+
+def _tangent(*args: Any, known: int, tangent: Callable, **_: Any) -> jax.Array:
+    return tangent(args[:known], args[known:])
+
+
+def _transposed(cotangent: Any, *args: Any, known: int, back: Callable, **_: Any) -> list[Any]:
+    pairs = zip(args[known:], back(*args[:known], ad.instantiate_zeros(cotangent)), strict=True)
+    return [None] * known + [gradient if ad.is_undefined_primal(x) else None for x, gradient in pairs]
+
+
+def _batched_tangent(
+    args: Any, dimensions: Any, *, known: int, like: Any, **forms: Callable
+) -> tuple[jax.Array, int]:
+    args = jax.vmap(lambda *x: x, tuple(dimensions))(*args)
+    like = jax.make_jaxpr(lambda x: jax.lax.broadcast(x, args[0].shape[:1]))(like).out_avals[0]
+    return _tangent_p.bind(
+        *args, known=known, like=like, **{name: jax.vmap(fn) for name, fn in forms.items()}
+    ), 0
+
+
+_tangent_p = Primitive("cpu_kernel_tangent")
+_tangent_p.def_impl(_tangent)
+_tangent_p.def_abstract_eval(lambda *types, like, **_: like)
+mlir.register_lowering(_tangent_p, mlir.lower_fun(_tangent, multiple_results=False))
+batching.primitive_batchers[_tangent_p] = _batched_tangent
+ad.primitive_transposes[_tangent_p] = _transposed
+ad.primitive_jvps[_tangent_p] = lambda args, tangents, **options: _derivative(
+    functools.partial(_tangent, **options), args, tangents
+)

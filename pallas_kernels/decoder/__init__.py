@@ -1,0 +1,137 @@
+"""The parts of a decoder: by the kernels of native.c in float32 on CPUs with AVX2, and else by `reference`."""
+
+import functools
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from pallas_kernels._either import run, run_with_gradient, with_gradient
+from pallas_kernels._native import Library
+from pallas_kernels.decoder import reference
+
+LIBRARY = Library(Path(__file__).with_name("native.c"), ("-O2", "-ffp-contract=fast"), needs_avx2=True)
+_STRIP = 64  # rows, as in native.c
+
+
+def has_kernels_for(*arrays: Array) -> bool:
+    """Whether the functions here take their kernels for these floating-point arguments."""
+    return all(x.dtype == jnp.float32 and 0 not in x.shape for x in arrays) and LIBRARY.takes(*arrays)
+
+
+def attention(q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
+    """`reference.attention`. The kernels write no scores to memory, and compute only the causal half of them."""
+    batch, length, heads, size = q.shape
+    documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length)).astype(
+        jnp.int32
+    )
+    if (
+        not (has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size))
+        or heads % k.shape[2]
+    ):
+        return reference.attention(q, k, v, documents)
+    kernels = LIBRARY.kernel("attention", q), LIBRARY.kernel("attention_back", (q, k, v))
+    return run_with_gradient(*kernels, reference.attention, q, k, v, documents)
+
+
+def cross_entropy(logits: Array, targets: Array) -> Array:
+    """`reference.cross_entropy`. The kernels read the logits twice, and write their gradient over them."""
+    if not has_kernels_for(logits) or targets.shape != logits.shape[:-1] or targets.dtype != jnp.int32:
+        return reference.cross_entropy(logits, targets)
+    rows = _rows(logits)
+    kernels = (
+        LIBRARY.kernel("cross_entropy", _floats(len(rows))),
+        LIBRARY.kernel("cross_entropy_back", rows, {0: 0}),
+    )
+    return run_with_gradient(
+        *kernels, reference.cross_entropy, rows, targets.reshape(-1), after=True
+    ).reshape(targets.shape)
+
+
+def gelu(x: Array) -> Array:
+    """`reference.gelu`."""
+    return _activation("gelu", x)
+
+
+def swiglu(gate: Array, up: Array) -> Array:
+    """`reference.swiglu`."""
+    return _activation("swiglu", gate, up)
+
+
+def _activation(name: str, *args: Array) -> Array:
+    plain = getattr(reference, name)
+    if not has_kernels_for(*args) or args[0].shape != args[-1].shape:
+        return plain(*args)
+    rows = tuple(map(_rows, args))
+    kernels = LIBRARY.kernel(name, rows[0]), LIBRARY.kernel(f"{name}_back", rows, {len(rows): 0})
+    return run_with_gradient(*kernels, plain, *rows).reshape(args[0].shape)
+
+
+def norm(x: Array, *weights: Array, eps: float) -> Array:
+    """`reference.norm`, whose weights are a scale, and for LayerNorm a bias."""
+    plain = functools.partial(reference.norm, eps=eps)
+    if not has_kernels_for(x, *weights) or any(w.shape != x.shape[-1:] for w in weights):
+        return plain(x, *weights)
+
+    def kernel(x: Array, *weights: Array) -> Array:
+        return LIBRARY.kernel("norm", x)(x, np.float32(eps), *weights)
+
+    def back(x: Array, *others: Array) -> list[Array]:
+        of_strips = _floats(-(-len(x) // _STRIP), 2, x.shape[1])
+        dx, parts = LIBRARY.kernel("norm_back", (x, of_strips))(x, np.float32(eps), *others)
+        return [dx, *parts.sum(0)][: len(others)]
+
+    return run_with_gradient(kernel, back, plain, _rows(x), *weights).reshape(x.shape)
+
+
+def rotate(x: Array, cos: Array, sin: Array) -> Array:
+    """`reference.rotate`; the kernel takes angles of shape (B or 1, L, 1, E/2)."""
+    (batch, length, _, size), plain = x.shape, reference.rotate
+    if not (
+        has_kernels_for(x, cos, sin)
+        and cos.shape == sin.shape in [(n, length, 1, size / 2) for n in (1, batch)]
+    ):
+        return plain(x, cos, sin)
+    forward = functools.partial(run, LIBRARY.kernel("rotate", x), plain)
+
+    def back(x: Array, cos: Array, sin: Array, dy: Array) -> tuple[Array, ...]:
+        return forward(dy, cos, -sin), *jax.vjp(functools.partial(plain, x), cos, sin)[1](dy)
+
+    return with_gradient(forward, back, plain, x, cos, sin)
+
+
+def product(x_NxD: Array, weights: Array, *, transposed: bool = False) -> Array:
+    """x @ weights, or x @ weights.T. XLA computes all products; a kernel prepares that for the gradient of the weights."""
+
+    def plain(x: Array, w: Array) -> Array:
+        return x @ (w.T if transposed else w)
+
+    def back(x: Array, w: Array, dy: Array) -> tuple[Array, Array]:
+        return (dy @ w, _over_rows(dy, x)) if transposed else (dy @ w.T, _over_rows(x, dy))
+
+    return (
+        with_gradient(plain, back, plain, x_NxD, weights)
+        if has_kernels_for(x_NxD, weights)
+        else plain(x_NxD, weights)
+    )
+
+
+def _over_rows(a: Array, b: Array) -> Array:
+    """a.T @ b. XLA's fast products take no transposed left side, so the fewest entries are transposed beforehand."""
+    if a.size <= b.size + a.shape[1] * b.shape[1]:
+        return _transposed(a) @ b
+    return _transposed(_transposed(b) @ a)
+
+
+def _transposed(x: Array) -> Array:
+    return run(LIBRARY.kernel("transpose", _floats(*x.shape[::-1])), jnp.transpose, x)
+
+
+def _rows(x: Array) -> Array:
+    return x.reshape(-1, x.shape[-1])
+
+
+def _floats(*shape: int) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(shape, jnp.float32)

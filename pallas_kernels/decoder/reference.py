@@ -1,0 +1,43 @@
+"""The parts of a decoder that have CPU kernels, in plain JAX. Axes are named as in scape_gasloc/models/_layers.py."""
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+
+def attention(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, documents_BxL: Array) -> Array:
+    """Causal attention among the tokens that have the same document number."""
+    same_Bx1xLxL = (documents_BxL[:, :, None] == documents_BxL[:, None, :])[:, None]
+    return jax.nn.dot_product_attention(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, mask=same_Bx1xLxL, is_causal=True)
+
+
+def cross_entropy(logits: Array, targets: Array) -> Array:
+    """logsumexp(logits) - logits[target] along the last axis; the logit of an id outside the vocabulary counts as 0."""
+    # A masked sum instead of a gather: it fuses into the reduction, and its gradient is elementwise instead of a scatter.
+    ids = jax.lax.broadcasted_iota(targets.dtype, logits.shape, logits.ndim - 1)
+    picked = jnp.sum(jnp.where(ids == targets[..., None], logits, 0.0), axis=-1)
+    return jax.nn.logsumexp(logits, axis=-1) - picked
+
+
+def gelu(x: Array) -> Array:
+    """The tanh form, which GPT-2 was trained with."""
+    return jax.nn.gelu(x, approximate=True)
+
+
+def swiglu(gate: Array, up: Array) -> Array:
+    return jax.nn.silu(gate) * up
+
+
+def norm(x: Array, scale: Array, bias: Array | None = None, *, eps: float) -> Array:
+    """RMSNorm along the last axis, or with a bias LayerNorm; computed in float32, returned in the dtype of x."""
+    y, along = x.astype(jnp.float32), (None,) * (x.ndim - 1)
+    if bias is not None:
+        y = y - jnp.mean(y, axis=-1, keepdims=True)
+    y = y * jax.lax.rsqrt(jnp.mean(jnp.square(y), axis=-1, keepdims=True) + eps) * scale[along]
+    return (y if bias is None else y + bias[along]).astype(x.dtype)
+
+
+def rotate(x_BxLxHxE: Array, cos: Array, sin: Array) -> Array:
+    """Turns entry i with entry i + E/2 (the pairing of published Llama weights), in float32."""
+    a, b = jnp.split(x_BxLxHxE.astype(jnp.float32), 2, axis=-1)
+    return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], axis=-1).astype(x_BxLxHxE.dtype)

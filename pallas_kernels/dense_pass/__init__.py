@@ -1,0 +1,26 @@
+"""AdamW and AdamS on one leaf, by the kernel of native.c on CPUs."""
+
+from pathlib import Path
+
+import jax.numpy as jnp
+from jax import Array
+
+from pallas_kernels._either import run_on_own_device
+from pallas_kernels._native import Library, numbers
+from pallas_kernels.dense_pass import reference
+
+LIBRARY = Library(Path(__file__).with_name("native.c"))
+
+
+def adam(scalars: reference.Numbers, g: Array, theta: Array, m: Array, *v: Array) -> tuple[Array, ...]:
+    """`reference.adam`; the kernel writes in place, and moves 28 bytes an entry for AdamW, 20 for AdamS."""
+    args = numbers(*scalars), g, theta, m, *v
+    if (
+        not LIBRARY.is_available()
+        or not g.size
+        or any((x.shape, x.dtype) != (g.shape, jnp.float32) for x in args[1:])
+    ):
+        return reference.adam(*args)
+    results = args[2:]
+    kernel = LIBRARY.kernel("adam", results, {2 + i: i for i in range(scalars.change, len(results))})
+    return run_on_own_device(kernel, reference.adam, *args)

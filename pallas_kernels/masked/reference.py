@@ -1,0 +1,72 @@
+"""SCAPE's passes for CPUs, in plain JAX. Source: arXiv 2607.01678, Algorithm 1.
+
+h, g and theta have `rows.size` entries in any shape. `words` is the packed mask of this step, and `last` that of the step
+before: h holds m_{t-1} on it and the residual e off it. Scalars come as one float32 vector, truth values as 0 or 1.
+"""
+
+import jax.numpy as jnp
+from jax import Array
+
+from pallas_kernels._rows import Rows
+from pallas_kernels.bits import unpack
+from pallas_kernels.compact import reference as compact
+from pallas_kernels.moment_pass.reference import LARGEST, semi_updated
+from pallas_kernels.select.reference import select_words
+
+to_columns, from_columns = compact.indices, compact.mask
+
+
+def take(
+    h: Array, g: Array, last: Array, words: Array, numbers: Array, *, rows: Rows
+) -> tuple[Array, Array, Array]:
+    """On the mask m_{t-1} and g + e / (1-b1); and the sum of g^2 in each row, or 0 unless `checks`."""
+    (rest, checks), h, g, had_m = numbers, h.reshape(-1), g.reshape(-1), unpack(last, rows.size)
+    m, sent = (
+        compact.compact(x, words, rows=rows)
+        for x in (jnp.where(had_m, h, 0), g + jnp.where(had_m, 0, h) / rest)
+    )
+    squares = jnp.pad(g * g, (0, rows.block - rows.last)).reshape(rows.count, -1).sum(1)
+    return m, sent, jnp.where(checks, squares, 0)
+
+
+def take_bytes(x: Array, words: Array, *, rows: Rows) -> Array:
+    """The entries of x, uint8, on the mask."""
+    return compact.compact(x.reshape(-1), words, rows=rows)
+
+
+def select(
+    h: Array, g: Array, last: Array, numbers: Array, k: Array, first_row: Array, *, rows: Rows
+) -> Array:
+    """The packed mask of the k[i] largest |mt| in row first_row + i."""
+    return select_words(
+        _semi_updated(h, g, last, *numbers), first_row, k, rows=rows, num_rows=len(k), given_k=True
+    )
+
+
+def put(h: Array, g: Array, last: Array, words: Array, m: Array, numbers: Array, *, rows: Rows) -> Array:
+    """The new h: m on the mask, mt off it; the old one unless `ok`."""
+    *rule, ok = numbers
+    return jnp.where(
+        ok, compact.scatter(_semi_updated(h, g, last, *rule), m, words, rows=rows).reshape(h.shape), h
+    )
+
+
+def move(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) -> Array:
+    """theta - eta (u + lam theta), for u on the mask; theta unless `ok`."""
+    eta, lam, ok = numbers
+    return jnp.where(ok, theta - eta * lam * theta - eta * _spread(u, words, rows, theta), theta)
+
+
+def change(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) -> Array:
+    """What `move` adds; unless `ok` -0.0, which leaves every parameter bit-equal. theta is not read if lam is 0."""
+    eta, lam, ok = numbers
+    return jnp.where(ok, -eta * (lam * jnp.where(lam == 0, 0, theta) + _spread(u, words, rows, theta)), -0.0)
+
+
+def _semi_updated(h: Array, g: Array, last: Array, b1: Array, rest: Array, finite: Array) -> Array:
+    g = jnp.where((jnp.abs(g) < LARGEST) | (finite == 0), g, 0)
+    return semi_updated(h.reshape(-1), g.reshape(-1), unpack(last, h.size), b1, rest)
+
+
+def _spread(kept: Array, words: Array, rows: Rows, like: Array) -> Array:
+    return compact.scatter(jnp.zeros_like(like).reshape(-1), kept, words, rows=rows).reshape(like.shape)

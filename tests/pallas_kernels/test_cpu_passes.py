@@ -1,0 +1,109 @@
+"""The CPU kernels of SCAPE, AdamW and AdamS against their plain forms, and whole optimizers with and without them."""
+
+import functools
+import shutil
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import scape_jax
+from pallas_kernels import dense_pass, masked
+from pallas_kernels._rows import Rows
+from tests.helpers import assert_bit_equal, assert_close
+
+pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C compiler")
+WORKERS, OK = 3, np.array([True, False, True])
+# The last one is enough for several threads.
+SIZES = pytest.mark.parametrize(
+    "rows", [Rows(75, 32, 20, 3), Rows(12 * 8192 + 1001, 8192, 410, 50)], ids=["tiny", "long"]
+)
+
+
+@pytest.fixture
+def both_ways(monkeypatch):
+    """(fn, *args) -> its results with the kernels and without."""
+
+    def run(fn, *args):
+        results = []
+        for native in "10":
+            monkeypatch.setenv("SCAPE_NATIVE", native)
+            lowered = jax.jit(lambda *args: fn(*args)).lower(*args)
+            assert ("@masked_" in lowered.as_text() or "@dense_pass_" in lowered.as_text()) == (native == "1")
+            results.append(lowered.compile()(*args))
+        return results
+
+    return run
+
+
+def leaves(rows):
+    """h, g and two masks of each worker. Small whole numbers are exact and tie; rows have too few bits set, or too many."""
+    rng = np.random.default_rng(0)
+    h, g = rng.integers(-20, 21, (2, WORKERS, rows.size)).astype(np.float32)
+    bits = rng.random((2, WORKERS, 32 * rows.words)) < rows.k / rows.block
+    return h, g, *np.packbits(bits, axis=-1, bitorder="little").view(np.uint32)
+
+
+@SIZES
+def test_passes_over_the_kept_entries(rows, both_ways):
+    def passes(h, g, last, words, ok):
+        m, sent, squares = masked.take(h, g, last, words, rows, b1=0.75, checks=True)
+        columns = masked.index_rows(words, rows.size, rows.k, block=rows.block)
+        return (
+            (m, sent, squares, masked.take_bytes(abs(h), words, rows)),
+            (columns, masked.mask_rows(columns, rows.size, block=rows.block)),
+            masked.put(h, g, last, words, sent, rows, b1=0.75, finite=False, ok=ok),
+            [
+                masked.move(h, words, sent, rows, eta=0.5, lam=0.25, ok=ok, change=change)
+                for change in (False, True)
+            ],
+        )
+
+    assert_close(*both_ways(jax.vmap(passes), *leaves(rows), OK), "exact")
+
+
+@pytest.mark.parametrize(("rows", "finite"), [(Rows(75, 32), False), (Rows(2 * 8192 + 1001, 8192), True)])
+def test_selection_with_ties_and_what_is_not_finite(rows, finite, both_ways):
+    h, g, last, _ = leaves(rows)
+    g[:, 3::11], g[:, 5::13], h[2] = np.nan, -np.inf, np.sin(np.arange(rows.size))
+    k = np.int32([[0, 1, rows.block], [rows.block // 3, 4, 9], [rows.block // 10, rows.block - 1, 2]])
+    select = functools.partial(masked.select, rows=rows, b1=0.5, finite=finite)
+    assert_bit_equal(*both_ways(jax.vmap(select), h, g, last, k, np.int32([0, 1, 0])))
+
+
+@pytest.mark.parametrize(("moments", "change"), [(1, True), (2, False)])
+def test_dense_pass(moments, change, both_ways):
+    def adam(ok, *arrays):
+        return dense_pass.adam(
+            dense_pass.reference.Numbers(ok, 0.5, 0.01, 0.1, 0.9, 0.1, 0.8, 0.2, 1e-3, 2, 3, change), *arrays
+        )
+
+    arrays = np.random.default_rng(0).random((2 + moments, WORKERS, 100_003), np.float32)
+    ours, wanted = both_ways(jax.vmap(adam), OK, *arrays)
+    assert_close(ours, wanted)
+    assert_bit_equal([x[1] for x in ours], [x[1] for x in wanted])
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("adamw", {"weight_decay_mask": {"w": True, "b": False}}),
+        ("adams", {"bias_correction": "momentum", "payload_dtype": "bfloat16"}),
+        ("scape", {"block_size": 64, "staleness_power": 1.0}),
+        ("scape", {"block_size": 64, "codec": "index", "density": 0.02}),
+    ],
+)
+def test_an_optimizer_is_the_same_without_a_compiler(name, options, both_ways):
+    tx = getattr(scape_jax, name)(optax.linear_schedule(1e-2, 1e-3, 6), weight_decay=0.1, **options)
+    rng = np.random.default_rng(0)
+    grads = {"w": rng.standard_normal((6, 9, 23), np.float32), "b": rng.standard_normal((6, 5), np.float32)}
+    grads["w"][3, 4, 5] = np.nan
+
+    def train(grads):
+        params = jax.tree.map(lambda x: x[-1], grads)
+        return jax.lax.scan(
+            lambda held, g: (tx.apply(g, *held[::-1]), None), (params, tx.init(params)), grads
+        )[0]
+
+    assert_close(*both_ways(train, grads), "params")
