@@ -77,7 +77,7 @@ def check_start(
     """
     _check_same_trees(params, mesh, workers)
     flat = named_leaves(params)
-    if not flat:
+    if not flat or (mesh.size == 1 and not finite):
         return
     others = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))
     size = lambda axes: int(np.prod([mesh.shape[name] for name in axes], dtype=int))  # noqa: E731

@@ -5,6 +5,7 @@ Each module parses its flags and leaves the work to the folders below it in the 
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import signal
@@ -22,7 +23,11 @@ def run(name: str) -> NoReturn:
     signal.signal(signal.SIGINT, _end_at_once)
     if name == "train":
         signal.signal(signal.SIGTERM, _end_at_once)
+    # What imports make lives to the end; searching it for garbage again and again takes a fifth of their time.
+    gc.disable()
     command = importlib.import_module(_MODULES[name]).command
+    gc.freeze()
+    gc.enable()
     if name != "train":  # which sets its own signals for the training loop
         signal.signal(signal.SIGINT, signal.default_int_handler)
     try:

@@ -22,7 +22,7 @@ def keep_programs(folder: str | pathlib.Path) -> None:
     """
     if not jax.config.jax_compilation_cache_dir:
         jax.config.update("jax_compilation_cache_dir", str(folder))
-    min_secs = min(0.5, jax.config.jax_persistent_cache_min_compile_time_secs)
+    min_secs = min(0.05, jax.config.jax_persistent_cache_min_compile_time_secs)
     jax.config.update("jax_persistent_cache_min_compile_time_secs", min_secs)
 
 

@@ -13,25 +13,20 @@ import json
 import math
 import textwrap
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from matplotlib.axes import Axes
-from matplotlib.axis import Axis
-from matplotlib.figure import Figure
-from matplotlib.ticker import (
-    EngFormatter,
-    Formatter,
-    LogLocator,
-    MaxNLocator,
-    NullFormatter,
-    StrMethodFormatter,
-)
 
 from scape_gasloc._files import ABOUT, expand
 from scape_gasloc.report import metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report.progress import amount, duration, lost, quantity, spread
+
+if TYPE_CHECKING:  # the import takes a third of a second, which a run's first step need not wait for
+    from matplotlib.axes import Axes
+    from matplotlib.axis import Axis
+    from matplotlib.figure import Figure
+    from matplotlib.ticker import Formatter
 
 CONFIG_FILE, SUMMARY_FILE, REPORT_FILE = "config.json", "summary.json", "report.html"
 
@@ -171,6 +166,8 @@ def _table(rows: list[tuple[str, str]]) -> str:
 
 def run_figure(run: RunResults) -> Figure:
     """A plot for each of PANELS with figures that change, and its explanation."""
+    from matplotlib.figure import Figure
+
     drawn = [
         (panel, curves)
         for panel in PANELS
@@ -221,6 +218,8 @@ def _has(run: RunResults, key: str) -> bool:
 
 def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]]) -> None:
     """Draws workers by steps, with colours from 0 up. A column ends at the step at which it was logged."""
+    from matplotlib.ticker import MaxNLocator
+
     edges = [steps[0] - (steps[1] - steps[0] if len(steps) > 1 else 1), *steps]
     rows = np.array(list(itertools.zip_longest(*lists, fillvalue=np.nan)))  # a resume may change the workers
     drawn = axes.pcolormesh(edges, np.arange(len(rows) + 1) - 0.5, rows, vmin=0, rasterized=len(steps) > 200)
@@ -231,6 +230,8 @@ def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]])
 
 def _scale(axes: Axes, title: str, largest: float) -> None:
     """Sets limits with room above the largest value, and ticks that do not overlap."""
+    from matplotlib.ticker import EngFormatter, StrMethodFormatter
+
     if title == "norms" and largest > 0:
         axes.set_yscale("log")
         axes.set_ylim(top=4 * largest)  # room for the legend
@@ -245,6 +246,8 @@ def _scale(axes: Axes, title: str, largest: float) -> None:
 
 def log_ticks(axis: Axis, formatter: Formatter) -> None:
     """Labels only 1, 2 and 5 of each power of ten. On a narrow range every minor tick would get a label."""
+    from matplotlib.ticker import LogLocator, NullFormatter
+
     axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
     axis.set_major_formatter(formatter)
     axis.set_minor_formatter(NullFormatter())

@@ -31,7 +31,14 @@ class TensorBoard:
     """Files in FOLDER/tensorboard."""
 
     def __init__(self, folder: Path, start_step: int):
-        from tensorboardX import SummaryWriter  # takes 0.3 s, which other runs save
+        # Where torch is installed, tensorboardX would take two seconds to import it for a type annotation.
+        hides_torch = "torch" not in sys.modules
+        sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
+        try:
+            from tensorboardX import SummaryWriter  # other runs save the time
+        finally:
+            if hides_torch:
+                del sys.modules["torch"]
 
         self._folder = folder / "tensorboard"
         # purge_step tells TensorBoard to hide what an earlier attempt wrote from this step on
