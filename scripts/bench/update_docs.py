@@ -101,6 +101,21 @@ def update_table(result: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def peers_table(cases: dict[str, Any]) -> str:
+    """Shows for each case the ratio to PyTorch's time with the time and the memory of a process, or seconds alone."""
+
+    def cell(figures: dict[str, Any]) -> str:
+        if "ratio" not in figures:
+            return "{1:.1f} s ({0:.1f} .. {2:.1f})".format(*figures["secs"])
+        ratio = "{1:.2f} ({0:.2f} .. {2:.2f})".format(*figures["ratio"])
+        return f"{ratio}, {1e3 * figures['secs'][1]:.0f} ms, {figures['peak_bytes'] / 1e9:.1f} GB"
+
+    lines = [f"| | {' | '.join(cases)} |", "|---" * (1 + len(cases)) + "|"]
+    for name in next(iter(cases.values())):
+        lines.append(f"| {name} | {' | '.join(cell(case[name]) for case in cases.values())} |")
+    return "\n".join(lines)
+
+
 def sharing_table(result: dict[str, Any]) -> str:
     """Shows how many times as fast each form is as the first, and the time of that."""
     own, *shared = next(iter(result["methods"].values()))

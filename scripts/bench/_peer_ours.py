@@ -1,0 +1,68 @@
+"""Our side of peers.py: the trainer's model and step."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+import scape_jax
+from scape_gasloc import models
+from scape_gasloc.config import ModelConfig
+from scripts.bench._peer_task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
+
+
+def model_of(task: Task) -> models.Config:
+    shape: dict[str, Any] = {
+        name: getattr(task, name) for name in ("vocab_size", "n_layers", "width", "n_heads")
+    }
+    return ModelConfig("tiny_gpt", max_length=task.length, ff_width=4 * task.width, **shape).build()
+
+
+def make_step(task: Task) -> Callable[[], float]:
+    """`task.form` is an optimizer with its density, or "psum" for the bare all-reduce of as many numbers."""
+    if task.form != "heap returned":
+        scape_jax.keep_heap()
+    if task.processes > 1:
+        address = f"127.0.0.1:{task.port}"
+        jax.distributed.initialize(
+            address,
+            task.processes,
+            task.rank,
+            cluster_detection_method="deactivate",
+            coordinator_bind_address=address,
+        )
+    model, mesh = model_of(task), Mesh(np.array(jax.devices()), ("data",))
+    whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
+    if task.form == "psum":
+        own = jax.make_array_from_process_local_data(split, np.zeros(models.num_params(model), np.float32))
+        psum = jax.jit(
+            jax.shard_map(
+                lambda x: jax.lax.psum(x, "data"), mesh=mesh, in_specs=split.spec, out_specs=whole.spec
+            )
+        )
+        return lambda: float(np.asarray(psum(own).addressable_data(0))[0])
+
+    name, *density = task.form.replace("heap returned", "adamw").split(" d=")
+    options = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"} | (
+        {"b1": B1, "b2": B2} if name == "adamw" else {}
+    )
+    tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
+    train_step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh, axis_name="data")
+    params = models.init_params(model, sharding=whole)
+    state, batch = (
+        train_step.init(params),
+        {"tokens": jax.make_array_from_process_local_data(split, task.tokens())},
+    )
+
+    def step() -> float:
+        nonlocal params, state
+        params, state, metrics = jax.block_until_ready(train_step(params, state, batch))
+        return float(metrics["loss"])
+
+    return step
+
+
+if __name__ == "__main__":
+    serve(make_step)

@@ -1,0 +1,104 @@
+"""PyTorch's side of peers.py: GPT-2 with one product for queries, keys and values, flash attention, fused AdamW, and DDP."""
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from scripts.bench._peer_task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
+
+
+def _holding(module: Any, weight: np.ndarray, bias: np.ndarray) -> nn.Module:
+    module.load_state_dict({"weight": torch.tensor(weight), "bias": torch.tensor(bias)})
+    return module
+
+
+def _linear(weights: dict[str, np.ndarray], *names: str) -> nn.Module:
+    kernel, bias = (
+        np.concatenate([weights[f"{n}/{part}"] for n in names], -1) for part in ("kernel", "bias")
+    )
+    return _holding(nn.Linear(*kernel.shape), kernel.T, bias)
+
+
+def _norm(weights: dict[str, np.ndarray], name: str) -> nn.Module:
+    scale = weights[f"{name}/scale"]
+    return _holding(nn.LayerNorm(len(scale)), scale, weights[f"{name}/bias"])
+
+
+class Layer(nn.Module):
+    def __init__(self, weights: dict[str, np.ndarray], n_heads: int):
+        super().__init__()
+        self.n_heads, self.norm, self.out = (
+            n_heads,
+            _norm(weights, "attention_norm"),
+            _linear(weights, "attention/out"),
+        )
+        self.heads = _linear(weights, "attention/query", "attention/key", "attention/value")
+        # The exact GELU, as in nanoGPT: PyTorch is faster at it than at the tanh form.
+        self.mlp = nn.Sequential(
+            _norm(weights, "mlp_norm"), _linear(weights, "mlp/up"), nn.GELU(), _linear(weights, "mlp/down")
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        q, k, v = (
+            y.unflatten(2, (self.n_heads, -1)).transpose(1, 2) for y in self.heads(self.norm(x)).chunk(3, 2)
+        )
+        x = x + self.out(
+            functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
+        )
+        return x + self.mlp(x)
+
+
+class GPT(nn.Module):
+    def __init__(self, task: Task):
+        super().__init__()
+        weights = dict(np.load(task.weights))
+        stacked = {
+            name.removeprefix("layers/"): x for name, x in weights.items() if name.startswith("layers/")
+        }
+        layers = [
+            Layer({name: x[i] for name, x in stacked.items()}, task.n_heads) for i in range(task.n_layers)
+        ]
+        self.embed = nn.Parameter(torch.tensor(weights["embed/embedding"]))
+        self.positions = nn.Parameter(torch.tensor(weights["positions/embedding"]))
+        self.layers = nn.Sequential(*layers, _norm(weights, "final_norm"))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        x = self.layers(functional.embedding(tokens[:, :-1], self.embed) + self.positions)
+        return functional.cross_entropy(
+            functional.linear(x, self.embed).flatten(0, 1), tokens[:, 1:].flatten()
+        )
+
+
+def make_step(task: Task) -> Callable[[], float]:
+    model: Any = GPT(task)
+    tokens = torch.tensor(task.tokens()).long()
+    optimizer = torch.optim.AdamW(
+        model.parameters(), LEARNING_RATE, (B1, B2), weight_decay=WEIGHT_DECAY, fused=True
+    )
+    if task.processes > 1:
+        torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // task.processes))
+        torch.distributed.init_process_group(
+            "gloo", f"tcp://127.0.0.1:{task.port}", world_size=task.processes, rank=task.rank
+        )
+        model = nn.parallel.DistributedDataParallel(model)
+    if task.form == "compiled":
+        model = torch.compile(model)
+
+    def step() -> float:
+        loss = model(tokens)
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        return loss.item()
+
+    return step
+
+
+if __name__ == "__main__":
+    serve(make_step)

@@ -1,0 +1,215 @@
+"""Times training on this machine's CPUs beside PyTorch, which `make ecosystem` installs. Linux only.
+
+    python scripts/bench/peers.py --out docs/results/peers.json
+    python scripts/bench/peers.py --parts exchange --cases "2 processes"
+
+step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
+update: the optimizer alone, beside optax's clipping and AdamW as people run them.
+exchange: a step of several processes over loopback, beside DDP over gloo, with so few tokens that exchange and update count.
+start: seconds from the command to the end of the first step.
+
+Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
+turn, so it does not change when the speed of the machine drifts.
+"""
+
+import contextlib
+import dataclasses
+import importlib.metadata
+import importlib.util
+import json
+import os
+import pathlib
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+
+from pallas_kernels.workers.trees import named_leaves
+from scape_gasloc import models
+from scape_gasloc.commands import _command
+from scripts.bench._link_bench import provenance, save
+from scripts.bench._peer_ours import model_of
+from scripts.bench._peer_task import MARK, Task
+from scripts.bench.update_docs import ROOT, peers_table
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """Timing beside PyTorch."""
+
+    parts: tuple[Literal["step", "update", "exchange", "start"], ...] = (
+        "step",
+        "update",
+        "exchange",
+        "start",
+    )
+    """What to time."""
+    cases: tuple[str, ...] = ()
+    """Only the cases whose names contain one of these."""
+    turns: int = 9
+    """Number of turns, in each of which every contestant takes three steps, or starts once."""
+    out: pathlib.Path | None = None
+    """JSON file for the figures. It keeps the cases that are not timed now."""
+
+
+class Contestant(NamedTuple):
+    side: Literal["torch", "ours", "update"]
+    form: str
+    environment: dict[str, str] | None = None
+    is_base: bool = False  # ratios are to the fastest of these
+
+
+_HEAP_KEPT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_ARENA_MAX": "1"}
+CONTESTANTS = {
+    "step": {
+        "PyTorch, eager": Contestant("torch", "eager", is_base=True),
+        "PyTorch, compiled": Contestant("torch", "compiled", is_base=True),
+        "PyTorch, compiled, heap kept": Contestant("torch", "compiled", _HEAP_KEPT),
+        "ours": Contestant("ours", "adamw"),
+        "ours, heap returned": Contestant("ours", "heap returned"),
+        "ours, no C compiler": Contestant("ours", "adamw", {"SCAPE_NATIVE": "0"}),
+    },
+    "update": {
+        "optax": Contestant("update", "optax", is_base=True),
+        "optax, heap kept": Contestant("update", "optax", _HEAP_KEPT),
+        **{form: Contestant("update", form) for form in ("adamw", "adams", "onebit d=1", "onebit d=0.25")},
+        **{
+            form: Contestant("update", form) for form in ("scape d=0.1", "scape d=0.01", "scape d=0.1, alone")
+        },
+    },
+    "exchange": {
+        "PyTorch DDP": Contestant("torch", "eager", is_base=True),
+        "psum alone": Contestant("ours", "psum"),
+        **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
+    },
+}
+CASES: dict[str, dict[str, Any]] = {
+    "step": {
+        "3 M, 16 x 128 bytes": Task(4, 256, 257, length=128, batch=16),
+        "5 M, 16 x 128 of 8192 tokens": Task(4, 256, 8192, length=128, batch=16),
+        "11 M, 4 x 512 bytes": Task(6, 384, 257, length=512, batch=4),
+    },
+    "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
+    "exchange": {f"11 M, {n} processes": Task(6, 384, 257, length=8, batch=1, processes=n) for n in (2, 4)},
+    "start": {name: name for name in ("demo", "scape-demo")},
+}
+
+
+@contextlib.contextmanager
+def running(arguments: list[str], environment: dict[str, str] | None, folder: Any = ROOT) -> Iterator[Any]:
+    """A Python process on the CPU, with pipes; it is killed at the end."""
+    inherited = {name: x for name, x in os.environ.items() if not name.startswith(("JAX_", "XLA_"))}
+    env = inherited | {"JAX_PLATFORMS": "cpu", "GLOO_SOCKET_IFNAME": "lo"} | (environment or {})
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(
+        [sys.executable, "-u", *arguments], env=env, cwd=folder, text=True, **pipes
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def read_until(mark: str, process: Any) -> str:
+    """The rest of the next line that contains `mark`."""
+    lines = []
+    for line in process.stdout:
+        if mark in line:
+            return line.split(mark)[1]
+        lines.append(line)
+    raise SystemExit(f"{' '.join(process.args)} ended early:\n{''.join(lines[-30:])}")
+
+
+def take_turn(group: list[Any], steps: int = 3) -> dict[str, float]:
+    for process in group:
+        print(steps, file=process.stdin, flush=True)
+    first, *_ = [json.loads(read_until(MARK, process)) for process in group]
+    return first
+
+
+def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
+    with contextlib.ExitStack() as stack:
+        weights = f"{stack.enter_context(tempfile.TemporaryDirectory())}/weights.npz"
+        np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
+        groups, losses = {}, {}
+        for name, (side, form, environment, _) in contestants.items():
+            with socket.create_server(("127.0.0.1", 0)) as free:
+                own = dataclasses.asdict(task) | {
+                    "form": form,
+                    "weights": weights,
+                    "port": free.getsockname()[1],
+                }
+            commands = [
+                ["-m", f"scripts.bench._peer_{side}", json.dumps(own | {"rank": n})]
+                for n in range(task.processes)
+            ]
+            groups[name] = [stack.enter_context(running(command, environment)) for command in commands]
+            losses[name] = take_turn(groups[name])["loss"]
+        if task.processes == 1 and not np.ptp(list(losses.values())) < 1e-2:
+            raise SystemExit(
+                f"The contestants do not train the same model: after three steps they have the losses {losses}."
+            )
+        timed = [{name: take_turn(group) for name, group in groups.items()} for _ in range(turns)]
+    secs = {name: np.array([turn[name]["secs"] for turn in timed]) for name in contestants}
+    base = min((secs[name] for name in contestants if contestants[name].is_base), key=np.median)
+    return {
+        name: {
+            "secs": spread(x),
+            "ratio": spread(x / base),
+            "loss": losses[name],
+            "peak_bytes": timed[-1][name]["peak_bytes"],
+        }
+        for name, x in secs.items()
+    }
+
+
+def time_start(config: str, turns: int) -> dict[str, Any]:
+    """The very first start also makes the token files and compiles the C kernels; a cold one only compiles its programs."""
+    secs: dict[str, list[float]] = {"very first": [], "cold": [], "programs kept": []}
+    for _ in range(turns):
+        with tempfile.TemporaryDirectory() as folder:
+            for name, programs in zip(secs, ("first", "second", "second"), strict=True):
+                caches = {"XDG_CACHE_HOME": folder, "JAX_COMPILATION_CACHE_DIR": f"{folder}/{programs}"}
+                began = time.perf_counter()
+                with running(
+                    [str(ROOT / "scripts/pretrain.py"), "--config", config], caches, folder
+                ) as process:
+                    read_until("first step after", process)
+                    secs[name].append(time.perf_counter() - began)
+    return {name: {"secs": spread(x)} for name, x in secs.items()}
+
+
+def spread(values: Any) -> list[float]:
+    return np.quantile(values, [0, 0.5, 1]).round(4).tolist()
+
+
+def main(settings: Settings) -> dict[str, Any]:
+    names = [(part, name) for part in settings.parts for name in CASES[part]]
+    chosen = [(part, name) for part, name in names if any(word in name for word in settings.cases or [""])]
+    if not chosen:
+        raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {list(settings.cases)}.")
+    if settings.turns < 1:
+        raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
+    packages = ["jax", *{"torch" for part, _ in chosen if part in ("step", "exchange")}]
+    if not all(map(importlib.util.find_spec, packages)):
+        raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
+    result = json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
+    result |= provenance("bench/peers") | {name: importlib.metadata.version(name) for name in packages}
+    for part, name in chosen:
+        print(f"{part}: {name} ...", flush=True)
+        case, turns = CASES[part][name], settings.turns
+        figures = time_start(case, turns) if part == "start" else time_steps(case, CONTESTANTS[part], turns)
+        result.setdefault(part, {})[name] = figures
+        print(peers_table({name: figures}), flush=True)
+        if settings.out:
+            save(settings.out, result, indent=1)
+    return result
+
+
+if __name__ == "__main__":
+    _command.run(main, Settings, __doc__)
