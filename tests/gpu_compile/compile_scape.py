@@ -16,6 +16,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
+from pallas_kernels.workers.mapped import mapped as on_workers
 from pallas_kernels.workers.model import WHOLE
 from scape_gasloc import models
 from scape_jax._layout import LeafLayout, leaf_layouts
@@ -37,6 +38,7 @@ UPDATES: dict[str, dict[str, Any]] = {
     "d=.01, plain XLA": {"density": 0.01, "implementation": "xla"},
     "d=.1, plain XLA": {"density": 0.1, "implementation": "xla"},
 }
+ALONE = {f"{name}, one worker": UPDATES[name] for name in ("d=.1", "d=.1, kept checked", "d=.01")}
 TRAIN_STEPS = {"train step": 1, "train step, 2 micro-batches": 2}
 SECTOR = 8  # float32 entries that the memory moves together
 
@@ -86,14 +88,14 @@ def _abstract(tree: Any, specs: Any, mesh: Mesh) -> Any:
     )
 
 
-def update_program(mesh: Mesh, settings: dict[str, Any]) -> tuple[Any, Any]:
-    """(compiled update at the final density, in place; its transformation)."""
-    tx = scape_jax.scape(1e-3, weight_decay=0.1, axis_name="data", **settings)
+def update_program(workers: Any, tx: Any, dtype: Any = jnp.float32, check_vma: bool = False) -> Any:
+    """The compiled update at the final density, in place, on a mesh or a shared one; dtype: of the gradients."""
+    mesh = getattr(workers, "mesh", workers)
     params = {name: jax.ShapeDtypeStruct(shape, jnp.float32) for name, shape in SHAPES.items()}
     everywhere, own = PartitionSpec(), PartitionSpec("data")
 
-    def mapped(f: Any, in_specs: Any, out_specs: Any) -> Any:
-        return jax.shard_map(f, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)
+    def mapped(f: Any, in_specs: Any, out_specs: Any, check_vma: bool = False) -> Any:
+        return on_workers(f, workers, in_specs, out_specs, check_vma=check_vma)
 
     specs = scape_jax.state_specs(jax.eval_shape(mapped(tx.init, everywhere, everywhere), params), "data")
     state = jax.eval_shape(mapped(tx.init, everywhere, specs), params)
@@ -101,30 +103,33 @@ def update_program(mesh: Mesh, settings: dict[str, Any]) -> tuple[Any, Any]:
     def update(params: Any, state: Any, grads: Any) -> Any:
         return tx.apply(jax.tree.map(lambda g: g[0], grads), state, params, level=tx.final_level)
 
-    grads = {name: jax.ShapeDtypeStruct((WORKERS, *x.shape), x.dtype) for name, x in params.items()}
+    grads = {name: jax.ShapeDtypeStruct((workers.size, *x.shape), dtype) for name, x in params.items()}
     arrays = [
         _abstract(params, {name: everywhere for name in params}, mesh),
         _abstract(state, specs, mesh),
         _abstract(grads, {name: own for name in params}, mesh),
     ]
-    jitted = jax.jit(mapped(update, (everywhere, specs, own), (everywhere, specs)), donate_argnums=(0, 1))
-    return deviceless.compile_on(mesh, jitted, *arrays), tx
+    jitted = jax.jit(
+        mapped(update, (everywhere, specs, own), (everywhere, specs), check_vma), donate_argnums=(0, 1)
+    )
+    return deviceless.compile_on(mesh, jitted, *arrays)
 
 
 def update_report(name: str, mesh: Mesh) -> dict[str, Any]:
-    settings = UPDATES[name]
-    compiled, tx = update_program(mesh, settings)
+    settings = (UPDATES | ALONE)[name]
+    tx = scape_jax.scape(1e-3, weight_decay=0.1, axis_name="data", **settings)
+    compiled = update_program(mesh, tx)
     operations = entry_operations(compiled.as_text())
     params = {key: jax.ShapeDtypeStruct(shape, jnp.float32) for key, shape in SHAPES.items()}
     found, _ = leaf_layouts(
-        params, density=0.1, block_size=4096, selection="block", dense=None, num_workers=WORKERS
+        params, density=0.1, block_size=4096, selection="block", dense=None, num_workers=mesh.size
     )
     layouts = {lay.size: lay for lay in found if lay.sparse}
     size, density = sum(layouts), settings["density"]
     kept = sum(lay.kept(density)[2] for lay in layouts.values())
     local = [op for op in operations if not op.name.startswith(("all-gather", "all-reduce"))]
     counts = [sum(kernel_bytes(op, layouts, density, sectors) for op in local) for sectors in (False, True)]
-    wire = tx.wire(params, num_workers=WORKERS)
+    wire = tx.wire(params, num_workers=mesh.size)
     return {
         "program": name,
         "entries": size,
@@ -183,12 +188,14 @@ def main() -> None:
     mesh = Mesh(np.array(deviceless.devices(WORKERS)), ("data",))
     for name in UPDATES:
         print(json.dumps(update_report(name, mesh)), flush=True)
+    for name in ALONE:
+        print(json.dumps(update_report(name, Mesh(np.array(deviceless.devices(1)), ("data",)))), flush=True)
     for name, accumulate in TRAIN_STEPS.items():
         print(json.dumps(train_step_report(name, accumulate, mesh)), flush=True)
 
 
 def table(reports: list[dict[str, Any]]) -> Iterator[str]:
-    yield f"{'bytes per entry':26} {'floor':>7} {'moved':>7} {'ratio':>6} {'in sectors':>11} {'kernels':>8} {'temp':>6}"
+    yield f"{'bytes per entry':32} {'floor':>7} {'moved':>7} {'ratio':>6} {'in sectors':>11} {'kernels':>8} {'temp':>6}"
     for r in reports:
         if "floor_bytes" in r:
             floor, moved, sectors = (
@@ -196,7 +203,7 @@ def table(reports: list[dict[str, Any]]) -> Iterator[str]:
             )
             temp = r["temp_bytes"] / r["entries"]
             yield (
-                f"{r['program']:26} {floor:7.2f} {moved:7.2f} {moved / floor:6.2f} {sectors:11.2f} "
+                f"{r['program']:32} {floor:7.2f} {moved:7.2f} {moved / floor:6.2f} {sectors:11.2f} "
                 f"{len(r['operations']):8} {temp:6.2f}"
             )
 
@@ -205,4 +212,4 @@ if __name__ == "__main__":
     reports = deviceless.run("tests.gpu_compile.compile_scape")
     print("\n".join(table(reports)))
     for r in reports:
-        print(f"{r['program']:26} on the wire: {r['collectives']}")
+        print(f"{r['program']:32} on the wire: {r['collectives']}")

@@ -120,7 +120,8 @@ def entry_operations(text: str) -> list[Operation]:
             continue
         target = re.search(r'custom_call_target="([^"]+)"', line.rest)
         ours = target is not None and target[1] in KERNEL_CALLS
-        kernel = _KERNEL.search(line.rest) if ours else None
+        # JAX 0.12 makes a fusion of a kernel and the slice that it reads.
+        kernel = _KERNEL.search(line.rest) if ours or "kind=kCustom" in line.rest else None
         name = kernel[1] if kernel else target[1] if target and not ours else line.opcode
         operands = [types.get(x, "") for x in line.operands]
         moved = shape_bytes(line.result) + sum(map(shape_bytes, operands))
