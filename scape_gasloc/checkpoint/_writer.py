@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import logging
 import math
 import sys
@@ -118,7 +117,6 @@ class Writer:
         self._sealing: list[threading.Thread] = []
         self._unfinished: int | None = None
         self._error: BaseException | None = None
-        _write_each_part_once()
         _ERRORS.begin(forget=own)
 
     @property
@@ -185,7 +183,7 @@ class Writer:
         sizes = [math.prod(shape) * x.dtype.itemsize for shape, x in zip(parts, arrays, strict=True)]
         max_bytes = max(max(sizes) + 1, sum(x.nbytes for x in arrays) // 32)
         registry = ocp.handlers.DefaultCheckpointHandlerRegistry()
-        handler = ocp.StandardCheckpointHandler(
+        handler = _writing_each_part_once(
             save_concurrent_gb=max_bytes / 1e9, multiprocessing_options=together
         )
         registry.add(None, ocp.args.StandardSave, handler)
@@ -239,16 +237,19 @@ class Writer:
         _ERRORS.end()
 
 
-@functools.cache
-def _write_each_part_once() -> None:
-    """Lets one process write each part of an array.
+def _writing_each_part_once(**options: Any) -> ocp.StandardCheckpointHandler:
+    """A handler by which one process writes each part of an array.
 
     Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
-    save.
+    save. Its global registry stays as it is: with this handler there, a user's own checkpoints would lose the type of keys.
     """
-    handler = ocp.type_handlers.ArrayHandler(use_replica_parallel=False)
-    logger = logging.getLogger("absl")
-    level = logger.level
-    logger.setLevel(logging.ERROR)  # it warns of the setting that is wanted here
-    ocp.type_handlers.register_type_handler(jax.Array, handler, override=True)
-    logger.setLevel(level)
+    types = ocp.type_handlers
+    handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
+    handlers[jax.Array] = types.ArrayHandler(use_replica_parallel=False)
+    standard = ocp.StandardCheckpointHandler(
+        **options
+    )  # which takes no registry, but is named in the checkpoint
+    standard._impl = ocp.PyTreeCheckpointHandler(
+        **options, type_handler_registry=types.create_type_handler_registry(*handlers.items())
+    )
+    return standard

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import orbax.checkpoint as ocp
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
@@ -63,6 +64,15 @@ def test_every_bit_and_sharding_comes_back(tmp_path):
     assert (found.step, found.data_state, found.totals) == (5, {"step": 5}, {"secs": 0.1})
     for got, want in zip(jax.tree.leaves(found.opt_state), jax.tree.leaves(opt_state), strict=True):
         assert got.sharding.is_equivalent_to(want.sharding, got.ndim)
+
+
+def test_a_save_leaves_the_users_own_checkpoints_their_random_keys(tmp_path):
+    save(tmp_path / "run", 1, *make_state(helpers.make_mesh(2)))
+    own = {"key": jax.random.key(3)}
+    with ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(tmp_path / "own", own)
+        checkpointer.wait_until_finished()
+        assert checkpointer.restore(tmp_path / "own", own)["key"].dtype == own["key"].dtype
 
 
 def test_arrays_may_be_donated_while_they_are_written(tmp_path):
