@@ -177,6 +177,7 @@ def test_every_import_is_a_declared_dependency():
         for line, name in imports_of(path)
         if (top := name.split(".")[0]) not in known
         and _canonical(DISTRIBUTION_OF.get(top, top)) not in declared
+        and (top, path.name) != ("torch", "_peer_torch.py")  # of the extra "ecosystem"
     }
     assert not missing
 

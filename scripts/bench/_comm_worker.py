@@ -88,6 +88,7 @@ def main(task: Task) -> None:
             for _ in range(repeats):
                 running.whole()
             step_secs = (time.perf_counter() - start) / repeats
+            methods.together()  # a worker that has received all may still be sending
             after = counter()
             answer(
                 secs=step_secs,

@@ -6,30 +6,31 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
-from torch.nn import functional
 
 from scripts.bench._peer_task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
+nn = torch.nn
+functional = nn.functional
 
-def _holding(module: Any, weight: np.ndarray, bias: np.ndarray) -> nn.Module:
+
+def _holding(module: Any, weight: np.ndarray, bias: np.ndarray) -> torch.nn.Module:
     module.load_state_dict({"weight": torch.tensor(weight), "bias": torch.tensor(bias)})
     return module
 
 
-def _linear(weights: dict[str, np.ndarray], *names: str) -> nn.Module:
+def _linear(weights: dict[str, np.ndarray], *names: str) -> torch.nn.Module:
     kernel, bias = (
         np.concatenate([weights[f"{n}/{part}"] for n in names], -1) for part in ("kernel", "bias")
     )
     return _holding(nn.Linear(*kernel.shape), kernel.T, bias)
 
 
-def _norm(weights: dict[str, np.ndarray], name: str) -> nn.Module:
+def _norm(weights: dict[str, np.ndarray], name: str) -> torch.nn.Module:
     scale = weights[f"{name}/scale"]
     return _holding(nn.LayerNorm(len(scale)), scale, weights[f"{name}/bias"])
 
 
-class Layer(nn.Module):
+class Layer(torch.nn.Module):
     def __init__(self, weights: dict[str, np.ndarray], n_heads: int):
         super().__init__()
         self.n_heads, self.norm, self.out = (
@@ -43,7 +44,7 @@ class Layer(nn.Module):
             _norm(weights, "mlp_norm"), _linear(weights, "mlp/up"), nn.GELU(), _linear(weights, "mlp/down")
         )
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
         q, k, v = (
             y.unflatten(2, (self.n_heads, -1)).transpose(1, 2) for y in self.heads(self.norm(x)).chunk(3, 2)
         )
@@ -53,7 +54,7 @@ class Layer(nn.Module):
         return x + self.mlp(x)
 
 
-class GPT(nn.Module):
+class GPT(torch.nn.Module):
     def __init__(self, task: Task):
         super().__init__()
         weights = dict(np.load(task.weights))
@@ -67,7 +68,7 @@ class GPT(nn.Module):
         self.positions = nn.Parameter(torch.tensor(weights["positions/embedding"]))
         self.layers = nn.Sequential(*layers, _norm(weights, "final_norm"))
 
-    def forward(self, tokens: Tensor) -> Tensor:
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         x = self.layers(functional.embedding(tokens[:, :-1], self.embed) + self.positions)
         return functional.cross_entropy(
             functional.linear(x, self.embed).flatten(0, 1), tokens[:, 1:].flatten()

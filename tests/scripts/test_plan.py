@@ -155,7 +155,7 @@ def test_predictions_are_held_against_measured_cells(tmp_path, capsys):
     assert "1 of 2 within 15%" in text and "-50%" in text
 
 
-@pytest.mark.parametrize("reached", ["| numpy\n", "| scape_gasloc.simulate._report\n"])
+@pytest.mark.parametrize("reached", ["| numpy\n", "| scape_gasloc.models\n"])
 def test_ctrl_c_during_the_imports_is_a_line(reached):
     """Python tells each module that it has imported, so that the signal comes at a known place."""
     command = [
