@@ -29,7 +29,8 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py \
 	tests/scape_jax/test_kernel_step.py::test_the_kernels_themselves tests/pallas_kernels/test_dispatch.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
-	tests/scape_jax/test_shared_devices.py::test_other_ways_to_share
+	tests/scape_jax/test_shared_devices.py::test_other_ways_to_share \
+	tests/pallas_kernels/test_decoder_kernels.py::test_transformations
 
 .NOTPARALLEL:
 .PHONY: help demo test test-all test-next lint format ecosystem gpu-compile clean

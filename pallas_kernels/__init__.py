@@ -3,7 +3,7 @@
 An operation's `reference.py` is its plain-JAX form: it runs on every device, and kernels are tested against it.
 `pallas.py` is a GPU kernel, written in Pallas for its Triton backend. Operations in the middle of a step also have
 `triton.py`, the same kernel in Triton itself, called through jax-triton (the extra `cuda`): JAX is to lose the Triton
-backend of Pallas. `one_bit` has kernels for CPUs instead, in C.
+backend of Pallas. `native.c` holds kernels for CPUs (docs/cpu.md).
 
 Operations with a kernel take `implementation`. None runs Pallas' kernel in a program that is lowered for CUDA, if it
 supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises

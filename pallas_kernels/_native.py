@@ -26,7 +26,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels import _either
 from pallas_kernels.workers.shared_map import is_shared
 
 _HEADER = Path(__file__).with_suffix(".h")
@@ -132,22 +131,6 @@ def _log_fallback(reason: str) -> None:
         "plain JAX instead of the faster CPU kernels, which need a C compiler (%s). Install one, name it in CC, or set "
         "SCAPE_NATIVE=0.", reason,
     )  # fmt: skip
-
-
-@functools.cache
-def _reg(source, names):
-    library = Library(source)._loaded
-    for name in names if library else ():
-        jax.ffi.register_ffi_target(name, jax.ffi.pycapsule(getattr(library, name)), platform="cpu")
-    return bool(library)
-
-
-def run(*args):
-    return _either.run(*args, is_placed=is_shared())
-
-
-def registered(source, names):
-    return os.environ.get("SCAPE_NATIVE") != "0" and _reg(source, names)
 
 
 def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:

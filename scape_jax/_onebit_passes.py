@@ -57,9 +57,7 @@ def passes_of(implementation: str | None, row: int, revision: int, exchange: Exc
 
     return Passes(
         lambda g: (g.astype(jnp.float32), flags_of(usable(g))),
-        lambda r, g, *scalars, k: form.encode(
-            r, usable(g).reshape(-1), *scalars, k=k, with_first=revision > 1
-        ),
+        lambda r, g, *scalars, k: form.encode(r, usable(g), *scalars, k=k, with_first=revision > 1),
         functools.partial(form.combine, with_first=revision > 1),
         functools.partial(form.decode, with_first=revision > 1),
     )

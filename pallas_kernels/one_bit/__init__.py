@@ -9,19 +9,21 @@ import jax
 import jax.numpy as jnp
 from jax import ShapeDtypeStruct as Like
 
-from pallas_kernels import _native, touched
+from pallas_kernels import touched
 from pallas_kernels._dispatch import divided_by_xla
+from pallas_kernels._either import run_on_own_device
+from pallas_kernels._native import Library
 from pallas_kernels.one_bit import reference
-from pallas_kernels.workers.shared_map import is_shared, on_own_device
+from pallas_kernels.workers.shared_map import is_shared
 
 MAX_ROW = 16384
 SOURCE = Path(__file__).with_name("native.c")
-_NAMES = tuple(f"one_bit_{name}" for name in ("encode", "combine", "decode", "flags"))
+LIBRARY = Library(SOURCE)
 
 
 def has_kernels() -> bool:
     """Whether JAX runs on CPUs and has the kernels for them, which the first call compiles."""
-    return jax.default_backend() == "cpu" and _native.registered(SOURCE, _NAMES)
+    return LIBRARY.is_available()
 
 
 def encode(
@@ -40,8 +42,8 @@ def encode(
     if not rows or rows != -(-g.size // row):
         raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
     plain = functools.partial(reference.encode, k=k, with_first=with_first)
-    kernel = _in_place("one_bit_encode", (rows * row,), rows, k) if with_first and _fits(row, k) else None
-    return _run(plain, kernel, *_floats(residual, g.reshape(-1)), *_scalars(factor, decay, count, ok))
+    kernel = _in_place("encode", (rows * row,), rows, k) if with_first and _fits(row, k) else None
+    return _run(plain, kernel, *_floats(residual, g), *_scalars(factor, decay, count, ok))
 
 
 def combine(
@@ -59,7 +61,7 @@ def combine(
     if received != rows:
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
     plain, k = functools.partial(reference.combine, with_first=with_first), 32 * (words - 1)
-    kernel = _in_place("one_bit_combine", m.shape, rows, k) if with_first and _fits(row, k) else None
+    kernel = _in_place("combine", m.shape, rows, k) if with_first and _fits(row, k) else None
     return _run(
         plain, kernel, *_floats(m), messages.astype(jnp.uint32), *_scalars(decay, momentum, count, ok)
     )
@@ -69,7 +71,7 @@ def decode(message: jax.Array, count: Any, *, row: int, with_first: bool = True)
     """`reference.decode`; the kernel rotates only the entries that were sent, and writes a byte an entry."""
     (rows, words), plain = message.shape, functools.partial(reference.decode, row=row, with_first=with_first)
     kernel = (
-        _call("one_bit_decode", Like((rows, row), jnp.int8))
+        LIBRARY.kernel("decode", Like((rows, row), jnp.int8))
         if with_first and _fits(row, 32 * words - 32)
         else None
     )
@@ -81,7 +83,7 @@ def flags_of(g: jax.Array) -> jax.Array:
     matrices, rows, columns = shape = touched.as_matrices(g.shape)
 
     def kernel(g: jax.Array) -> jax.Array:
-        call = _call("one_bit_flags", (Like((matrices, rows), bool), Like((matrices, columns), bool)))
+        call = LIBRARY.kernel("flags", (Like((matrices, rows), bool), Like((matrices, columns), bool)))
         return jnp.concatenate([x.reshape(-1) for x in call(g.reshape(shape))])
 
     return _run(touched.flags_of, kernel if rows > 1 and g.size else None, *_floats(g))
@@ -100,10 +102,6 @@ def _scalars(first: Any, second: Any, count: Any, ok: Any) -> list[jax.Array]:
     return [x.reshape(()) for x in (*_floats(first, second), jnp.int32(count), jnp.asarray(ok, bool))]
 
 
-def _call(name: str, results: Any, **options: Any) -> Callable[..., Any]:
-    return jax.ffi.ffi_call(name, results, vmap_method="broadcast_all", **options)
-
-
 def _in_place(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable[..., Any]:
     """A kernel that returns its first argument, changed, and a message.
 
@@ -111,9 +109,7 @@ def _in_place(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable
     (workers of this device, *stored), and the two reshapes cancel.
     """
     shape = stored if is_shared() else (1, *stored)
-    call = _call(
-        name, (Like(shape, jnp.float32), Like((rows, k // 32 + 1), jnp.uint32)), input_output_aliases={0: 0}
-    )
+    call = LIBRARY.kernel(name, (Like(shape, jnp.float32), Like((rows, k // 32 + 1), jnp.uint32)), {0: 0})
 
     def kernel(buffer: jax.Array, *others: jax.Array) -> tuple[jax.Array, jax.Array]:
         new, message = call(buffer.reshape(shape), *others)
@@ -125,4 +121,4 @@ def _in_place(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable
 def _run(plain: Callable[..., Any], kernel: Callable[..., Any] | None, *args: jax.Array) -> Any:
     if kernel is None or divided_by_xla() or not has_kernels():
         return plain(*args)
-    return on_own_device(functools.partial(_native.run, kernel, plain))(*args)
+    return run_on_own_device(kernel, plain, *args)

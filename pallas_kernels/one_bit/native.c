@@ -96,7 +96,8 @@ static int64_t start_of(int32_t count, int64_t k, int64_t size) { return (count 
 
 static void encode_row(const Call *call, int64_t item) {
   int64_t rows = dimension(result(call, 1), -2), size = dimension(result(call, 0), -1) / rows;
-  int64_t words = dimension(result(call, 1), -1), k = 32 * (words - 1), entries = dimension(argument(call, 1), -1);
+  int64_t words = dimension(result(call, 1), -1), k = 32 * (words - 1);
+  int64_t entries = count_before(argument(call, 1), 0) / count_before(result(call, 1), -2);
   int64_t worker = item / rows, offset = item % rows * size;
   f8 *residual = (f8 *)result(call, 0)->data + item * size / 8;
   uint32_t *message = (uint32_t *)result(call, 1)->data + item * words;

@@ -28,9 +28,9 @@ def encode(
     k: int,
     with_first: bool,
 ) -> tuple[jax.Array, jax.Array]:
-    """On each worker: r <- decay r + H (factor g), less what is sent. Returns r and the message; g is a flat leaf."""
+    """On each worker: r <- decay r + H (factor g), less what is sent. Returns r and the message; g is a leaf."""
     grown = decay * residual + rotated(
-        jnp.pad(factor * g, (0, residual.size - g.size)).reshape(residual.shape)
+        jnp.pad(factor * g.reshape(-1), (0, residual.size - g.size)).reshape(residual.shape)
     )
     block = _block(grown, count, k)
     message, sent = to_bits(block, with_first=with_first)

@@ -66,7 +66,7 @@ class OptimizerConfig(Settings):
     finite_check: Literal["all", "kept"] = "all"
     """Check all gradients for that. kept (scape) checks only those sent, which costs nothing; others count as zero."""
     implementation: Literal["auto", "xla", "pallas", "triton"] = "auto"
-    """Implementation of scape's update: plain JAX (xla) or GPU kernels. auto uses kernels on GPUs where they fit."""
+    """The update of scape or onebit in plain JAX (xla) or by GPU kernels. auto uses GPU or CPU kernels where they fit."""
     sharded: bool = False
     """Keep parameters and moments in float32 with one worker each, and a bfloat16 copy on all (scape only)."""
     offload: Literal["off", "auto", "on"] = "off"

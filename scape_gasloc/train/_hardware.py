@@ -43,11 +43,11 @@ UTILISATION = (
 )
 _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all parameters reach
 
-# Bytes that an update reads and writes for each parameter in float32, at least: gradient, state and parameters. SCAPE's
-# value is what its compiled program moves at d = 0.1 (docs/gpu.md). DeMo and SparseLoCo also store what they send, and its
-# sum, in full, and onebit its rotated values. The outer optimizer moves anchor, momentum, received values and parameters.
+# Bytes that an update reads and writes for each parameter in float32, at least: gradient, state and parameters. Those of
+# SCAPE at d = 0.1 and onebit are what their compiled programs move (docs/gpu.md). DeMo and SparseLoCo also store what they
+# send, and its sum, in full. The outer optimizer moves anchor, momentum, received values and parameters.
 _UPDATE_BYTES = {
-    "adamw": 28.0, "adams": 20.0, "scape": 27.6, "demo": 36.0, "sparseloco": 44.0, "onebit": 36.0
+    "adamw": 28.0, "adams": 20.0, "scape": 27.6, "demo": 36.0, "sparseloco": 44.0, "onebit": 27.0
 }  # fmt: skip
 _OUTER_BYTES = 24.0
 

@@ -58,8 +58,8 @@ def missing_kernel(config: Config) -> str | None:
     if name in ("auto", "xla"):
         return None
     asked = f"optimizer.implementation: {name} "
-    if config.optimizer.name != "scape":
-        return f"{asked}is for scape, this run has {config.optimizer.name}. Leave it at auto."
+    if config.optimizer.name not in ("scape", "onebit"):
+        return f"{asked}is for onebit and for scape, this run has {config.optimizer.name}. Leave it at auto."
     if platform != "gpu":
         return f"{asked}needs CUDA devices, this run has {platform} devices. Leave it at auto."
     try:
@@ -72,10 +72,8 @@ def missing_kernel(config: Config) -> str | None:
 def agree_on_kernels(config: Config) -> None:
     """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
     if jax.process_count() > 1:
-        libraries = (decoder.LIBRARY, dense_pass.LIBRARY, masked.LIBRARY)
-        found = gathered(
-            np.array([one_bit.has_kernels(), *(x.is_available() for x in libraries)], np.int32)[None]
-        )
+        libraries = (decoder.LIBRARY, dense_pass.LIBRARY, masked.LIBRARY, one_bit.LIBRARY)
+        found = gathered(np.array([x.is_available() for x in libraries], np.int32)[None])
         if (found != found[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"
 

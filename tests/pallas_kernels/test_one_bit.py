@@ -119,5 +119,5 @@ def test_the_library_is_compiled_once_and_missed_with_a_warning(tmp_path, monkey
     assert _native.load(source).answer() == 42
     source.write_text("int answer(void) { return 43; }")
     with caplog.at_level(logging.WARNING):
-        assert not _native.registered(source, ("answer",))
+        assert not _native.Library(source).is_available()
     assert "no-such-compiler" in caplog.text
