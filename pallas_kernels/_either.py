@@ -115,6 +115,16 @@ def _batched(args: Any, dimensions: Any, *, is_placed: bool, **forms: Callable) 
     return results, [0] * len(results)
 
 
+def _plain_transposed(cotangents: Any, *args: Any, plain: Callable, **_: Any) -> list[Any]:
+    """Linear solvers transpose a backward pass, which is linear in its cotangent."""
+    unknown = {
+        i: ad.instantiate_zeros(ad.Zero(x.aval)) for i, x in enumerate(args) if ad.is_undefined_primal(x)
+    }
+    back = jax.vjp(lambda unknown: plain(*(unknown.get(i, x) for i, x in enumerate(args))), unknown)[1]
+    (found,) = back([ad.instantiate_zeros(x) for x in cotangents])
+    return [found.get(i) for i in range(len(args))]
+
+
 _either_p = Primitive("cpu_kernel")
 _either_p.multiple_results = True
 _either_p.def_impl(lambda *args, kernel, **_: kernel(*args))
@@ -122,6 +132,7 @@ _either_p.def_abstract_eval(_types)
 mlir.register_lowering(_either_p, functools.partial(_lower, False))
 mlir.register_lowering(_either_p, functools.partial(_lower, True), platform="cpu")
 batching.primitive_batchers[_either_p] = _batched
+ad.primitive_transposes[_either_p] = _plain_transposed
 ad.primitive_jvps[_either_p] = lambda args, tangents, *, plain, **_: _derivative(plain, args, tangents)
 
 

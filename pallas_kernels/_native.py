@@ -12,6 +12,7 @@ import hashlib
 import logging
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -50,7 +51,11 @@ class Library:
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()  # programs are also traced in the background
-        self._registered: set[str] = set()
+        with contextlib.suppress(
+            OSError
+        ):  # a program that was compiled by another process calls kernels without a trace
+            if os.environ.get("SCAPE_NATIVE") != "0":
+                vars(self)["_loaded"] = self._registered(ctypes.CDLL(str(_kept(self.source, self.flags))))
 
     def is_available(self) -> bool:
         """Whether JAX runs on CPUs and has these kernels."""
@@ -88,24 +93,21 @@ class Library:
         """
         name = f"{self.source.parent.name}_{name}"
         like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), results)
+        return jax.ffi.ffi_call(
+            name, like, vmap_method="broadcast_all", input_output_aliases=dict(in_place or {})
+        )
 
-        def call(*args: Any) -> Any:
-            with self._lock:
-                if name not in self._registered:
-                    jax.ffi.register_ffi_target(
-                        name, jax.ffi.pycapsule(getattr(self._loaded, name)), platform="cpu"
-                    )
-                    self._registered.add(name)
-            return jax.ffi.ffi_call(
-                name, like, vmap_method="broadcast_all", input_output_aliases=dict(in_place or {})
-            )(*args)
-
-        return call
+    def _registered(self, library: ctypes.CDLL) -> ctypes.CDLL:
+        for name in re.findall(
+            rf"^[A-Z_]+\(({self.source.parent.name}_\w+),", self.source.read_text(), re.MULTILINE
+        ):
+            jax.ffi.register_ffi_target(name, jax.ffi.pycapsule(getattr(library, name)), platform="cpu")
+        return library
 
     @functools.cached_property
     def _loaded(self) -> ctypes.CDLL | None:
         try:
-            return load(self.source, self.flags)
+            return self._registered(load(self.source, self.flags))
         except (OSError, subprocess.SubprocessError) as error:
             _log_fallback(" ".join((getattr(error, "stderr", None) or str(error)).split())[:300])
             return None
@@ -139,21 +141,15 @@ def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
     Raises:
       OSError, subprocess.SubprocessError: there is no compiler, or it failed.
     """
-    flags, headers = [*_FLAGS, *own_flags, *["-mavx2", "-mfma"] * has_avx2()], Path(jax.ffi.include_dir())
-    texts = [path.read_bytes() for path in (source, _HEADER, headers / "xla/ffi/api/c_api.h")]
-    key = hashlib.sha256(repr((texts, flags, platform.machine(), platform.libc_ver())).encode()).hexdigest()[
-        :16
-    ]
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
-    kept = cache / f"{source.parent.name}-{key}.so"
+    kept = _kept(source, own_flags)
     with contextlib.suppress(OSError):
         return ctypes.CDLL(str(kept))
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         made, compiler = Path(folder) / kept.name, shlex.split(os.environ.get("CC") or "cc")
         command = [
             *compiler,
-            *flags,
-            f"-I{headers}",
+            *_flags(own_flags),
+            f"-I{jax.ffi.include_dir()}",
             f"-I{_HEADER.parent}",
             str(source),
             "-o",
@@ -162,11 +158,25 @@ def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
         ]
         subprocess.run(command, capture_output=True, text=True, errors="replace", check=True, timeout=120)
         with contextlib.suppress(OSError):  # the home folder may be read-only
-            cache.mkdir(parents=True, exist_ok=True)
+            kept.parent.mkdir(parents=True, exist_ok=True)
             # Renamed when whole, since the processes of a run all do this at the same moment.
-            os.replace(shutil.copy(made, cache / Path(folder).name), kept)
+            os.replace(shutil.copy(made, kept.parent / Path(folder).name), kept)
             return ctypes.CDLL(str(kept))
         return ctypes.CDLL(str(made))
+
+
+def _flags(own: tuple[str, ...]) -> list[str]:
+    return [*_FLAGS, *own, *["-mavx2", "-mfma"] * has_avx2()]
+
+
+def _kept(source: Path, own_flags: tuple[str, ...]) -> Path:
+    """The library's file in the cache."""
+    texts = [
+        path.read_bytes() for path in (source, _HEADER, Path(jax.ffi.include_dir()) / "xla/ffi/api/c_api.h")
+    ]
+    key = hashlib.sha256(repr((texts, _flags(own_flags), platform.machine(), platform.libc_ver())).encode())
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
+    return cache / f"{source.parent.name}-{key.hexdigest()[:16]}.so"
 
 
 @functools.cache

@@ -21,15 +21,17 @@ from scape_jax._layout import LeafLayout
 from scape_jax._norms import sum_of_squares
 from scape_jax._options import ScapeOptions
 from scape_jax._selection import owned_rows
-from scape_jax._step_types import Form, Leaf, Step, Updated
+from scape_jax._step_types import Emit, Form, Leaf, Step, Updated
 from scape_jax._worker_types import equal_on_workers
 
 
-def takes_cpu_kernels(opts: ScapeOptions, layouts: list[LeafLayout], grads: list[jax.Array]) -> bool:
+def takes_cpu_kernels(
+    opts: ScapeOptions, emit: Emit, layouts: list[LeafLayout], grads: list[jax.Array]
+) -> bool:
     """Whether a step traced here goes through them: if no implementation is named, and they can run."""
     largest = max((layout.size for layout in layouts if layout.sparse), default=0)
     fits = opts.implementation is None and not opts.no_kernel() and 0 < largest <= MAX_KERNEL_SIZE
-    return fits and masked.LIBRARY.takes(*grads)
+    return fits and not any(map(jnp.ndim, (emit.eta, *(emit.lam or ())))) and masked.LIBRARY.takes(*grads)
 
 
 def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:

@@ -35,12 +35,12 @@ class DenseStep:
         """The chain, which takes the kernel for float32 parameters on a CPU."""
 
         def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
-            if self._fits(updates, params):
+            if self._fits(updates, state, params):
                 return self._step(updates, state, params, extra, change=True)
             return self.chain.update(updates, state, params, **extra)
 
         def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
-            if self._fits(grads, params):
+            if self._fits(grads, state, params):
                 return self._step(grads, state, params, extra, change=False)
             assert self.chain.apply
             return self.chain.apply(grads, state, params, **extra)
@@ -49,13 +49,19 @@ class DenseStep:
         optimizer.apply, optimizer.wire = apply, self.chain.wire
         return optimizer
 
-    def _fits(self, grads: Any, params: Any) -> bool:
-        leaves = jax.tree.leaves((grads, params))
-        is_usual = jax.tree.structure(grads) == jax.tree.structure(params) and not callable(self.weight_decay)
-        return (
-            is_usual
-            and all(getattr(x, "dtype", None) == jnp.float32 for x in leaves)
-            and dense_pass.LIBRARY.takes(*leaves)
+    def _fits(self, grads: Any, state: Any, params: Any) -> bool:
+        if jax.tree.structure(grads) != jax.tree.structure(params) or callable(self.weight_decay):
+            return False
+        eta = (
+            self.learning_rate(jnp.zeros((), jnp.int32))
+            if callable(self.learning_rate)
+            else self.learning_rate
+        )
+        if any(map(jnp.ndim, (eta, self.weight_decay, self.b1, self.b2, self.eps))):
+            return False
+        arrays = jax.tree.leaves((grads, params)) + [x for x in jax.tree.leaves(state) if jnp.ndim(x)]
+        return all(getattr(x, "dtype", None) == jnp.float32 for x in arrays) and dense_pass.LIBRARY.takes(
+            *arrays
         )
 
     def _step(

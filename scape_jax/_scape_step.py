@@ -46,7 +46,7 @@ def take_step(
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
     form = owners_update(scale) if opts.owners_update else KERNELS if takes_kernels(opts) else PLAIN
-    if form is PLAIN and takes_cpu_kernels(opts, layouts, grads):
+    if form is PLAIN and takes_cpu_kernels(opts, emit, layouts, grads):
         form = CPU_KERNELS
     if form in (
         KERNELS,

@@ -58,9 +58,9 @@ def move(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) ->
 
 
 def change(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) -> Array:
-    """What `move` adds; unless `ok` -0.0, which leaves every parameter bit-equal. theta is not read if lam is 0."""
+    """What `move` adds; unless `ok` -0.0, which leaves every parameter bit-equal."""
     eta, lam, ok = numbers
-    return jnp.where(ok, -eta * (lam * jnp.where(lam == 0, 0, theta) + _spread(u, words, rows, theta)), -0.0)
+    return jnp.where(ok, -eta * (lam * theta + _spread(u, words, rows, theta)), -0.0)
 
 
 def _semi_updated(h: Array, g: Array, last: Array, b1: Array, rest: Array, finite: Array) -> Array:

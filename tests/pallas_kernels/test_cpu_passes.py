@@ -107,3 +107,18 @@ def test_an_optimizer_is_the_same_without_a_compiler(name, options, both_ways):
         )[0]
 
     assert_close(*both_ways(train, grads), "params")
+
+
+def second_update(tx):
+    params = {"w": jax.numpy.ones((4, 32))}
+    return tx.update(params, tx.update(params, tx.init(params), params)[1], params)[0]["w"]
+
+
+@pytest.mark.parametrize("make", [scape_jax.adamw, functools.partial(scape_jax.scape, block_size=32)])
+def test_rates_may_be_arrays_or_be_differentiated_at_zero(make):
+    rates = np.linspace(0.1, 1, 32, dtype=np.float32)[None]
+    assert_close(
+        *jax.jit(lambda: (second_update(make(lambda _: rates)), rates * second_update(make(1.0))))(), "params"
+    )
+    slope = jax.jit(jax.grad(lambda decay: second_update(make(0.1, weight_decay=decay)).mean()))(0.0)
+    assert slope == pytest.approx(-0.1)

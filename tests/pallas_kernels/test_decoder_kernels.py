@@ -101,6 +101,9 @@ TRANSFORMATIONS = {
     "gradient of a vmap": lambda f: jax.jit(
         jax.grad(lambda x: jax.vmap(jax.checkpoint(f))(x[:, None]).sum())
     ),
+    "transposed backward pass": lambda f: jax.jit(
+        lambda x: jax.linear_transpose(jax.vjp(f, x)[1], 1.0)((x,))
+    ),
     "without jit": jax.grad,
     "exported": lambda f: lambda x: jax.export.export(jax.jit(jax.grad(f)))(x).call(x),
 }

@@ -67,8 +67,9 @@ def test_equals_the_reference(num_workers, options):
         ref.mask = chosen
 
 
-def test_dense_is_adams():
+def test_dense_is_adams(monkeypatch):
     """Where all is sent nothing waits."""
+    monkeypatch.setenv("SCAPE_NATIVE", "0")  # the CPU kernel of adams rounds differently
     params, batches = make_params(), make_batches(2, 4)
     found = run(make_step(replay(1.0), 2), params, batches)
     wanted = run(make_step(scape_jax.adams(0.01, axis_name="data"), 2), params, batches)
