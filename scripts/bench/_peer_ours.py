@@ -20,6 +20,12 @@ def model_of(task: Task) -> models.Config:
     return ModelConfig("tiny_gpt", max_length=task.length, ff_width=4 * task.width, **shape).build()
 
 
+def linear_loss(params: Any, batch: Any) -> jax.Array:
+    # Without a factor that XLA does not know, the noise itself would serve as the gradient.
+    products = jax.tree.map(lambda x, y: (x * y[0]).sum(), params, batch["noise"])
+    return batch["tokens"][0, 0] * sum(jax.tree.leaves(products))
+
+
 def make_step(task: Task) -> Callable[[], float]:
     """`task.form` is an optimizer with its density, or "psum" for the bare all-reduce of as many numbers."""
     if task.form != "heap returned":
@@ -49,12 +55,19 @@ def make_step(task: Task) -> Callable[[], float]:
         {"b1": B1, "b2": B2} if name == "adamw" else {}
     )
     tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
-    train_step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh, axis_name="data")
+    train_step = scape_jax.make_train_step(
+        linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
+    )
     params = models.init_params(model, sharding=whole)
     state, batch = (
         train_step.init(params),
         {"tokens": jax.make_array_from_process_local_data(split, task.tokens())},
     )
+    if task.is_linear:
+        normal = np.random.default_rng(task.rank).standard_normal
+        batch["noise"] = jax.tree.map(
+            lambda x: jax.make_array_from_process_local_data(split, normal((1, *x.shape), np.float32)), params
+        )
 
     def step() -> float:
         nonlocal params, state

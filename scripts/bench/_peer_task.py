@@ -24,6 +24,9 @@ class Task:
     length: int
     batch: int
     processes: int = 1
+    is_linear: bool = (
+        False  # the loss is a product of the parameters with noise, whose gradient costs one pass
+    )
     form: str = ""
     rank: int = 0
     port: int = 0

@@ -5,7 +5,7 @@
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
 update: the optimizer alone, beside optax's clipping and AdamW as people run them.
-exchange: a step of several processes over loopback, beside DDP over gloo, with so few tokens that exchange and update count.
+exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
 start: seconds from the command to the end of the first step.
 
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
@@ -52,7 +52,7 @@ class Settings:
     cases: tuple[str, ...] = ()
     """Only the cases whose names contain one of these."""
     turns: int = 9
-    """Number of turns, in each of which every contestant takes three steps, or starts once."""
+    """Number of turns, in each of which every contestant takes three steps. Starts get a third as many."""
     out: pathlib.Path | None = None
     """JSON file for the figures. It keeps the cases that are not timed now."""
 
@@ -95,7 +95,11 @@ CASES: dict[str, dict[str, Any]] = {
         "11 M, 4 x 512 bytes": Task(6, 384, 257, length=512, batch=4),
     },
     "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
-    "exchange": {f"11 M, {n} processes": Task(6, 384, 257, length=8, batch=1, processes=n) for n in (2, 4)},
+    "exchange": {
+        "2 processes": Task(6, 384, 257, length=8, batch=1, processes=2, is_linear=True),
+        "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),
+        "2, with the GPT on 8 tokens": Task(6, 384, 257, length=8, batch=1, processes=2),
+    },
     "start": {name: name for name in ("demo", "scape-demo")},
 }
 
@@ -103,7 +107,9 @@ CASES: dict[str, dict[str, Any]] = {
 @contextlib.contextmanager
 def running(arguments: list[str], environment: dict[str, str] | None, folder: Any = ROOT) -> Iterator[Any]:
     """A Python process on the CPU, with pipes; it is killed at the end."""
-    inherited = {name: x for name, x in os.environ.items() if not name.startswith(("JAX_", "XLA_"))}
+    inherited = {
+        name: x for name, x in os.environ.items() if not name.startswith(("JAX_", "XLA_", "PYTHONDONTWRITE"))
+    }
     env = inherited | {"JAX_PLATFORMS": "cpu", "GLOO_SOCKET_IFNAME": "lo"} | (environment or {})
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(
@@ -170,16 +176,27 @@ def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> di
 
 def time_start(config: str, turns: int) -> dict[str, Any]:
     """The very first start also makes the token files and compiles the C kernels; a cold one only compiles its programs."""
-    secs: dict[str, list[float]] = {"very first": [], "cold": [], "programs kept": []}
-    for _ in range(turns):
+    mark, train = "first step after", [str(ROOT / "scripts/pretrain.py"), "--config", config]
+    imports = [
+        "-c",
+        f"import gc; gc.disable(); import flax.nnx, grain, optax, orbax.checkpoint, tyro; print({mark!r})",
+    ]
+    starts = {
+        "very first": train,
+        "cold": train,
+        "programs kept": train,
+        "imports of the dependencies alone": imports,
+    }
+    secs: dict[str, list[float]] = {name: [] for name in starts}
+    for _ in range(-(-turns // 3)):
         with tempfile.TemporaryDirectory() as folder:
-            for name, programs in zip(secs, ("first", "second", "second"), strict=True):
-                caches = {"XDG_CACHE_HOME": folder, "JAX_COMPILATION_CACHE_DIR": f"{folder}/{programs}"}
+            for name, arguments in starts.items():
+                programs = f"{folder}/{'first' if name == 'very first' else 'later'}"
                 began = time.perf_counter()
                 with running(
-                    [str(ROOT / "scripts/pretrain.py"), "--config", config], caches, folder
+                    arguments, {"XDG_CACHE_HOME": folder, "JAX_COMPILATION_CACHE_DIR": programs}, folder
                 ) as process:
-                    read_until("first step after", process)
+                    read_until(mark, process)
                     secs[name].append(time.perf_counter() - began)
     return {name: {"secs": spread(x)} for name, x in secs.items()}
 

@@ -138,6 +138,10 @@ def shared_memory_table(reports: Any) -> str:
 TABLES: dict[str, tuple[pathlib.Path, Callable[[dict[str, Any]], str]]] = {
     "comm": (RESULTS / "comm" / "comm.json", comm_table),
     "update": (RESULTS / "bench_step.json", update_table),
+    "peers step": (RESULTS / "peers.json", lambda result: peers_table(result["step"])),
+    "peers update": (RESULTS / "peers.json", lambda result: peers_table(result["update"])),
+    "peers exchange": (RESULTS / "peers.json", lambda result: peers_table(result["exchange"])),
+    "peers start": (RESULTS / "peers.json", lambda result: peers_table(result["start"])),
     "sharing": (RESULTS / "sharing.json", sharing_table),
     "shared memory": (RESULTS / "shared_memory.json", shared_memory_table),
     "straggler": (RESULTS / "straggler" / "straggler.json", straggler_table),
