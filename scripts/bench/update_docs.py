@@ -93,7 +93,7 @@ def update_table(result: dict[str, Any]) -> str:
         for name, r in result["methods"].items()
     }
     for name, r in result["methods"].items():
-        if "," not in name:
+        if "optax form" not in name:
             other = ratios.get(f"{name}, optax form", "")
             lines.append(
                 f"| {name} | {ratios[name]} | {other} | {r['median_ms']:.0f} | {r['floor_ms']:.0f} |"
