@@ -44,13 +44,14 @@ def placed(x: Any, sharding: NamedSharding) -> jax.Array:
 
 
 def _lies_by(x: jax.Array, sharding: NamedSharding) -> bool:
+    # The mesh is part of an array's type: a step on one device would compile again for the arrays that it returns.
+    if not isinstance(x.sharding, NamedSharding):
+        return False
     if not (x.sharding == sharding or x.sharding.is_equivalent_to(sharding, x.ndim)):
         return False
     # Arrays of one program must be on one mesh, if its axes are explicit or those of another.
-    meshes = {getattr(x.sharding, "mesh", None), sharding.mesh}
-    return len(meshes) == 1 or all(
-        AxisType.Explicit not in mesh.axis_types for mesh in meshes if mesh is not None
-    )
+    meshes = {x.sharding.mesh, sharding.mesh}
+    return len(meshes) == 1 or all(AxisType.Explicit not in mesh.axis_types for mesh in meshes)
 
 
 def check_start(

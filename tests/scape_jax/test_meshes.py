@@ -86,3 +86,18 @@ def test_workers_of_several_devices_on_a_default_mesh():
     meshes.append(Mesh(meshes[0].devices, meshes[0].axis_names))
     explicit, auto = (two_steps(mesh, make_params(), param_specs=P("fsdp")) for mesh in meshes)
     assert_bit_equal(explicit, auto)
+
+
+def test_a_step_on_one_device_is_traced_once():
+    traces = []
+
+    def counted(params: Any, batch: Any) -> jax.Array:
+        traces.append(None)
+        return loss_fn(params, batch)
+
+    step = scape_jax.make_train_step(counted, ADAMS, 1)
+    params = jax.tree.map(jnp.asarray, make_params())
+    params, state, _ = step(params, step.init(params), make_batch(0))
+    after_the_first = len(traces)
+    step(params, state, make_batch(1))
+    assert len(traces) == after_the_first
