@@ -33,17 +33,13 @@ class Study(Generic[Point]):
 
     def result(self, point: Point) -> dict[str, Any]:
         """The results of a run, from the journal if it has them."""
-        text = self.journal.read_text() if self.journal.exists() else ""
-        for line in text.splitlines():
-            # A full disk may have cut a line short.
-            with contextlib.suppress(json.JSONDecodeError):
-                if type(point)(**(run := json.loads(line))["point"]) == point:
-                    return run
+        if (run := finished(self.journal, type(point)).get(point)) is not None:
+            return run
         began = time.perf_counter()
         run = {"point": dataclasses.asdict(point), **self.train(point)}
         self.journal.parent.mkdir(parents=True, exist_ok=True)
         with self.journal.open("a") as file:
-            file.write(("" if text[-1:] in "\n" else "\n") + json.dumps(run) + "\n")
+            file.write(("" if _text(self.journal)[-1:] in "\n" else "\n") + json.dumps(run) + "\n")
         print(
             *dataclasses.astuple(point),
             f"-> {run['loss']:.4f}, {time.perf_counter() - began:.0f} s",
@@ -90,6 +86,21 @@ class Study(Generic[Point]):
             rows = list(tables[name](self, base))
             save(path, (json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
             print(f"\n{name}\n\n{markdown(rows)}", flush=True)
+
+
+def _text(journal: pathlib.Path) -> str:
+    return journal.read_text() if journal.exists() else ""
+
+
+def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:
+    """The results of all runs in a journal."""
+    runs: dict[Point, dict[str, Any]] = {}
+    for line in _text(journal).splitlines():
+        # A full disk may have cut a line short.
+        with contextlib.suppress(json.JSONDecodeError):
+            run = json.loads(line)
+            runs.setdefault(kind(**run["point"]), run)
+    return runs
 
 
 def with_error(values: np.ndarray, sign: str = "") -> str:

@@ -88,7 +88,9 @@ class Settings:
     methods: tuple[str, ...] = tuple(METHODS)
     """Methods to run."""
     learning_rates: tuple[float, ...] = (1e-3,)
-    """Peak learning rates to try for each method; warm-up over 5 % of the steps, then a cosine to a tenth of the peak."""
+    """Peak learning rates to try for each method; after the warm-up a cosine leads to a tenth of the peak."""
+    warmup_fraction: float = 0.05
+    """Fraction of the run in which the learning rate rises to its peak."""
     seeds: tuple[int, ...] = (0,)
     """Seeds of the parameters and the data. Several seeds show the spread."""
     workers: int = 8
@@ -137,6 +139,7 @@ def configuration(settings: Settings, method: str, rate: float, seed: int) -> Co
         "model.dtype": settings.dtype, "model.vocab_size": vocabulary(settings.source),
         "data.source": settings.source, "data.global_batch": settings.global_batch, "data.length": LENGTH,
         "schedule.learning_rate": rate, "schedule.end_learning_rate": rate / 10,
+        "schedule.warmup_fraction": settings.warmup_fraction,
     }  # fmt: skip
     return dataclasses.replace(update(preset("demo"), changes), optimizer=optimizer)
 
@@ -203,7 +206,9 @@ def common_settings(settings: Settings) -> dict[str, Any]:
     names = (
         "steps", "workers", "global_batch", "density_warmup_fraction", "n_layers", "width", "dtype", "own_text", "source",
     )  # fmt: skip
-    return {name: getattr(settings, name) for name in names}
+    # Runs from before this setting have its default, and do not name it.
+    later = () if settings.warmup_fraction == Settings.warmup_fraction else ("warmup_fraction",)
+    return {name: getattr(settings, name) for name in names + later}
 
 
 def run_all(settings: Settings, console: Console) -> None:

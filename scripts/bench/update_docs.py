@@ -150,23 +150,29 @@ TABLES: dict[str, tuple[pathlib.Path, Callable[[dict[str, Any]], str]]] = {
     "longer": (RESULTS / "longer" / "convergence.json", convergence_table),
     "larger": (RESULTS / "larger" / "convergence.json", convergence_table),
     "largest": (RESULTS / "largest" / "convergence.json", convergence_table),
+    "warmup": (RESULTS / "warmup" / "convergence.json", convergence_table),
     "prose": (RESULTS / "prose" / "convergence.json", convergence_table),
     "tokens": (RESULTS / "tokens" / "convergence.json", convergence_table),
 }
-# The other pages, each with the rows of its tables by name.
+# For each page the files in RESULTS that have rows of its tables by name.
 STUDIES = {
-    PAGE.with_name("gossip-results.md"): RESULTS / "gasloc_paper" / "tables.json",
-    PAGE.with_name("choosing.md"): RESULTS / "scape_paper" / "tables.json",
-    PAGE.with_name("research.md"): RESULTS / "lion" / "tables.json",
-    PAGE.with_name("swarm-results.md"): RESULTS / "swarm" / "tables.json",
+    PAGE: ["ladder/law.json"],
+    PAGE.with_name("gossip-results.md"): ["gasloc_paper/tables.json"],
+    PAGE.with_name("choosing.md"): ["scape_paper/tables.json"],
+    PAGE.with_name("research.md"): ["lion/tables.json", "ladder/limits.json"],
+    PAGE.with_name("scaling.md"): ["ladder/tables.json"],
+    PAGE.with_name("swarm-results.md"): ["swarm/tables.json"],
 }
 
 
 def tables_of(page: pathlib.Path) -> dict[str, str]:
     """The tables of a page by name, as Markdown."""
-    if page in STUDIES:
-        return {name: markdown(rows) for name, rows in json.loads(STUDIES[page].read_text()).items()}
-    return {name: make(json.loads(path.read_text())) for name, (path, make) in TABLES.items()}
+    tables = {
+        name: make(json.loads(path.read_text())) for name, (path, make) in TABLES.items() if page == PAGE
+    }
+    for file in STUDIES[page]:
+        tables |= {name: markdown(rows) for name, rows in json.loads((RESULTS / file).read_text()).items()}
+    return tables
 
 
 def filled(text: str, page: pathlib.Path = PAGE) -> str:
@@ -190,7 +196,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--check", action="store_true", help="change nothing; the exit code is 1 if a table is old"
     )
     check = parser.parse_args(arguments).check
-    for page in (PAGE, *STUDIES):
+    for page in STUDIES:
         old = page.read_text(encoding="utf-8")
         if (new := filled(old, page)) == old:
             continue

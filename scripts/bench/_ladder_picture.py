@@ -1,0 +1,65 @@
+"""The picture of the ladder: gaps to AdamW over size, tokens and batch, with the law."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter, NullFormatter
+
+from scripts.bench import _ladder_plan as plan
+from scripts.bench._ladder_law import Law, laws_of
+from scripts.bench._ladder_results import NAMES, Results
+from scripts.bench._ladder_run import Run
+
+
+def picture(results: Results) -> Figure:
+    drawing, laws = Figure(figsize=(13, 4.4), layout="constrained"), laws_of(results)
+    by_size, by_tokens, by_batch = drawing.subplots(1, 3, sharey=True)
+    for number, method in enumerate(tuple(plan.METHODS)[1:]):
+        sizes = [plan.ruled(method, size) for size in plan.SIZES]
+        tokens = sorted(
+            (run for run in plan.rungs(method) if run.size == plan.SMALLEST), key=lambda run: run.tokens
+        )
+        batches = [plan.at_batch(method, batch) for batch in plan.BATCHES]
+        style = {"color": f"C{number}"}
+        _draw(
+            by_size,
+            results,
+            laws.get(method),
+            sizes,
+            lambda run: run.size * 1e6,
+            label=NAMES[method],
+            **style,
+        )
+        _draw(by_tokens, results, laws.get(method), tokens, lambda run: run.tokens, **style)
+        _draw(by_batch, results, laws.get(method), batches, lambda run: run.batch, **style)
+    by_size.set(title="1 M tokens", xlabel="parameters", ylabel="validation loss above AdamW, nats a token")
+    by_tokens.set(title="0.1 M parameters", xlabel="tokens")
+    by_batch.set(title="0.1 M parameters, 1 M tokens", xlabel="tokens in a step")
+    for axes in (by_size, by_tokens, by_batch):
+        axes.set_xscale("log", base=10 if axes is by_size else 2)
+        axes.xaxis.set(major_formatter=EngFormatter(places=0), minor_formatter=NullFormatter())
+        axes.axhline(0, color="black", linewidth=0.8)
+        axes.grid(alpha=0.3)
+    title = "Bars are standard errors over seeds; in the bands the law expects 95 % of single seeds."
+    drawing.legend(loc="outside lower center", ncols=5, title=title, frameon=False)
+    return drawing
+
+
+def _draw(
+    axes: Any,
+    results: Results,
+    law: Law | None,
+    runs: Sequence[Run],
+    x_of: Callable[[Run], float],
+    **style: Any,
+) -> None:
+    if measured := [(x_of(run), gaps) for run in runs if len(gaps := results.gaps(run))]:
+        errors = [gaps.std(ddof=1) / len(gaps) ** 0.5 if len(gaps) > 1 else 0 for _, gaps in measured]
+        axes.errorbar(*np.transpose([(x, gaps.mean()) for x, gaps in measured]), errors, marker="o", **style)
+    if law:
+        low, high = np.transpose([law.bounds(run) for run in runs])
+        axes.fill_between(
+            [x_of(run) for run in runs], low, high, alpha=0.12, color=style["color"], linewidth=0
+        )

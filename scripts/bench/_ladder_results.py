@@ -1,0 +1,56 @@
+"""The finished runs of a ladder, compared seed by seed. A run that is not there yet leaves an empty cell."""
+
+import dataclasses
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from scripts.bench._ladder_plan import ruled
+from scripts.bench._ladder_run import Run
+from scripts.bench._study import with_error
+
+NAMES = {
+    "adamw": "AdamW", "onebit_d1": "onebit, d = 1", "onebit_d0.25": "onebit, d = 0.25", "lion": "Distributed Lion",
+    "diloco": "DiLoCo", "diloco_int1": "DiLoCo, 1 bit",
+}  # fmt: skip
+
+
+@dataclasses.dataclass(frozen=True)
+class Results:
+    """What `_ladder_run.train` returned for each run."""
+
+    runs: Mapping[Run, Mapping[str, Any]]
+
+    def by_seed(self, run: Run, figure: str = "loss") -> dict[int, Any]:
+        """A figure of the runs that differ from this one in the seed at most."""
+        same = {x.seed: result for x, result in self.runs.items() if replace(x, seed=run.seed) == run}
+        return {seed: np.asarray(same[seed][figure]) for seed in sorted(same)}
+
+    def losses(self, run: Run) -> np.ndarray:
+        return np.array(list(self.by_seed(run).values()))
+
+    def gaps(self, run: Run, other: Run | None = None, figure: str = "loss") -> np.ndarray:
+        """How far a run ends above another with each seed that both have; by default above AdamW on the same batches."""
+        other = other or ruled("adamw", run.size, run.steps, run.batch)
+        ours, theirs = self.by_seed(run, figure), self.by_seed(other, figure)
+        return np.array([ours[seed] - theirs[seed] for seed in ours if seed in theirs])
+
+
+def cell(values: np.ndarray, sign: str = "+") -> str:
+    """The mean over seeds with its standard error. One seed has no error, and two are marked."""
+    return with_error(values, sign) + " (2 seeds)" * (len(values) == 2) if len(values) else ""
+
+
+def millions(number: float) -> str:
+    return f"{number / 1e9:.3g} B" if number >= 1e9 else f"{number / 1e6:.3g} M"
+
+
+def lowest(xs: Iterable[float], losses: Iterable[float]) -> tuple[float, float]:
+    """(x, loss) at the bottom of a parabola in log x, or at an end of the range if it falls all the way."""
+    logs = np.log(list(xs))
+    parabola = np.polynomial.Polynomial.fit(logs, list(losses), 2)
+    best = min(np.linspace(logs.min(), logs.max(), 201), key=parabola)
+    return math.exp(best), float(parabola(best))

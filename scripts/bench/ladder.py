@@ -1,0 +1,138 @@
+"""Trains a ladder of model sizes with six methods, and fits a law to their gaps to AdamW; docs/scaling.md shows the result.
+
+    python scripts/bench/ladder.py --text data/ladder --out runs/ladder --parts short --sizes 0.1 --seeds 0
+    python scripts/bench/ladder.py --text data/ladder --out runs/ladder
+    python scripts/bench/ladder.py --out runs/ladder
+
+The first command takes minutes, the second more than a year of a CPU core, and the third only writes the tables. Small sizes
+come first. A command goes on where it was stopped, and repeats about two minutes. Several commands may fill one folder at
+once, one for each core or GPU; each takes the next run that no other has.
+
+runs.jsonl has a line for each run. tables.json, law.json, limits.json and ladder.png show the runs that are there.
+"""
+
+import contextlib
+import dataclasses
+import fcntl
+import functools
+import json
+import pathlib
+from collections.abc import Iterable, Iterator
+
+from scape_gasloc.commands import _command
+from scripts.bench import _ladder_law, _ladder_tables
+from scripts.bench import _ladder_plan as plan
+from scripts.bench._ladder_picture import picture
+from scripts.bench._ladder_results import Results
+from scripts.bench._ladder_run import SHAPES, Run, train
+from scripts.bench._link_bench import save
+from scripts.bench._study import Row, Study, finished, markdown
+
+# A file for each page of the docs.
+TABLES = {
+    "tables.json": _ladder_tables.SCALING,
+    "law.json": _ladder_law.TABLES,
+    "limits.json": _ladder_tables.LIMITS,
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The ladder of sizes."""
+
+    out: pathlib.Path
+    """Folder for the runs on one text, and for their tables."""
+    text: pathlib.Path | None = None
+    """A folder that scripts/prepare_data.py made. Without it nothing is trained."""
+    parts: tuple[str, ...] = tuple(plan.PARTS)
+    """short has 1 M tokens at each size and full 20 for each parameter; the others vary one thing at a small size."""
+    methods: tuple[str, ...] = tuple(plan.METHODS)
+    """Methods to train."""
+    sizes: tuple[float, ...] = plan.SIZES
+    """Millions of parameters. There are also 134 and 500, the sizes of the prediction."""
+    seeds: tuple[int, ...] = (0, 1, 2)
+    """Seeds of parameters and text; the parts rates, tuning and memory have only seed 0."""
+
+
+def check(settings: Settings) -> None:
+    """Raises ValueError for a choice that the ladder does not have."""
+    for name, known in (("parts", plan.PARTS), ("methods", plan.METHODS), ("sizes", SHAPES)):
+        if unknown := [x for x in getattr(settings, name) if x not in known]:
+            raise ValueError(f"{name} must be among {', '.join(map(str, known))}, got {unknown[0]}.")
+    if any(seed < 0 for seed in settings.seeds):
+        raise ValueError(f"seeds must be at least 0, got {min(settings.seeds)}.")
+
+
+def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
+    """Notes the text of a folder; raises ValueError if it has runs on another."""
+    if not (text / "manifest.json").is_file():
+        raise ValueError(
+            f"text must be a folder that scripts/prepare_data.py made, but {text} has no manifest.json."
+        )
+    parts, noted = (
+        json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"],
+        out / "text.json",
+    )
+    if not noted.exists():
+        save(noted, parts, indent=1)
+    elif json.loads(noted.read_text()) != parts:
+        raise ValueError(
+            f"{out} has runs on another text than {text}, and their losses do not compare. Use another --out."
+        )
+
+
+@contextlib.contextmanager
+def claim(lock: pathlib.Path) -> Iterator[bool]:
+    """Whether this process has the lock. The system releases it when the process ends, in whatever way."""
+    lock.parent.mkdir(exist_ok=True)
+    with lock.open("a") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            yield False
+        else:
+            yield True
+            lock.unlink(missing_ok=True)  # whoever takes it now finds the run in the journal
+
+
+def fill(study: Study[Run], runs: Iterable[Run], unfinished: pathlib.Path) -> None:
+    """Trains the runs that are neither in the journal nor in the hands of another process."""
+    done = finished(study.journal, Run)
+    for run in (run for run in runs if run not in done):
+        with claim(unfinished / f"{run.key}.lock") as is_ours:
+            if is_ours:
+                study.result(run)
+
+
+def tables_of(results: Results) -> dict[str, dict[str, list[Row]]]:
+    """For each file the rows of its tables by name, without empty tables."""
+    return {
+        file: {name: rows for name, table in tables.items() if (rows := list(table(results)))}
+        for file, tables in TABLES.items()
+    }
+
+
+def report(out: pathlib.Path, results: Results) -> None:
+    for file, tables in tables_of(results).items():
+        save(out / file, tables, indent=1)
+        for name, rows in tables.items():
+            print(f"\n{name}\n\n{markdown(rows)}")
+    if any(len(results.gaps(run)) for run in results.runs if run.method != "adamw"):
+        picture(results).savefig(out / "ladder.png", dpi=110)
+
+
+def main(settings: Settings) -> None:
+    """Trains what the folder lacks, and writes tables and picture."""
+    check(settings)
+    journal, unfinished = settings.out / "runs.jsonl", settings.out / "unfinished"
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        runs = plan.planned(settings.parts, settings.methods, settings.sizes, settings.seeds)
+        fill(Study(journal, functools.partial(train, settings.text, unfinished)), runs, unfinished)
+    elif not journal.exists():
+        raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
+    report(settings.out, Results(finished(journal, Run)))
+
+
+if __name__ == "__main__":
+    _command.run(main, Settings, __doc__)

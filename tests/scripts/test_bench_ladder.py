@@ -1,0 +1,200 @@
+"""The ladder of sizes: its plan, its runs after a stop and beside the trainer's, its law, and its committed tables."""
+
+import dataclasses
+import json
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from scape_gasloc import models
+from scape_gasloc.config import ScheduleConfig
+from scape_gasloc.train.schedules import make_schedule
+from scripts.bench import _ladder_law, _ladder_run, ladder
+from scripts.bench import _ladder_plan as plan
+from scripts.bench._ladder_results import Results, lowest
+from scripts.bench._ladder_run import Run
+from scripts.bench._study import Study, finished
+from scripts.bench.update_docs import RESULTS
+from tests.helpers import long
+from tests.training.runs_for_tests import write_corpus
+
+SLOPES = np.array([-2.0, -0.1, -0.3, 0.02, 0.05, 0.15])
+BRIEF = {"steps": 30, "batch": 256, "workers": 2}
+
+
+def committed():
+    return finished(RESULTS / "ladder" / "runs.jsonl", Run)
+
+
+def test_the_sizes_are_what_they_are_called():
+    for size in _ladder_run.SHAPES:
+        model = _ladder_run.model_of(size, 1024 if size in plan.SIZES else 32000)
+        assert models.num_params(model) == pytest.approx(size * 1e6, rel=0.12)
+        assert plan.full("adamw", size).tokens == pytest.approx(20e6 * size, rel=0.01)
+
+
+def test_every_planned_run_divides_into_rounds_and_workers():
+    runs = list(plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), tuple(_ladder_run.SHAPES), (0, 1, 2)))
+    assert len({run.key for run in runs}) == len(runs) > 400
+    assert [run.size for run in runs] == sorted(run.size for run in runs)
+    for run in runs:
+        assert run.steps % _ladder_run.ROUND == 0 == run.batch % (run.workers * _ladder_run.LENGTH), run
+
+
+def test_the_schedule_is_the_trainers():
+    config = ScheduleConfig(learning_rate=0.5, end_learning_rate=0.05, warmup_fraction=Run.warmup)
+    ours, counts = _ladder_run._schedule(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
+    np.testing.assert_allclose(ours(counts), make_schedule(config, 70)(counts), rtol=1e-5)
+
+
+def test_the_bottom_of_a_parabola_stays_in_the_range():
+    assert lowest((1, 4, 16), (1, 1, 9)) == pytest.approx((2, 0))
+    assert lowest((1, 2, 4), (3, 2, 1)) == pytest.approx((4, 1))
+
+
+def drawn(rng, runs, misfit=0.01, noise=0.015):
+    """Gaps of three seeds that follow SLOPES."""
+    return {
+        run: math.exp(_ladder_law.terms_of(run) @ SLOPES) + misfit * rng.normal() + noise * rng.normal(size=3)
+        for run in runs
+    }
+
+
+def design():
+    short = [Run(size=size) for size in (0.1, 0.3, 1.0, 3.0)]
+    others = (
+        {"steps": 1000},
+        {"steps": 4000},
+        {"batch": 512},
+        {"batch": 8192},
+        {"workers": 2},
+        {"workers": 32},
+    )
+    return [*short, Run(size=0.3, steps=3000), *(Run(**change) for change in others)]
+
+
+@long
+@pytest.mark.parametrize("run", [Run(size=10.0), plan.full("adamw", 134.0)], ids=["near", "far"])
+def test_the_bounds_of_a_prediction_hold_about_as_often_as_they_say(run):
+    rng, hits = np.random.default_rng(0), []
+    for _ in range(100):
+        low, high = _ladder_law.fit(drawn(rng, design())).bounds(run, seeds=3)
+        hits.append(low < drawn(rng, [run])[run].mean() < high)
+    assert np.mean(hits) >= 0.9
+
+
+def test_precise_points_give_their_law_and_narrow_bounds():
+    law, far = _ladder_law.fit(drawn(np.random.default_rng(1), design(), 0.0, 1e-4)), Run(size=30.0)
+    np.testing.assert_allclose(law.slopes, SLOPES, atol=0.003)
+    low, high = law.bounds(far)
+    assert high - 0.002 < low < math.exp(_ladder_law.terms_of(far) @ SLOPES) < high
+
+
+def test_there_is_no_law_before_every_term_has_varied():
+    rng = np.random.default_rng(0)
+    assert _ladder_law.fit({}) is None
+    assert _ladder_law.fit({run: -gaps for run, gaps in drawn(rng, design()).items()}) is None
+    assert _ladder_law.fit(drawn(rng, [run for run in design() if run.workers == 8])) is None
+
+
+def test_the_largest_size_has_no_part_in_its_prediction():
+    runs = committed()
+    largest = max(run.size for run in runs)
+    is_moved = lambda run: run.size == largest and run.method != "adamw"  # noqa: E731
+    moved = {run: result | {"loss": result["loss"] + is_moved(run)} for run, result in runs.items()}
+    before, after = (next(_ladder_law.held_out(Results(x))) for x in (runs, moved))
+    assert before["predicted"] == after["predicted"] and before["measured"] != after["measured"]
+
+
+def test_the_tables_follow_from_the_committed_runs():
+    for file, tables in ladder.tables_of(Results(committed())).items():
+        assert tables == json.loads((RESULTS / "ladder" / file).read_text())
+
+
+def test_any_part_of_the_runs_gives_tables():
+    rng, runs = np.random.default_rng(0), committed()
+    for share in (0, 0.3, 0.9):
+        some = {run: result for run, result in runs.items() if rng.random() < share}
+        diverged = {run: some[run] | {"loss": math.nan} for run in some if rng.random() < 0.1}
+        tables = ladder.tables_of(Results(some | diverged))
+        assert any(tables.values()) == (share > 0)
+        for rows in (rows for file in tables.values() for rows in file.values()):
+            assert len({tuple(row) for row in rows}) == 1
+
+
+def test_a_run_that_another_process_has_is_left_to_it(tmp_path):
+    study, runs = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}), [Run(seed=0), Run(seed=1)]
+    with ladder.claim(tmp_path / "unfinished" / f"{runs[0].key}.lock"):
+        ladder.fill(study, runs, tmp_path / "unfinished")
+        assert list(finished(study.journal, Run)) == runs[1:]
+    ladder.fill(study, runs, tmp_path / "unfinished")
+    assert len(study.journal.read_text().splitlines()) == 2 and not any((tmp_path / "unfinished").iterdir())
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"sizes": (2.0,)}, "sizes must be among 0.1, 0.3"),
+        ({"methods": ("onebit",)}, "methods must be among adamw, onebit_d1"),
+        ({"seeds": (-1,)}, "seeds must be at least 0"),
+        ({}, "has no runs yet"),
+        ({"text": RESULTS}, "has no manifest.json"),
+    ],
+)
+def test_bad_settings_are_refused(tmp_path, change, message):
+    with pytest.raises(ValueError, match=message):
+        ladder.main(ladder.Settings(tmp_path / "out", **change))
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_folder_keeps_to_its_text(tmp_path):
+    (tmp_path / "manifest.json").write_text(json.dumps({"parts": {"train": {"tokens": 5}}}))
+    for _ in range(2):
+        ladder.bind_to_text(tmp_path / "out", tmp_path)
+    with pytest.raises(ValueError, match="has runs on another text"):
+        ladder.bind_to_text(RESULTS / "ladder", tmp_path)
+
+
+@pytest.fixture(scope="module")
+def text(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("text"))
+
+
+@long
+@pytest.mark.parametrize("method", ["onebit_d0.25", "diloco_int1"])
+def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, method):
+    run, store, stored = Run(method, **BRIEF), _ladder_run._store, []
+    whole = _ladder_run.train(text, tmp_path, run)
+
+    def stop_after(path, state, losses):
+        store(path, state, losses)
+        stored.append(len(losses))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(_ladder_run, "SNAPSHOT_SECS", 0)
+    monkeypatch.setattr(_ladder_run, "_store", stop_after)
+    for _ in range(3):
+        with pytest.raises(KeyboardInterrupt):
+            _ladder_run.train(text, tmp_path, run)
+    _ladder_run._trainer.cache_clear()  # as in a new process
+    assert _ladder_run.train(text, tmp_path, run) == whole
+    assert stored == [1, 2, 3] and whole["loss"] < 0.9 * math.log(61) and not any(tmp_path.iterdir())
+
+
+@long
+def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
+    dense = Run(**BRIEF, rate=0.02, b2=0.99)
+    alone = replace(dense, method="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
+    found, expected = (_ladder_run.train(text, tmp_path, run)["loss"] for run in (alone, dense))
+    assert found == pytest.approx(expected, abs=1e-3)
+
+
+@long
+def test_every_number_reaches_the_compiled_step(text, tmp_path):
+    base = Run("onebit_d1", **BRIEF, smoothing=0.1, balance=0.5, agreement=1.0)
+    changes = [{}, {"steps": 20}, {"seed": 1}]
+    changes += [{name: getattr(base, name) / 2} for name in _ladder_run.NUMBERS if name != "steps"]
+    losses = [_ladder_run.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
+    assert len(set(losses)) == len(changes) and max(losses) < math.log(61)
