@@ -44,7 +44,7 @@ def ruled(method: str, size: float = SMALLEST, steps: int = SHORT, batch: int = 
     # At equal tokens this is the root of the batch.
     factor = (steps / SHORT) ** -tuned.fall * (batch / BATCH) ** (0.5 - tuned.fall)
     run = Run(method, size, steps, batch, rate=rate, **tuned.settings)
-    return replace(times(run, 2 ** (round(2 * math.log2(factor)) / 2)), **changes)
+    return replace(times(run, factor), **changes)
 
 
 def times(run: Run, factor: float) -> Run:
@@ -101,9 +101,8 @@ TUNING: dict[str, tuple[dict[str, Any], ...]] = {
 }
 MEMORIES: tuple[dict[str, Any], ...] = ({}, {"b1": 0.9}, {"b1": 0.975}, {"mu": 0.15}, {"mu": 0.6})
 START_SIZE = 0.3
-FOURFOLD_BATCH = ruled(
-    "onebit_d1", steps=LONG // 4, batch=4 * BATCH
-)  # sends as much for a token as density 0.25
+# It sends as much for a token as density 0.25.
+FOURFOLD_BATCH = ruled("onebit_d1", steps=LONG // 4, batch=4 * BATCH)
 
 
 def starts(method: str) -> dict[str, Run]:

@@ -1,6 +1,7 @@
 """The finished runs of a ladder, compared seed by seed. A run that is not there yet leaves an empty cell."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -24,10 +25,14 @@ class Results:
 
     runs: Mapping[Run, Mapping[str, Any]]
 
+    @functools.cached_property
+    def _seeds(self) -> list[int]:
+        return sorted({run.seed for run in self.runs})
+
     def by_seed(self, run: Run, figure: str = "loss") -> dict[int, Any]:
         """A figure of the runs that differ from this one in the seed at most."""
-        same = {x.seed: result for x, result in self.runs.items() if replace(x, seed=run.seed) == run}
-        return {seed: np.asarray(same[seed][figure]) for seed in sorted(same)}
+        same = (replace(run, seed=seed) for seed in self._seeds)
+        return {x.seed: np.asarray(self.runs[x][figure]) for x in same if x in self.runs}
 
     def losses(self, run: Run) -> np.ndarray:
         return np.array(list(self.by_seed(run).values()))
