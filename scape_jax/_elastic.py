@@ -24,7 +24,7 @@ from scape_jax._checks import check_one_of, check_whole_number
 from scape_jax._demo import DemoState
 from scape_jax._distributed_lion import DistributedLionState
 from scape_jax._layout import BLOCK_SIZE
-from scape_jax._onebit import OneBitState
+from scape_jax._onebit import LingeringOneBitState, OneBitState
 from scape_jax._scape_state import ScaleByScapeState, ShardedScapeState
 from scape_jax._sparseloco import SparseLoCoState
 from scape_jax._topk import TopKState
@@ -64,7 +64,8 @@ def resize_workers(
     check_one_of("selection", selection, ("block", "leaf"))
     rows = None if "leaf" in (selection, block_size) else int(block_size)
     with_residual = TopKState | DemoState | SparseLoCoState
-    kinds = with_residual | ScaleByScapeState | ShardedScapeState | OneBitState | DistributedLionState
+    in_bits = OneBitState | LingeringOneBitState
+    kinds = with_residual | ScaleByScapeState | ShardedScapeState | in_bits | DistributedLionState
 
     def resize(node: Any) -> Any:
         if not isinstance(node, kinds):
@@ -72,7 +73,7 @@ def resize_workers(
         _check_global(node)
         if isinstance(node, ScaleByScapeState | ShardedScapeState):
             return _scape(node, num_workers, rows)
-        if isinstance(node, OneBitState):
+        if isinstance(node, in_bits):
             return _onebit(node, num_workers)
         if isinstance(node, DistributedLionState):
             return node._replace(momentum=jax.tree.map(lambda x: resized(x, num_workers), node.momentum))
@@ -113,7 +114,9 @@ def _redistributed(own: jax.Array, size: int, num_workers: int) -> jax.Array:
     return jnp.pad(flat, (0, size * num_workers - flat.size)).reshape(num_workers, size)
 
 
-def _onebit(state: OneBitState, num_workers: int) -> OneBitState:
+def _onebit(state: Any, num_workers: int) -> Any:
+    if isinstance(state, LingeringOneBitState):  # what moves for one worker moves on all
+        state = state._replace(steps_left=jnp.tile(state.steps_left.max(axis=0), (num_workers, 1)))
     row = state.momentum.shape[2]
     rows = sum(x.shape[1] // row for x in jax.tree.leaves(state.residual))
     owned_rows = max(1, math.ceil(rows / num_workers))

@@ -20,6 +20,8 @@ and the others stand still (`touched`): unused words of a vocabulary, frozen par
 row are nearly equal, H turns them into one large entry, which travels as a number (`few_bits`). Random signs before H, as
 in DRIVE, would spread such a row, too, but cost much in training (docs/research.md).
 
+A gradient takes 1/d steps to arrive, and acts still longer through m. `linger` lets its rows and columns move for that.
+
 `plain.onebit_step` is the same in a few lines of readable JAX.
 """
 
@@ -40,7 +42,7 @@ from pallas_kernels.workers.finite import any_nonfinite
 from pallas_kernels.workers.shared_map import is_shared
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
-from scape_jax._checks import check_hyperparameters, check_number
+from scape_jax._checks import check_hyperparameters, check_number, check_whole_number
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._onebit_exchange import BitExchange
@@ -77,6 +79,28 @@ OneBitState.per_worker = ("residual", "momentum")  # type: ignore[attr-defined]
 OneBitState.per_device = ("momentum",)  # type: ignore[attr-defined]
 
 
+class LingeringOneBitState(NamedTuple):
+    """State of `onebit` with `linger`: the fields of `OneBitState`, and one more.
+
+    It is a type of its own, since stored states open only in a type with the same fields.
+
+    Attributes:
+      steps_left: int32 (W, rows and columns of the leaves that travel in bits): in how many more steps each moves for the
+        last gradient that it had on this worker.
+    """
+
+    count: jax.Array  # type: ignore[assignment]
+    residual: Any
+    momentum: jax.Array
+    adam: Any
+    stats: StepStats
+    steps_left: jax.Array
+
+
+LingeringOneBitState.per_worker = (*OneBitState.per_worker, "steps_left")  # type: ignore[attr-defined]
+LingeringOneBitState.per_device = (*OneBitState.per_device, "steps_left")  # type: ignore[attr-defined]
+
+
 def scale_by_onebit(
     density: float = 1.0,
     *,
@@ -93,6 +117,7 @@ def scale_by_onebit(
     skip_spike: float | None = None,
     revision: int = REVISION,
     implementation: Implementation = None,
+    linger: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     """The bare rule of `onebit`: no learning rate, no decay."""
     row = BLOCK_SIZE if block_size is None else block_size
@@ -103,6 +128,11 @@ def scale_by_onebit(
     if revision not in (1, 2):
         raise ValueError(
             f"revision must be 1 or 2, got {revision!r}. Leave it out unless the first release began the run."
+        )
+    check_whole_number("linger", linger, 0, "0 disables it; 3 suits density 0.25.")
+    if linger and revision == 1:
+        raise ValueError(
+            "linger needs revision 2, got 1, in which all parameters move. Leave one of the two out."
         )
     check_implementation(implementation, row, revision)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
@@ -115,13 +145,17 @@ def scale_by_onebit(
         # At least one: no checkpoint holds an empty array.
         num_owned = max(1, rows_of_owner(layouts, collectives.axis_size(axis_name)))
         whole = [None if lay.sparse else jnp.zeros(lay.shape, jnp.float32) for lay in layouts]
-        return OneBitState(
+        state = OneBitState(
             count=jnp.zeros((), jnp.int32),
             residual=treedef.unflatten(residual),
             momentum=jnp.zeros((1, num_owned, row), jnp.float32),
             adam=adam.init(treedef.unflatten(whole)),
             stats=exchange.init_stats(),
         )
+        if not linger:
+            return state
+        num_flags = sum(touched.num_flags(lay.shape) for lay in layouts if lay.sparse)
+        return LingeringOneBitState(*state, steps_left=jnp.zeros((1, max(1, num_flags)), jnp.int32))
 
     def send(level, count, **arguments):
         """`BitExchange.send` at a level of the density warm-up; None for the level of this step."""
@@ -142,6 +176,13 @@ def scale_by_onebit(
         return dataclasses.replace(gradients, float32=float32, control=control), [
             x for _, x in found.values()
         ]
+
+    def lingering(flags, steps_left, ok):
+        """(flags of what had a gradient in this step or the `linger` before, the new `steps_left`)."""
+        before = own_on_workers(steps_left, axis_name)[0]
+        has_gradient = jnp.concatenate(flags)
+        after = jnp.where(has_gradient, linger, jnp.maximum(before - 1, 0))
+        return [has_gradient | (before > 0)], jnp.where(ok, after, before)[None]
 
     def steps_in_bits(passes, grads, flags, factor, layouts, residuals, m, level, count, ok):
         """((new residuals, new momentum), steps of size 1) of the leaves that travel in bits."""
@@ -177,6 +218,9 @@ def scale_by_onebit(
         passes = passes_of(implementation, row, revision, exchange)
         gradients, flags = surveyed(passes, gradients, sparse_leaves)
         factor, means, stats, ok = exchange.clip_own(gradients, state.stats, dense_leaves)
+        if linger and flags:
+            flags, steps_left = lingering(flags, state.steps_left, ok)
+            state = state._replace(steps_left=steps_left)
         mean_of = dict(zip(dense_leaves, means, strict=True))
         steps, adam_state = adam.update(
             treedef.unflatten([mean_of.get(i) for i in range(len(layouts))]), state.adam
@@ -201,7 +245,7 @@ def scale_by_onebit(
         keep = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
         kept, m = jax.tree.map(lambda x: x[None], new)
         residual_of = dict(zip(sparse_leaves, kept, strict=True))
-        return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), OneBitState(
+        return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), state._replace(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),
             residual=treedef.unflatten([residual_of.get(i) for i in range(len(layouts))]),
             momentum=m,
@@ -231,6 +275,7 @@ def onebit(
     skip_spike: float | None = None,
     revision: int = REVISION,
     implementation: Implementation = None,
+    linger: int = 0,
 ) -> Optimizer:
     """Steps of one size from one bit an entry: 32 times fewer bytes than dense float32 at density 1, 124 at 0.25.
 
@@ -257,6 +302,9 @@ def onebit(
         and those with nearly equal gradients do not learn.
       implementation: None takes kernels where they fit, on GPUs with a block_size from 256 to 8192. "xla" is plain JAX;
         "pallas" and "triton" name the GPU kernels.
+      linger: rows and columns go on moving for this many steps after their last gradient. Without it a rare token or expert
+        gets only the part of its gradient that arrives at once. Take 3, or 1/d - 1 if that is more. It sends no more bytes,
+        and makes the state a `LingeringOneBitState`.
 
     Raises:
       ValueError: a setting is outside its range.
@@ -292,6 +340,7 @@ def onebit(
         skip_nonfinite=skip_nonfinite,
         skip_spike=skip_spike,
         implementation=implementation,
+        linger=linger,
     )
     tx = make_optimizer(
         rule,

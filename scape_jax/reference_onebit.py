@@ -3,6 +3,7 @@
 One row and one worker after the other. It imports only numpy and `reference`, and the package does not import it.
 """
 
+import collections
 import dataclasses
 from collections.abc import Sequence
 
@@ -45,9 +46,13 @@ def moves(grads: Sequence[np.ndarray]) -> np.ndarray:
 class OneBit(Dense):
     """Holds r^n and m of each leaf in rows of B entries. Leaves that travel whole take steps of AdamW."""
 
-    def __init__(self, params: Tree, settings: Settings, momentum: float = 0.3, revision: int = 2):
+    def __init__(
+        self, params: Tree, settings: Settings, momentum: float = 0.3, revision: int = 2, linger: int = 0
+    ):
         super().__init__(params, settings, "adamw")
         self.mu, self.revision = momentum, revision
+        # The gradients of the steps for which rows and columns move.
+        self.recent: collections.deque[Sequence[Tree]] = collections.deque(maxlen=linger + 1)
         in_part = dataclasses.replace(settings, density=0.5)
         self.dense = {path: is_dense(path, p.shape, in_part) for path, p in self.params.items()}
         self.rotate = hadamard(settings.block_size)
@@ -61,6 +66,7 @@ class OneBit(Dense):
 
     def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         grads, self.grad_norm, self.clip_factor = clip_own(grads, self.s.clip_norm)
+        self.recent.append(grads)
         whole = [path for path, dense in self.dense.items() if dense]
         update = self._rule({path: np.mean([g[path] for g in grads], axis=0) for path in whole}, t)
         turns = self._turns(t)
@@ -76,7 +82,7 @@ class OneBit(Dense):
             moved[np.abs(moved) < 1e-9] = 0.0  # as many q as -q
             update[path] = np.sign(moved).reshape(-1)[:size].reshape(shape)
             if self.revision > 1:
-                update[path] *= moves([g[path] for g in grads])
+                update[path] *= moves([g[path] for of_step in self.recent for g in of_step])
         return update
 
     def _signs(self, path: str, i: int, now: slice, grads: Sequence[Tree]) -> np.ndarray:

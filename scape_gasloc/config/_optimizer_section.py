@@ -79,6 +79,8 @@ class OptimizerConfig(Settings):
     """Leaves whose path contains one of these words are always exchanged in full."""
     no_decay: tuple[str, ...] = ("norm", "bias", "scale")
     """Leaves whose path contains one of these words have no weight decay."""
+    linger: int = 0
+    """onebit: rows and columns go on moving for this many steps after a gradient. 3 helps rare tokens."""
 
     @property
     def is_sparse(self) -> bool:
@@ -103,6 +105,11 @@ class OptimizerConfig(Settings):
         if self.name == "onebit":
             onebit = functools.partial(scape_jax.onebit, 0.0)
             self._accepted_by(onebit, "density", "block_size", when=" with optimizer.name onebit")
+            self._at_least(0, linger="0 disables it.")
+            require(
+                not self.linger or self.revision > 1,
+                "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Leave it out.",
+            )
         else:
             self._accepted_by(scape, "density")
             self._at_least(32, block_size="4096 is usual.")

@@ -59,6 +59,7 @@ def make_optimizer(
             dense=path_predicate(o.dense),
             density_warmup_steps=density_warmup_steps(config),
             revision=o.revision,
+            linger=o.linger,
             implementation=None if o.implementation == "auto" else o.implementation,
             **common,
         )

@@ -30,7 +30,7 @@ COMMUNICATING = {
     "distributed_lion": lambda axis: scape_jax.distributed_lion(0.05, axis_name=axis),
     "onebit": lambda axis: scape_jax.onebit(0.05, block_size=64, axis_name=axis),
     "onebit warm-up decay": lambda axis: scape_jax.onebit(
-        0.05, 0.5, block_size=64, density_warmup_steps=2, weight_decay=0.1, axis_name=axis
+        0.05, 0.5, block_size=64, density_warmup_steps=2, weight_decay=0.1, axis_name=axis, linger=1
     ),
     "scale_by_scape": lambda axis: scape_jax.scale_by_scape(0.25, block_size=64, axis_name=axis),
     "scape": lambda axis: SCAPE(axis_name=axis),

@@ -158,7 +158,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
             {"a": tx, "b": optax.sgd(0.1, momentum=0.9)}, {"layer": "a", "odd": "b", "temp": "a"}
         ),
     )
-    kinds = (scape_jax.SparseLoCoState, scape_jax.ShardedScapeState, scape_jax.OneBitState)
+    kinds = (scape_jax.SparseLoCoState, scape_jax.ShardedScapeState, scape_jax.LingeringOneBitState)
     per_worker = [field for kind in kinds for field in kind.per_worker]
     for transformation in (tx, nested):
         state = jax.eval_shape(transformation.init, params)

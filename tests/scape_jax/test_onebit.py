@@ -60,6 +60,7 @@ def owners_rows(x: np.ndarray) -> np.ndarray:
         (4, {"density": 1.0, "clip_norm": None, "weight_decay": 0.1}),
         (1, {"density": 0.25, "clip_norm": None, "weight_decay": 0.1}),
         (4, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 4}),
+        (2, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 2, "linger": 3}),
     ],
 )
 def test_equals_reference(num_workers: int, options: dict) -> None:
@@ -67,16 +68,17 @@ def test_equals_reference(num_workers: int, options: dict) -> None:
     params, batches = make_params(shapes=SHAPES), make_batches(num_workers, 8, shapes=SHAPES)
     if options.get("revision", 2) > 1:
         with_idle_parts(batches, num_workers)
-    of_reference = {name: value for name, value in options.items() if name != "revision"}
+    of_rule = {name: value for name, value in options.items() if name in ("revision", "linger")}
+    of_reference = {name: value for name, value in options.items() if name not in of_rule}
     settings = reference.Settings(num_workers=num_workers, **of_reference)
-    ref = reference_onebit.OneBit(params, settings, revision=options.get("revision", 2))
+    ref = reference_onebit.OneBit(params, settings, **of_rule)
     records = run(make_step(scape_jax.onebit(**options, axis_name="data"), num_workers), params, batches)
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
         assert_close(found, ref.params, "params", dtype=jnp.float32)
         assert_close(metrics["grad_norm"], np.float64(ref.grad_norm), "params", dtype=jnp.float32)
         assert_close(metrics["clip_factor"], np.float64(ref.clip_factor), "params", dtype=jnp.float32)
-        state = state_of(opt_state, scape_jax.OneBitState)
+        state = state_of(opt_state, scape_jax.OneBitState | scape_jax.LingeringOneBitState)
         for path in ROWS:
             want = np.stack([worker[path].reshape(-1) for worker in ref.residual])
             assert_close(state.residual[path], want, "params", dtype=jnp.float32)
@@ -151,6 +153,39 @@ def test_what_has_no_gradient_stands_still(density: float) -> None:
         assert (
             found[path][used] != params[path][used]
         ).mean() > 0.7  # some have gone back to where they were
+
+
+def rows_that_move(linger: int, grads: np.ndarray) -> list[list[int]]:
+    """For each step at density 0.25."""
+    tx, params = (
+        scape_jax.scale_by_onebit(0.25, block_size=BLOCK, linger=linger),
+        {"w": jnp.zeros(grads.shape[1:])},
+    )
+    state, update, found = tx.init(params), jax.jit(tx.update), []
+    for g in grads:
+        updates, state = update({"w": jnp.asarray(g, jnp.float32)}, state, params)
+        found.append(np.flatnonzero(np.any(updates["w"], axis=1)).tolist())
+    return found
+
+
+def test_a_rare_word_lingers_until_its_gradient_has_arrived() -> None:
+    """Word 0 is in every batch, word 1 in the second, and word 2 only in the fourth, which is skipped and takes no turn."""
+    grads = np.random.default_rng(0).standard_normal((8, 32, 32))
+    grads[:, 3:] = grads[np.arange(8) != 1, 1] = grads[np.arange(8) != 3, 2] = 0
+    grads[3, 0, 0] = np.nan
+    assert rows_that_move(0, grads) == [[0], [0, 1], [0], [], [0], [0], [0], [0]]
+    assert rows_that_move(3, grads) == [[0], [0, 1], [0, 1], [], [0, 1], [0, 1], [0], [0]]
+
+
+def test_what_lingers_on_one_worker_lingers_after_it_has_left() -> None:
+    tx = scape_jax.onebit(1e-2, 0.25, block_size=BLOCK, axis_name="data", linger=3)
+    params, (batch,) = make_params(shapes=SHAPES), make_batches(4, 1, shapes=SHAPES)
+    batch["a"][: -(len(batch["a"]) // 4), 4] = batch["a"][:, 5] = 0
+    ((_, state, _),) = run(make_step(tx, 4), params, [batch])
+    new = scape_jax.resize_workers(state, 3)
+    assert jax.tree.map(jnp.shape, new) == jax.tree.map(jnp.shape, make_step(tx, 3).init(params))
+    steps_left = state_of(new, scape_jax.LingeringOneBitState).steps_left
+    np.testing.assert_array_equal(steps_left[:, :6], [[3, 3, 3, 3, 3, 0]] * 3)
 
 
 def test_nearly_equal_gradients_move_all_alike() -> None:

@@ -150,7 +150,7 @@ def test_signs_of_parts():
     """onebit, whose steps are signs: a rounding may turn one, so all but a few parameters must be those of whole workers."""
     mesh, tx = (
         mesh_of(2, 2, 2),
-        scape_jax.onebit(1e-3, 0.5, block_size=64, weight_decay=0.1, axis_name="data"),
+        scape_jax.onebit(1e-3, 0.5, block_size=64, weight_decay=0.1, axis_name="data", linger=1),
     )
     (division, specs), sizes = divided(mesh), dict(mesh.shape)
     step = scape_jax.make_train_step(models.loss_fn(CONFIG, division), tx, mesh, param_specs=specs)

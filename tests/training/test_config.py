@@ -172,6 +172,8 @@ def test_one_bit_says_what_to_write():
         assert part in str(error.value)
     with pytest.raises(ValueError, match=r"must be 1 or 0.5 \(32 entries of a row of 64\) .*, got 0.25"):
         updated(optimizer__name="onebit", optimizer__block_size=64, optimizer__density=0.25)
+    with pytest.raises(ValueError, match=r"optimizer.linger needs optimizer.revision 2, got 1"):
+        updated(optimizer__name="onebit", optimizer__density=1.0, optimizer__linger=3, optimizer__revision=1)
     assert updated(optimizer__name="onebit", optimizer__density=0.25).optimizer.density == 0.25
 
 

@@ -49,6 +49,7 @@ CASES = {
             "optimizer.name": "onebit",
             "optimizer.density": 0.5,
             "optimizer.density_warmup_fraction": 0.5,
+            "optimizer.linger": 3,
         },
         3,
         ["residual", "momentum", "mu", "count"],
