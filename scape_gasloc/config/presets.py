@@ -102,6 +102,18 @@ def llama500m() -> Config:
     return _of_scape("llama500m", _slimpajama_data(4096))
 
 
+def llama500m_onebit() -> Config:
+    """The same by onebit, with the settings of the ladder of sizes; docs/results.md predicts its loss."""
+    return update(
+        llama500m(),
+        {
+            "run.name": "llama500m-onebit",
+            "optimizer": {"name": "onebit", "density": 1.0, "b1": 0.95, "density_warmup_fraction": 0.0},
+            "schedule": {"learning_rate": 1.5e-4, "end_learning_rate": 1.5e-5},  # half of AdamW's
+        },
+    )
+
+
 def llama1p8b() -> Config:
     """H2O-Danube-1.8B shape on SlimPajama-6B."""
     return _of_scape("llama1p8b", _slimpajama_data(2048))
@@ -172,7 +184,7 @@ def _large(name: str, data: DataConfig) -> Config:
 
 
 _ALL = (
-    *(demo, scape_demo, gasloc_demo, tiny, gpt345m, llama500m, llama1p8b),
+    *(demo, scape_demo, gasloc_demo, tiny, gpt345m, llama500m, llama500m_onebit, llama1p8b),
     *(llama134m, llama551m, gasloc134m, gasloc551m),
 )
 PRESETS = {f.__name__.replace("_", "-"): f for f in _ALL}

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from scipy import optimize, stats
 
+from scape_gasloc.config.presets import llama500m_onebit
 from scripts.bench import _ladder_plan as plan
 from scripts.bench._ladder_results import NAMES, Results, cell, millions
 from scripts.bench._ladder_run import Run
@@ -30,7 +31,8 @@ def terms_of(run: Run) -> np.ndarray:
     """The logarithm of the gap is linear in these. Useful batches grow about as the root of the tokens."""
     tokens = run.tokens / (plan.SHORT * plan.BATCH)
     batch = math.log(run.batch / plan.BATCH / math.sqrt(tokens))
-    return np.array([1, math.log(run.size), math.log(tokens), math.log(run.workers / 8), batch, batch**2])
+    size = math.log(run.size / plan.SMALLEST)
+    return np.array([1, size, math.log(tokens), math.log(run.workers / 8), batch, batch**2])
 
 
 def _least_squares(
@@ -166,15 +168,38 @@ def held_out(results: Results) -> Iterator[Row]:
                 }
 
 
+def trend(results: Results) -> Iterator[Row]:
+    """A straight line in the logarithm of the size, which unlike the law may stay level, rise, or fall below 0.
+
+    It goes through each seed of the short runs, without the smallest model, which is mostly embedding and head.
+    """
+    for method in plan.ONEBIT:
+        found = [(size, gap) for size in plan.SIZES[1:] for gap in results.gaps(plan.ruled(method, size))]
+        sizes, gaps = np.array([point for point in found if np.isfinite(point[1])]).reshape(-1, 2).T
+        if len(set(sizes)) > 2:
+            line = stats.linregress(np.log10(sizes / 500), gaps)
+            reach = stats.t.ppf((1 + CONFIDENCE) / 2, len(gaps) - 2) * line.intercept_stderr
+            yield {
+                "method": NAMES[method],
+                "parameters": f"{sizes.min():g} to {sizes.max():g} M",
+                "runs": len(gaps),
+                "mean gap": cell(gaps),
+                "for ten times the size": f"{line.slope:+.3f} ± {line.stderr:.3f}",
+                "at 500 M": f"{line.intercept:+.3f} ({line.intercept - reach:+.2f} .. {line.intercept + reach:+.2f})",
+            }
+
+
 def predictions(results: Results) -> Iterator[Row]:
     """The gap of one seed in runs that are not there yet."""
     laws = laws_of(results)
     short = [("short", plan.ruled("onebit_d1", size)) for size in (10.0, 30.0)]
     full = [("full", plan.full("onebit_d1", size)) for size in (1.0, 30.0, 134.0, 500.0)]
-    for part, run in short + full:
+    recipe = llama500m_onebit()
+    of_recipe = Run("onebit_d1", 500.0, recipe.run.steps, recipe.data.global_batch * recipe.data.length)
+    for part, run in (*short, *full, (recipe.run.name, of_recipe)):
         if laws and not len(results.gaps(run)):
             yield {
-                "part": part,
+                "run": part,
                 "parameters": f"{run.size:g} M",
                 "tokens": millions(run.tokens),
                 "batch": f"{run.batch:,}",
@@ -185,4 +210,4 @@ def predictions(results: Results) -> Iterator[Row]:
             }
 
 
-TABLES = {table.__name__: table for table in (law, held_out, predictions)}
+TABLES = {table.__name__: table for table in (law, held_out, trend, predictions)}

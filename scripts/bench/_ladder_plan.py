@@ -16,23 +16,29 @@ SIZES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # the other SHAPES are those of the pr
 SMALLEST = SIZES[0]
 
 
+class Rate(NamedTuple):
+    """A learning rate of short runs, and how it falls in longer ones: as steps ** -fall."""
+
+    short: float
+    fall: float = 1 / 3
+
+
 class Method(NamedTuple):
     """What was tuned once, at the two smallest sizes."""
 
-    smallest_rate: float  # of a short run of the smallest model, which is mostly embedding and head
-    rate: float  # of a short run at every other size
-    fall: float  # the rate is proportional to steps ** -fall
+    smallest: Rate  # the smallest model is mostly embedding and head
+    others: Rate
     settings: dict[str, Any]
 
 
-_DILOCO = Method(0.064, 0.064, 1 / 6, {"b1": 0.5, "b2": 0.99, "outer_momentum": 0.8})
+_DILOCO = Method(Rate(0.064, 1 / 6), Rate(0.064, 1 / 6), {"b1": 0.5, "b2": 0.99, "outer_momentum": 0.8})
 METHODS = {
-    "adamw": Method(0.064, 0.128, 1 / 6, {"b2": 0.99}),
-    "onebit_d1": Method(0.064, 0.064, 1 / 3, {"b1": 0.95}),
-    "onebit_d0.25": Method(0.128, 0.128, 1 / 3, {"b1": 0.95}),
-    "lion": Method(0.032, 0.032, 1 / 3, {"b1": 0.8, "b2": 0.9, "decay": 0.3}),
+    "adamw": Method(Rate(0.064, 1 / 6), Rate(0.128), {"b2": 0.99}),
+    "onebit_d1": Method(Rate(0.064), Rate(0.064), {"b1": 0.95}),
+    "onebit_d0.25": Method(Rate(0.0905), Rate(0.0905), {"mu": 0.45, "linger": 3}),
+    "lion": Method(Rate(0.032), Rate(0.032), {"b1": 0.8, "b2": 0.9, "decay": 0.3}),
     "diloco": _DILOCO,
-    "diloco_int1": _DILOCO,
+    "diloco_int1": _DILOCO._replace(settings=_DILOCO.settings | {"outer_rate": 1.0}),
 }
 ONEBIT = ("onebit_d1", "onebit_d0.25")
 
@@ -40,10 +46,13 @@ ONEBIT = ("onebit_d1", "onebit_d0.25")
 def ruled(method: str, size: float = SMALLEST, steps: int = SHORT, batch: int = BATCH, **changes: Any) -> Run:
     """A run at the rate of the rule, rounded to a power of the root of 2 so that tables share runs."""
     tuned = METHODS[method]
-    rate = tuned.smallest_rate if size == SMALLEST else tuned.rate
+    rate = tuned.smallest if size == SMALLEST else tuned.others
     # At equal tokens this is the root of the batch.
-    factor = (steps / SHORT) ** -tuned.fall * (batch / BATCH) ** (0.5 - tuned.fall)
-    run = Run(method, size, steps, batch, rate=rate, **tuned.settings)
+    factor = (steps / SHORT) ** -rate.fall * (batch / BATCH) ** (0.5 - rate.fall)
+    run = Run(method, size, steps, batch, rate=rate.short, **tuned.settings)
+    if method == "onebit_d0.25":
+        # An entry remembers 20 of its turns, as at density 1, but no more than a 25th of the run.
+        run = replace(run, b1=round(1 - 1 / min(80, steps / 25), 4))
     return replace(times(run, factor), **changes)
 
 
@@ -93,16 +102,40 @@ REMEDIES: dict[str, dict[str, Any]] = {
     "steps of a row are longer while its gradients agree": {"agreement": 1.0},
 }
 # Neighbours of the settings in METHODS.
-TUNING: dict[str, tuple[dict[str, Any], ...]] = {
-    "adamw": ({"b2": 0.95}, {"floor": 0.0}),
-    "lion": ({"b1": 0.5}, {"b1": 0.9, "b2": 0.99}),
-    "diloco": ({"outer_momentum": 0.7}, {"outer_momentum": 0.9}, {"b1": 0.9, "outer_momentum": 0.7}),
-    "diloco_int1": ({"outer_rate": 1.0}, {"outer_momentum": 0.9}),
+_PUBLISHED_LION = {"b1": 0.9, "b2": 0.99}
+TUNING: dict[Run, tuple[dict[str, Any], ...]] = {
+    ruled("adamw"): ({"b2": 0.95}, {"floor": 0.0}),
+    ruled("adamw", steps=LONG): ({"rate": 0.032}, {"rate": 0.064}),
+    full("adamw", SIZES[1]): ({"rate": 0.032}, {"rate": 0.0453}, {"rate": 0.0905}),
+    ruled("lion"): ({"b1": 0.5}, _PUBLISHED_LION),
+    ruled("lion", SIZES[1]): (_PUBLISHED_LION, _PUBLISHED_LION | {"rate": 0.064}),
+    ruled("diloco"): ({"outer_momentum": 0.7}, {"outer_momentum": 0.9}, {"b1": 0.9, "outer_momentum": 0.7}),
+    ruled("diloco_int1"): ({"outer_rate": 0.7}, {"outer_rate": 1.4}),
 }
 MEMORIES: tuple[dict[str, Any], ...] = ({}, {"b1": 0.9}, {"b1": 0.975}, {"mu": 0.15}, {"mu": 0.6})
 START_SIZE = 0.3
-# It sends as much for a token as density 0.25.
-FOURFOLD_BATCH = ruled("onebit_d1", steps=LONG // 4, batch=4 * BATCH)
+# Runs of density 0.25 that are compared with density 1 at four times their batch.
+QUARTERS = (at_batch("onebit_d0.25", 1024), at_batch("onebit_d0.25", 512), ruled("onebit_d0.25", steps=LONG))
+
+
+def fourfold(run: Run) -> Run:
+    """Density 1 with the tokens and the bytes of a run of density 0.25."""
+    return ruled("onebit_d1", run.size, run.steps // 4, 4 * run.batch)
+
+
+def as_density_1(run: Run) -> Run:
+    """A run of density 0.25 with the settings of density 1, at the rate that suits them."""
+    return replace(times(run, math.sqrt(2)), b1=0.95, mu=Run.mu, linger=0)
+
+
+def without() -> dict[str, Run]:
+    """Density 0.25 at the smallest batch, with some or all settings of density 1."""
+    own = at_batch("onebit_d0.25", BATCHES[0])
+    return {
+        "linger = 0": replace(own, linger=0),
+        "b1 = 0.95": replace(own, b1=0.95),
+        "all settings of density 1": as_density_1(own),
+    }
 
 
 def starts(method: str) -> dict[str, Run]:
@@ -126,8 +159,24 @@ def _rates(method: str, size: float, seed: int) -> list[Run]:
 
 
 def _long(method: str, size: float) -> list[Run]:
-    runs = [ruled(method, steps=LONG), *([FOURFOLD_BATCH] if method == FOURFOLD_BATCH.method else [])]
-    return runs if size == SMALLEST else []
+    return [ruled(method, steps=LONG)] if size == SMALLEST else []
+
+
+def _bytes(method: str, size: float) -> list[Run]:
+    runs = {"onebit_d1": [fourfold(run) for run in QUARTERS], "onebit_d0.25": list(QUARTERS)}
+    return runs.get(method, []) if size == SMALLEST else []
+
+
+def _quarter(method: str, size: float) -> list[Run]:
+    return [as_density_1(run) for run in rungs(method) if (method, run.size) == ("onebit_d0.25", size)]
+
+
+def _linger(method: str, size: float) -> list[Run]:
+    runs = {
+        "onebit_d1": [replace(at_batch("onebit_d1", batch), linger=3) for batch in (BATCHES[0], BATCH)],
+        "onebit_d0.25": list(without().values()),
+    }
+    return runs.get(method, []) if size == SMALLEST else []
 
 
 def _agreement(method: str, size: float) -> list[Run]:
@@ -150,7 +199,8 @@ def _memory(method: str, size: float, seed: int) -> list[Run]:
 
 
 def _tuning(method: str, size: float, seed: int) -> list[Run]:
-    return [ruled(method, **change) for change in TUNING.get(method, ()) if (size, seed) == (SMALLEST, 0)]
+    tried = (run for run in TUNING if (run.method, run.size, run.seed) == (method, size, seed))
+    return [replace(run, **change) for run in tried for change in ({}, *TUNING[run])]
 
 
 def _remedies(method: str, size: float) -> list[Run]:
@@ -168,6 +218,9 @@ PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
     "long": _seeded(_long),
     "batch": _seeded(_batch),
     "workers": _seeded(_workers),
+    "bytes": _seeded(_bytes),
+    "quarter": _seeded(_quarter),
+    "linger": _seeded(_linger),
     "rates": _rates,
     "tuning": _tuning,
     "memory": _memory,

@@ -57,6 +57,7 @@ class Run:
       decay: of the matrices, except for the embedding.
       mu: the `momentum` of onebit.
       outer_rate, outer_momentum: of DiLoCo.
+      linger: of onebit.
       block: the `block_size` of onebit, shorter than usual because the smallest leaves would travel whole.
       whole: a further leaf that onebit sends whole and moves by Adam.
       base_width: as in muP, `rate` is the embedding's, and all other parameters have base_width / width of it.
@@ -78,6 +79,7 @@ class Run:
     mu: float = 0.3
     outer_rate: float = 0.7
     outer_momentum: float = 0.9
+    linger: int = 0
     block: int = 1024
     whole: str = ""
     base_width: float = 8.0
@@ -214,6 +216,7 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
         rate,
         float(program.method.removeprefix("onebit_d")),
         momentum=numbers["mu"],
+        linger=program.linger,
         block_size=program.block,
         dense=path_predicate((*defaults.dense, *program.whole.split())),
         density_warmup_steps=round(DENSITY_WARMUP * program.steps),

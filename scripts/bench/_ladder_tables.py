@@ -48,8 +48,7 @@ def rates(results: Results) -> Iterator[Row]:
             if len(half) or len(twice):
                 yield {
                     "method": NAMES[method],
-                    "parameters": f"{run.size:g} M",
-                    "steps x batch": f"{run.steps} x {run.batch}",
+                    **_length(run),
                     "rate of the rule": f"{run.rate:g}",
                     "at half": cell(half),
                     "at twice": cell(twice),
@@ -60,11 +59,20 @@ def rates(results: Results) -> Iterator[Row]:
                 }
 
 
+def _length(run: Run) -> Row:
+    return {"parameters": f"{run.size:g} M", "steps x batch": f"{run.steps} x {run.batch}"}
+
+
 def tuning(results: Results) -> Iterator[Row]:
-    for method, changes in plan.TUNING.items():
+    for run, changes in plan.TUNING.items():
         for change in changes:
-            if len(found := results.gaps(ruled(method, **change), ruled(method))):
-                yield {"method": NAMES[method], "with": _settings(change), "loss": cell(found)}
+            if len(found := results.gaps(replace(run, **change), run)):
+                yield {
+                    "method": NAMES[run.method],
+                    **_length(run),
+                    "with": _settings(change),
+                    "loss": cell(found),
+                }
 
 
 def _settings(change: dict[str, float]) -> str:
@@ -159,15 +167,35 @@ def agreement(results: Results) -> Iterator[Row]:
 
 def equal_bytes(results: Results) -> Iterator[Row]:
     """Two ways to send a quarter of onebit's bytes for a token."""
-    dense = ruled("adamw", steps=plan.LONG)
-    for run in (*(ruled(method, steps=plan.LONG) for method in ONEBIT), plan.FOURFOLD_BATCH):
-        if len(found := results.gaps(run, dense)):
+    for run in plan.QUARTERS:
+        if len(found := results.gaps(run, other := plan.fourfold(run))):
             yield {
-                "method": NAMES[run.method],
-                "steps x batch": f"{run.steps} x {run.batch}",
-                "MB of the run": f"{results.by_seed(run, 'bytes').popitem()[1] * run.steps / 1e6:.0f}",
-                f"above AdamW at {dense.steps} x {dense.batch}": cell(found),
+                "tokens": millions(run.tokens),
+                "steps x batch at d = 0.25": f"{run.steps} x {run.batch}",
+                "at d = 1": f"{other.steps} x {other.batch}",
+                "loss at d = 1": cell(results.losses(other), ""),
+                "d = 0.25 above it": cell(found),
             }
+
+
+def quarter(results: Results) -> Iterator[Row]:
+    for run in plan.rungs("onebit_d0.25"):
+        if len(before := results.gaps(plan.as_density_1(run))):
+            yield _length(run) | {"settings of density 1": cell(before), "its own": cell(results.gaps(run))}
+
+
+def without(results: Results) -> Iterator[Row]:
+    own = at_batch("onebit_d0.25", plan.BATCHES[0])
+    for name, run in plan.without().items():
+        if len(results.gaps(run, own)):
+            yield {"with": name, **_by_frequency(results, run, own)}
+
+
+def linger(results: Results) -> Iterator[Row]:
+    for batch in plan.BATCHES:
+        plain = at_batch("onebit_d1", batch)
+        if len(results.gaps(run := replace(plain, linger=3), plain)):
+            yield {"tokens in a step": f"{batch:,}", **_by_frequency(results, run, plain)}
 
 
 def memory(results: Results) -> Iterator[Row]:
@@ -182,4 +210,7 @@ SCALING = {
     table.__name__: table
     for table in (gaps, shapes, rates, tuning, batches, best_batches, equal_bytes, workers)
 }
-LIMITS = {table.__name__: table for table in (start, first_steps, rare_tokens, remedies, agreement, memory)}
+LIMITS = {
+    table.__name__: table
+    for table in (start, first_steps, rare_tokens, linger, remedies, agreement, memory, quarter, without)
+}

@@ -108,6 +108,22 @@ def test_the_largest_size_has_no_part_in_its_prediction():
     assert before["predicted"] == after["predicted"] and before["measured"] != after["measured"]
 
 
+def test_the_trend_shows_a_gap_that_grows_with_the_size():
+    runs = {}
+    for size in plan.SIZES[:-1]:
+        runs[plan.ruled("adamw", size)] = {"loss": 3.0}
+        runs[plan.ruled("onebit_d1", size)] = {
+            "loss": 3.0 + 0.02 * math.log10(size / 5) + (size == plan.SMALLEST)
+        }
+    (row,) = _ladder_law.trend(Results(runs))
+    assert (row["for ten times the size"], row["at 500 M"]) == ("+0.020 ± 0.000", "+0.040 (+0.04 .. +0.04)")
+
+
+def test_the_command_makes_every_committed_run():
+    planned = plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), plan.SIZES, (0, 1, 2))
+    assert not set(committed()) - set(planned)
+
+
 def test_the_tables_follow_from_the_committed_runs():
     for file, tables in ladder.tables_of(Results(committed())).items():
         assert tables == json.loads((RESULTS / "ladder" / file).read_text())

@@ -49,6 +49,12 @@ def test_hyper_parameters_are_the_published_ones(name):
     assert {key: found[key] for key in PUBLISHED[name]} == PUBLISHED[name]
 
 
+def test_the_sibling_with_onebit_trains_the_same_model_on_the_same_batches():
+    ours, published = (settings.preset(name) for name in ("llama500m-onebit", "llama500m"))
+    assert (ours.model, ours.data, ours.run.steps) == (published.model, published.data, published.run.steps)
+    assert (ours.optimizer.name, ours.optimizer.density) == ("onebit", 1.0)
+
+
 def test_the_warm_up_starts_from_a_hundredth_of_the_peak():
     config = settings.preset("gasloc134m")
     rates = make_schedule(config.schedule, config.run.steps)(np.array([0, 127]))
@@ -94,7 +100,7 @@ def shrunk(name, corpus):
 
 
 @long
-@pytest.mark.parametrize("name", [*PUBLISHED, "llama134m", "llama551m"])
+@pytest.mark.parametrize("name", [*PUBLISHED, "llama500m-onebit", "llama134m", "llama551m"])
 def test_the_recipe_trains(name, corpus, tmp_path):
     config = shrunk(name, corpus)
     setup, folder = build(config), tmp_path / "run"
