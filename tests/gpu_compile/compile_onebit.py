@@ -34,6 +34,7 @@ CALLS: dict[str, Any] = {
 UPDATES: dict[str, dict[str, Any]] = {
     "d=1": {},
     "d=.25": {"density": 0.25},
+    "d=.25, linger": {"density": 0.25, "linger": 3},
     "d=1, Triton": {"implementation": "triton"},
     "d=1, nothing skipped": {"skip_nonfinite": False},
     "d=1, bfloat16 gradients": {"dtype": jnp.bfloat16},

@@ -20,6 +20,7 @@ from tests.scape_jax.test_onebit import BLOCK, SHAPES, with_idle_parts
 CASES: dict[str, Any] = {
     "own devices": (lambda: make_mesh(2), {}),
     "warm-up": (lambda: make_mesh(3), {"density": 0.25, "density_warmup_steps": 2}),
+    "linger": (lambda: make_mesh(2), {"density": 0.25, "linger": 1}),
     "alone": (lambda: make_mesh(1), {"density": 0.125, "clip_norm": None}),
     "one device": (lambda: shared_mesh({"data": 4}, jax.devices()[:1]), {"density": 0.5}),
     "two devices": (lambda: shared_mesh({"data": 4}, jax.devices()[:2]), {}),
@@ -34,11 +35,12 @@ def steps(case: str, implementation: str | None) -> list[Any]:
     batches = with_idle_parts(make_batches(mesh.size, 5, shapes=SHAPES), mesh.size)
     batches[2]["a"][-1, 0, 0] = np.inf
     state, records = step.init(params), []
+    kind = scape_jax.LingeringOneBitState if "linger" in settings else scape_jax.OneBitState
     for batch in batches:
         params, state, _ = step(params, state, batch)
         for x in jax.tree.leaves(params):
             assert len({np.array(shard.data).tobytes() for shard in x.addressable_shards}) == 1
-        records.append(on_host((params, state_of(state, scape_jax.OneBitState)._replace(stats=None))))
+        records.append(on_host((params, state_of(state, kind)._replace(stats=None))))
     assert_bit_equal(records[2], records[1])
     return records
 
