@@ -103,7 +103,7 @@ def llama500m() -> Config:
 
 
 def llama500m_onebit() -> Config:
-    """The same by onebit, with the settings of the ladder of sizes; docs/results.md predicts its loss."""
+    """The same by onebit, with b1 and half the rate as on the ladder of sizes; see docs/results.md."""
     return update(
         llama500m(),
         {

@@ -42,7 +42,7 @@ def picture(results: Results) -> Figure:
         axes.xaxis.set(major_formatter=EngFormatter(places=0), minor_formatter=NullFormatter())
         axes.axhline(0, color="black", linewidth=0.8)
         axes.grid(alpha=0.3)
-    title = "Bars are standard errors over seeds; in the bands the law expects 95 % of single seeds."
+    title = "Bars are standard errors; hollow points have one seed. In the bands the law expects 95 % of single seeds."
     drawing.legend(loc="outside lower center", ncols=5, title=title, frameon=False)
     return drawing
 
@@ -58,6 +58,9 @@ def _draw(
     if measured := [(x_of(run), gaps) for run in runs if len(gaps := results.gaps(run))]:
         errors = [gaps.std(ddof=1) / len(gaps) ** 0.5 if len(gaps) > 1 else 0 for _, gaps in measured]
         axes.errorbar(*np.transpose([(x, gaps.mean()) for x, gaps in measured]), errors, marker="o", **style)
+        for x, gaps in measured:
+            if len(gaps) == 1:
+                axes.plot(x, gaps, marker="o", markerfacecolor="white", color=style["color"], zorder=3)
     if law:
         low, high = np.transpose([law.bounds(run) for run in runs])
         axes.fill_between(

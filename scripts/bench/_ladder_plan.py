@@ -85,11 +85,9 @@ def rungs(method: str) -> list[Run]:
 
 def checked(method: str, size: float) -> list[Run]:
     """The runs that are repeated at half and at twice their rate."""
-    others = {
-        SMALLEST: [at_batch(method, BATCHES[0]), at_batch(method, BATCHES[-1])],
-        SIZES[1]: [full(method, SIZES[1])],
-    }
-    return [ruled(method, size), *(others.get(size, []) if method in ("adamw", "onebit_d1") else [])]
+    ends = [at_batch(method, BATCHES[0]), at_batch(method, BATCHES[-1])]
+    others = ends if size == SMALLEST else [full(method, size)]
+    return [ruled(method, size), *(others if method in ("adamw", *ONEBIT) else [])]
 
 
 # Changes of onebit at the smallest size that could remove a limit.
@@ -114,6 +112,9 @@ TUNING: dict[Run, tuple[dict[str, Any], ...]] = {
 }
 MEMORIES: tuple[dict[str, Any], ...] = ({}, {"b1": 0.9}, {"b1": 0.975}, {"mu": 0.15}, {"mu": 0.6})
 START_SIZE = 0.3
+ONE_RATES = (0.002, 0.004, 0.008, 0.016)
+# AdamW's long runs, and the rate that did best in TUNING. More seeds tell whether that was chance.
+RETUNED = {full("adamw", SIZES[1]): 0.0453, ruled("adamw", steps=LONG): 0.064}
 # Runs of density 0.25 that are compared with density 1 at four times their batch.
 QUARTERS = (at_batch("onebit_d0.25", 1024), at_batch("onebit_d0.25", 512), ruled("onebit_d0.25", steps=LONG))
 
@@ -125,7 +126,7 @@ def fourfold(run: Run) -> Run:
 
 def as_density_1(run: Run) -> Run:
     """A run of density 0.25 with the settings of density 1, at the rate that suits them."""
-    return replace(times(run, math.sqrt(2)), b1=0.95, mu=Run.mu, linger=0)
+    return replace(times(run, math.sqrt(2)), mu=Run.mu, linger=0, **METHODS["onebit_d1"].settings)
 
 
 def without() -> dict[str, Run]:
@@ -138,15 +139,18 @@ def without() -> dict[str, Run]:
     }
 
 
+def at_one_rate(method: str, rate: float) -> Run:
+    """A short run in which all parameters have the same rate, as they have in the trainer."""
+    return ruled(method, START_SIZE, base_width=float(SHAPES[START_SIZE][0]), rate=rate)
+
+
 def starts(method: str) -> dict[str, Run]:
     """A run with less care for its first steps, which is how the bench of convergence trains."""
-    run = ruled(method, START_SIZE)
-    width = SHAPES[START_SIZE][0]
-    one_rate = replace(run, base_width=float(width), rate=0.008)
+    one_rate = at_one_rate(method, 0.008)
     return {
         "one rate, warm-up of 25 steps": replace(one_rate, warmup=0.05),
         "one rate, warm-up of 100 steps": one_rate,
-        "the embedding's own rate, warm-up of 100 steps": run,
+        "the embedding's own rate, warm-up of 100 steps": ruled(method, START_SIZE),
     }
 
 
@@ -211,6 +215,15 @@ def _start(method: str, size: float) -> list[Run]:
     return list(starts(method).values()) if size == START_SIZE and method in ("adamw", "onebit_d1") else []
 
 
+def _one_rate(method: str, size: float) -> list[Run]:
+    is_compared = size == START_SIZE and method in ("adamw", "onebit_d1")
+    return [at_one_rate(method, rate) for rate in ONE_RATES if is_compared]
+
+
+def _retuned(method: str, size: float) -> list[Run]:
+    return [replace(x, rate=rate) for x, rate in RETUNED.items() if (x.method, x.size) == (method, size)]
+
+
 # Each gives its runs of a method, a size and a seed.
 PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
     "short": _seeded(lambda method, size: [ruled(method, size)]),
@@ -227,6 +240,8 @@ PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
     "remedies": _seeded(_remedies),
     "agreement": _seeded(_agreement),
     "start": _seeded(_start),
+    "one_rate": _seeded(_one_rate),
+    "retuned": _seeded(_retuned),
 }
 
 

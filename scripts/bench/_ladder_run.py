@@ -40,6 +40,8 @@ ROUND = 10  # steps of a round of DiLoCo; every run takes its steps in such grou
 CURVE = 25  # points of the training loss
 VALIDATION_BATCHES = 64  # of 2048 tokens
 SNAPSHOT_SECS = 120.0
+SNAPSHOT_SHARE = 0.05  # of a run's time at most; a large model has its snapshots less often
+PASS_TOKENS = 8192  # more than these go through the model in turns, so that one card holds their activations
 DENSITY_WARMUP = 0.1
 REMEDIES = ("smoothing", "balance", "agreement")
 NUMBERS = ("steps", "rate", "b1", "b2", "decay", "warmup", "floor", "mu", "base_width", *REMEDIES)
@@ -113,7 +115,7 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     model = model_of(run.size, tokens.vocab_size)
     trainer = _trainer(_program_of(run), model)
     state, losses = trainer.start(run, models.init_params(model, run.seed)), np.zeros(0)
-    snapshot, saved = snapshots / f"{run.key}.npz", time.monotonic()
+    snapshot, due = snapshots / f"{run.key}.npz", time.monotonic() + SNAPSHOT_SECS
     if snapshot.exists():
         state, losses = _restore(snapshot, state)
     with make_loader(
@@ -122,9 +124,9 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
         while ROUND * len(losses) < run.steps:
             state, loss = trainer.advance(state, np.stack([next(loader)["tokens"] for _ in range(ROUND)]))
             losses = np.append(losses, loss)
-            if time.monotonic() - saved >= SNAPSHOT_SECS:
+            if (now := time.monotonic()) >= due:
                 _store(snapshot, state, losses)
-                saved = time.monotonic()
+                due = now + max(SNAPSHOT_SECS, (time.monotonic() - now) / SNAPSHOT_SHARE)
                 print(
                     f"  {run.method}, {run.size:g} M: step {ROUND * len(losses)}/{run.steps}, loss {loss:.3f}",
                     flush=True,
@@ -270,7 +272,10 @@ def _in_steps(program: Run, model: models.LlamaConfig) -> _Trainer:
     # Dense AdamW takes the same steps with any number of workers, and one is the quickest.
     workers = 1 if program.method == "adamw" else program.workers
     tx = _holding_numbers(program, "data")
-    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh_for({"data": workers}))
+    passes = max(1, program.batch // workers // PASS_TOKENS)
+    step = scape_jax.make_train_step(
+        models.loss_fn(model), tx, mesh_for({"data": workers}), accumulate=passes
+    )
 
     def start(run: Run, params: Any) -> Any:
         return step.place(params), _with_numbers(step.init(params), _numbers_of(run))

@@ -24,7 +24,7 @@ def gaps(results: Results) -> Iterator[Row]:
             yield {
                 "parameters": f"{dense.size:g} M",
                 "tokens": millions(dense.tokens),
-                "a parameter": f"{dense.tokens / dense.size / 1e6:.2g}",
+                "tokens per parameter": f"{dense.tokens / dense.size / 1e6:.2g}",
                 **_gaps_of(results, dense, tuple(METHODS)[1:]),
             }
 
@@ -71,8 +71,21 @@ def tuning(results: Results) -> Iterator[Row]:
                     "method": NAMES[run.method],
                     **_length(run),
                     "with": _settings(change),
-                    "loss": cell(found),
+                    "change in loss": cell(found),
                 }
+
+
+def retuned(results: Results) -> Iterator[Row]:
+    """The gaps of the long runs to AdamW at the best of the rates that one seed has tried."""
+    for plain, rate in plan.RETUNED.items():
+        if len(found := results.gaps(dense := replace(plain, rate=rate), plain)):
+            ours = {NAMES[m]: ruled(m, plain.size, plain.steps, plain.batch) for m in ONEBIT}
+            yield {
+                **_length(plain),
+                "AdamW's rate": f"{rate:g} in place of {plain.rate:g}",
+                "change in its loss": cell(found),
+                **{name: cell(results.gaps(run, dense)) for name, run in ours.items()},
+            }
 
 
 def _settings(change: dict[str, float]) -> str:
@@ -118,6 +131,15 @@ def start(results: Results) -> Iterator[Row]:
             yield {"": name, "AdamW's loss": cell(results.losses(dense), ""), NAMES["onebit_d1"]: cell(found)}
 
 
+def one_rate(results: Results) -> Iterator[Row]:
+    for rate in plan.ONE_RATES:
+        losses = {
+            NAMES[m]: cell(results.losses(plan.at_one_rate(m, rate)), "") for m in ("adamw", "onebit_d1")
+        }
+        if any(losses.values()):
+            yield {"rate": f"{rate:g}", **losses}
+
+
 def first_steps(results: Results) -> Iterator[Row]:
     """The gap in the training loss, over parts of the short runs."""
     width = plan.SHORT // CURVE
@@ -139,13 +161,9 @@ def _by_frequency(results: Results, run: Run, other: Run | None = None) -> Row:
 
 
 def rare_tokens(results: Results) -> Iterator[Row]:
-    for run in plan.rungs("onebit_d1"):
+    for run in (at_batch("onebit_d1", plan.BATCHES[0]), *plan.rungs("onebit_d1")):
         if len(results.gaps(run)):
-            yield {
-                "parameters": f"{run.size:g} M",
-                "tokens": millions(run.tokens),
-                **_by_frequency(results, run),
-            }
+            yield _length(run) | _by_frequency(results, run)
 
 
 def remedies(results: Results) -> Iterator[Row]:
@@ -208,9 +226,20 @@ def memory(results: Results) -> Iterator[Row]:
 
 SCALING = {
     table.__name__: table
-    for table in (gaps, shapes, rates, tuning, batches, best_batches, equal_bytes, workers)
+    for table in (gaps, shapes, rates, retuned, tuning, batches, best_batches, equal_bytes, workers)
 }
 LIMITS = {
     table.__name__: table
-    for table in (start, first_steps, rare_tokens, linger, remedies, agreement, memory, quarter, without)
+    for table in (
+        start,
+        one_rate,
+        first_steps,
+        rare_tokens,
+        linger,
+        remedies,
+        agreement,
+        memory,
+        quarter,
+        without,
+    )
 }

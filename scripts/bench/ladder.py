@@ -5,7 +5,7 @@
     python scripts/bench/ladder.py --out runs/ladder
 
 The first command takes minutes, the second more than a year of a CPU core, and the third only writes the tables. Small sizes
-come first. A command goes on where it was stopped, and repeats about two minutes. Several commands may fill one folder at
+come first. A command goes on where it was stopped, and repeats a few minutes. Several commands may fill one folder at
 once, one for each core or GPU; each takes the next run that no other has.
 
 runs.jsonl has a line for each run. tables.json, law.json, limits.json and ladder.png show the runs that are there.
@@ -117,7 +117,9 @@ def report(out: pathlib.Path, results: Results) -> None:
         save(out / file, tables, indent=1)
         for name, rows in tables.items():
             print(f"\n{name}\n\n{markdown(rows)}")
-    if any(len(results.gaps(run)) for run in results.runs if run.method != "adamw"):
+    if any(
+        len(results.gaps(run)) for run in results.runs if run.method != "adamw" and run.size in plan.SIZES
+    ):
         picture(results).savefig(out / "ladder.png", dpi=110)
 
 

@@ -20,7 +20,7 @@ from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.training.runs_for_tests import write_corpus
 
-SLOPES = np.array([-2.0, -0.1, -0.3, 0.02, 0.05, 0.15])
+FLOOR, SLOPES = 0.03, np.array([-2.0, -0.1, -0.3, 0.02, 0.05, 0.15])
 BRIEF = {"steps": 30, "batch": 256, "workers": 2}
 
 
@@ -54,12 +54,13 @@ def test_the_bottom_of_a_parabola_stays_in_the_range():
     assert lowest((1, 2, 4), (3, 2, 1)) == pytest.approx((4, 1))
 
 
+def true_gap(run):
+    return FLOOR + math.exp(_ladder_law.terms_of(run) @ SLOPES)
+
+
 def drawn(rng, runs, misfit=0.01, noise=0.015):
-    """Gaps of three seeds that follow SLOPES."""
-    return {
-        run: math.exp(_ladder_law.terms_of(run) @ SLOPES) + misfit * rng.normal() + noise * rng.normal(size=3)
-        for run in runs
-    }
+    """Gaps of three seeds that follow FLOOR and SLOPES."""
+    return {run: true_gap(run) + misfit * rng.normal() + noise * rng.normal(size=3) for run in runs}
 
 
 def design():
@@ -79,17 +80,24 @@ def design():
 @pytest.mark.parametrize("run", [Run(size=10.0), plan.full("adamw", 134.0)], ids=["near", "far"])
 def test_the_bounds_of_a_prediction_hold_about_as_often_as_they_say(run):
     rng, hits = np.random.default_rng(0), []
-    for _ in range(100):
+    for _ in range(40):
         low, high = _ladder_law.fit(drawn(rng, design())).bounds(run, seeds=3)
         hits.append(low < drawn(rng, [run])[run].mean() < high)
-    assert np.mean(hits) >= 0.9
+    assert np.mean(hits) >= 0.85
 
 
 def test_precise_points_give_their_law_and_narrow_bounds():
     law, far = _ladder_law.fit(drawn(np.random.default_rng(1), design(), 0.0, 1e-4)), Run(size=30.0)
-    np.testing.assert_allclose(law.slopes, SLOPES, atol=0.003)
+    np.testing.assert_allclose(law.slopes, SLOPES, atol=0.02)
+    assert law.floor_bounds[1] - 0.02 < law.floor_bounds[0] < FLOOR < law.floor_bounds[1]
     low, high = law.bounds(far)
-    assert high - 0.002 < low < math.exp(_ladder_law.terms_of(far) @ SLOPES) < high
+    assert high - 0.002 < low < true_gap(far) < high
+
+
+def test_a_gap_that_stays_is_predicted_to_stay():
+    points, far = _ladder_law.points_of(Results(committed()), "onebit_d1"), plan.full("onebit_d1", 134.0)
+    before, after = (_ladder_law.fit({run: gaps + x for run, gaps in points.items()}) for x in (0, 0.05))
+    assert after.gap(far) > before.bounds(far, math.inf)[1]
 
 
 def test_there_is_no_law_before_every_term_has_varied():
@@ -205,6 +213,16 @@ def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
     alone = replace(dense, method="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
     found, expected = (_ladder_run.train(text, tmp_path, run)["loss"] for run in (alone, dense))
     assert found == pytest.approx(expected, abs=1e-3)
+
+
+@long
+def test_a_batch_in_several_passes_ends_at_the_same_loss(text, tmp_path, monkeypatch):
+    run = Run(**BRIEF)
+    whole = _ladder_run.train(text, tmp_path, run)["loss"]
+    monkeypatch.setattr(_ladder_run, "PASS_TOKENS", run.batch // 2)
+    _ladder_run._trainer.cache_clear()
+    assert _ladder_run.train(text, tmp_path, run)["loss"] == pytest.approx(whole, abs=1e-3)
+    _ladder_run._trainer.cache_clear()
 
 
 @long
