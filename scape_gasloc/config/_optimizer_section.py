@@ -81,6 +81,9 @@ class OptimizerConfig(Settings):
     """Leaves whose path contains one of these words have no weight decay."""
     linger: int = 0
     """onebit: rows and columns go on moving for this many steps after a gradient. 3 helps rare tokens."""
+    embedding_factor: float = 1.0
+    """The token embedding learns and decays at this many times the learning rate, and a tied head with it. The ladder of
+    sizes takes width / 8 and no decay."""
 
     @property
     def is_sparse(self) -> bool:
@@ -122,6 +125,15 @@ class OptimizerConfig(Settings):
         require(
             0 < self.eps < math.inf,
             f"optimizer.eps must be positive and finite, got {self.eps}. 1e-8 is usual.",
+        )
+        require(
+            0 < self.embedding_factor < math.inf,
+            f"optimizer.embedding_factor must be positive and finite, got {self.embedding_factor}. 1 disables it.",
+        )
+        require(
+            self.embedding_factor == 1 or not self.sharded,
+            f"optimizer.embedding_factor must be 1 with optimizer.sharded, got {self.embedding_factor}. Leave one of the "
+            "two out.",
         )
         self._fractions("density_warmup_fraction")
         in_jax = self.name == "scape" and self.implementation in ("auto", "xla")

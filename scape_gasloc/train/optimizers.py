@@ -23,6 +23,30 @@ def make_optimizer(
     config: Config, schedule: Schedule, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
     """The optimizer that `config.optimizer` describes, with its exchange over `axis_name`."""
+    tx, factor = _at_one_rate(config, schedule, axis_name), config.optimizer.embedding_factor
+    return tx if factor == 1 else _with_embedding_factor(tx, factor)
+
+
+def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
+    """`tx` with longer steps for the embedding. They are stretched afterwards, since the kernels take one rate."""
+
+    def update(grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+        updates, state = tx.update(grads, state, params, **extra)
+        return updates | {"embed": optax.tree.scale(factor, updates["embed"])}, state
+
+    def stretched(old: jax.Array, new: jax.Array) -> jax.Array:
+        return jnp.where(new == old, old, old + factor * (new - old))  # a skipped step keeps every bit
+
+    def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+        new, state = tx.apply(grads, state, params, **extra)
+        return new | {"embed": jax.tree.map(stretched, params["embed"], new["embed"])}, state
+
+    made = scape_jax.Optimizer(tx.init, update)
+    vars(made).update(vars(tx), apply=tx.apply and apply)
+    return made
+
+
+def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> optax.GradientTransformationExtraArgs:
     o = config.optimizer
     common: dict[str, Any] = dict(
         b1=o.b1,
