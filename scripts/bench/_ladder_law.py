@@ -23,7 +23,7 @@ from scripts.bench._study import Row
 
 TERMS = ("ln A", "α", "β", "γ", "c1", "c2")
 CONFIDENCE = 0.95
-REACH = (-10.0, 3.0)  # logarithms of gaps: a profile ends there, since these are nothing and a diverged run
+REACH = (-10.0, 3.0)  # a profile ends at these logarithms of the gap, which mean no gap and a diverged run
 # Slopes have a normal prior of this width. It only keeps one finite whose term vanishes after the first point.
 PRIOR = 3.0
 FLOORS = 5  # for which the bounds are sought, from the lowest that fits to the highest
@@ -144,9 +144,8 @@ class Law:
     def _farthest(self, run: Run, side: int, floor: float) -> float:
         """The lowest or highest gap of the run under any law with this floor that still fits the points."""
         terms, slopes = terms_of(run), self._laws_that_fit[floor][1:]
-        around = (self.x - terms)[
-            :, 1:
-        ]  # the constant is then the logarithm of the run's gap above the floor
+        # The constant is then the logarithm of the run's gap above the floor.
+        around = (self.x - terms)[:, 1:]
         inside = terms @ self._laws_that_fit[floor]
         # In growing strides, each from the slopes of the one before: a far start ends in another minimum.
         stride = 0.1

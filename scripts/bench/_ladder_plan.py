@@ -112,7 +112,7 @@ TUNING: dict[Run, tuple[dict[str, Any], ...]] = {
 }
 MEMORIES: tuple[dict[str, Any], ...] = ({}, {"b1": 0.9}, {"b1": 0.975}, {"mu": 0.15}, {"mu": 0.6})
 START_SIZE = 0.3
-ONE_RATES = (0.002, 0.004, 0.008, 0.016)
+ONE_RATES = (0.001, 0.002, 0.004, 0.008, 0.016)
 # AdamW's long runs, and the rate that did best in TUNING. More seeds tell whether that was chance.
 RETUNED = {full("adamw", SIZES[1]): 0.0453, ruled("adamw", steps=LONG): 0.064}
 # Runs of density 0.25 that are compared with density 1 at four times their batch.
