@@ -42,7 +42,7 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
         return new | {"embed": jax.tree.map(stretched, params["embed"], new["embed"])}, state
 
     made = scape_jax.Optimizer(tx.init, update)
-    vars(made).update(vars(tx), apply=tx.apply and apply)
+    made.__dict__.update(vars(tx), apply=tx.apply and apply)
     return made
 
 
