@@ -120,7 +120,7 @@ QUARTERS = (at_batch("onebit_d0.25", 1024), at_batch("onebit_d0.25", 512), ruled
 
 
 def fourfold(run: Run) -> Run:
-    """Density 1 with the tokens and the bytes of a run of density 0.25."""
+    """Density 1 with the tokens and the signs of a run of density 0.25."""
     return ruled("onebit_d1", run.size, run.steps // 4, 4 * run.batch)
 
 
@@ -140,7 +140,7 @@ def without() -> dict[str, Run]:
 
 
 def at_one_rate(method: str, rate: float) -> Run:
-    """A short run in which all parameters have the same rate, as they have in the trainer."""
+    """A short run in which all parameters have the same rate, as they have by default in the trainer."""
     return ruled(method, START_SIZE, base_width=float(SHAPES[START_SIZE][0]), rate=rate)
 
 
