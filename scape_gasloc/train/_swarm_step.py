@@ -13,7 +13,7 @@ import gasloc_jax
 import scape_jax
 from pallas_kernels.workers.shared_mesh import Workers
 from scape_gasloc.config import AXIS_NAME, Config, dotted
-from scape_gasloc.train.optimizers import make_optimizer
+from scape_gasloc.train.optimizers import make_optimizer, with_methods
 from scape_gasloc.train.schedules import Schedule
 
 CLOCK = "swarm_step"  # entry of a batch, int32 (rows,): the swarm's steps before this one
@@ -62,7 +62,7 @@ def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer
     def method(name: str) -> Callable[..., Any]:
         return lambda *args, now, **extra: getattr(at(now), name)(*args, **extra)
 
-    return _with_methods(make_optimizer(config, schedule, AXIS_NAME), method)
+    return with_methods(make_optimizer(config, schedule, AXIS_NAME), method("update"), method("apply"))
 
 
 def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
@@ -73,14 +73,7 @@ def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gas
     def step(params: Any, state: Any, batch: dict[str, Any], *share: Any) -> Any:
         batch = dict(batch)
         now = batch.pop(CLOCK)[0]
-        bound = _with_methods(tx, lambda name: functools.partial(getattr(tx, name), now=now))
+        bound = with_methods(tx, *(f and functools.partial(f, now=now) for f in (tx.update, tx.apply)))
         return step_of(bound).step(params, state, batch, *share)
 
     return plain._replace(step=step)
-
-
-def _with_methods(tx: Any, method: Callable[[str], Callable[..., Any]]) -> scape_jax.Optimizer:
-    """`tx` with another `update` and `apply`."""
-    made = scape_jax.Optimizer(tx.init, method("update"))
-    made.apply, made.wire = tx.apply and method("apply"), tx.wire
-    return made

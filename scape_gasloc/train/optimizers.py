@@ -27,6 +27,13 @@ def make_optimizer(
     return tx if factor == 1 else _with_embedding_factor(tx, factor)
 
 
+def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:
+    """`tx` with another `update`, and another `apply` if it has one. It keeps all that it knows of its exchange."""
+    made = scape_jax.Optimizer(tx.init, update)
+    made.__dict__.update(vars(tx), apply=tx.apply and apply)
+    return made
+
+
 def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
     """`tx` with longer steps for the embedding. They are stretched afterwards, since the kernels take one rate."""
 
@@ -41,9 +48,7 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
         new, state = tx.apply(grads, state, params, **extra)
         return new | {"embed": jax.tree.map(stretched, params["embed"], new["embed"])}, state
 
-    made = scape_jax.Optimizer(tx.init, update)
-    made.__dict__.update(vars(tx), apply=tx.apply and apply)
-    return made
+    return with_methods(tx, update, apply)
 
 
 def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> optax.GradientTransformationExtraArgs:
