@@ -98,6 +98,19 @@ class OptimizerConfig(Settings):
         """`offload` as the libraries take it."""
         return "auto" if self.offload == "auto" else self.offload == "on"
 
+    def decay_warning(self) -> str | None:
+        """A warning if the embedding's higher rate also speeds up its weight decay, or None."""
+        if (
+            self.embedding_factor <= 1
+            or not self.weight_decay
+            or path_predicate(self.no_decay)("embed/embedding")
+        ):
+            return None
+        return (
+            f"optimizer.embedding_factor also makes the embedding decay {self.embedding_factor:g} times as fast. "
+            f"Use --optimizer.no_decay {' '.join((*self.no_decay, 'embed'))} if you do not want that."
+        )
+
     def check(self) -> None:
         scape = functools.partial(scape_jax.scape, 0.0)
         self._accepted_by(scape, "b1", "b2", "mask_every")

@@ -49,6 +49,8 @@ def startup_text(setup: Setup, folder: Path, state: State) -> str:
         ]
     if config.link.rates:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
+    if warning := config.optimizer.decay_warning():
+        rows.append(("WARNING", warning))
     if not config.swarm.is_on and config.swarm != SwarmConfig():
         rows.append(
             ("WARNING", "this run is in no swarm: the settings of one need swarm.join or swarm.listen.")

@@ -1,5 +1,6 @@
 """optimizer.embedding_factor lengthens the steps of the embedding, and changes nothing else."""
 
+import re
 from typing import Any
 
 import jax
@@ -12,8 +13,10 @@ import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.train import build, start
+from scape_gasloc.train._state import State
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.optimizers import make_optimizer
+from scape_gasloc.train.summary import startup_text
 from tests.helpers import assert_bit_equal, long, marked_long
 from tests.training.runs_for_tests import tiny, write_corpus
 from tests.training.test_resume_matrix import ROUNDS, advance
@@ -89,6 +92,23 @@ def test_it_reaches_the_trainers_model(tmp_path, way):
         state.loader.close()
         found.append(jax.device_get(state.params))
     assert_stretched(before, *found)
+
+
+def test_the_start_warns_until_the_embedding_has_no_decay(tmp_path):
+    corpus = write_corpus(tmp_path)
+
+    def summary(**changes: Any) -> str:
+        return startup_text(build(tiny(corpus, **ROUNDS | changes)), tmp_path, State(0, None, None, None, {}))
+
+    advice = re.search(
+        r"decay 8 times as fast. Use --optimizer.no_decay (.*) if",
+        summary(optimizer__embedding_factor=FACTOR),
+    )
+    assert advice[1] == "norm bias scale embed"
+    assert "embedding_factor" not in summary(
+        optimizer__embedding_factor=FACTOR, optimizer__no_decay=advice[1].split()
+    )
+    assert settings.OptimizerConfig().decay_warning() is None
 
 
 @pytest.mark.parametrize(

@@ -50,6 +50,7 @@ CASES = {
             "optimizer.density": 0.5,
             "optimizer.density_warmup_fraction": 0.5,
             "optimizer.linger": 3,
+            "optimizer.embedding_factor": 4.0,
         },
         3,
         ["residual", "momentum", "mu", "count"],
