@@ -9,7 +9,9 @@ measured points they are not symmetric.
 
 import dataclasses
 import functools
+import itertools
 import math
+import operator
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -205,12 +207,12 @@ def law(results: Results) -> Iterator[Row]:
 
 
 def held_out(results: Results) -> Iterator[Row]:
-    """The largest size beside the fit that was made without it."""
-    for method in plan.ONEBIT:
+    """The largest size, and the run with the most tokens, each beside the fit that was made without it."""
+    for extent, method in itertools.product(map(operator.attrgetter, ("size", "tokens")), plan.ONEBIT):
         points = points_of(results, method)
-        largest = max((run.size for run in points), default=0)
-        if found := fit({run: gaps for run, gaps in points.items() if run.size < largest}):
-            for run, gaps in ((run, gaps) for run, gaps in points.items() if run.size == largest):
+        largest = max(map(extent, points), default=0)
+        if found := fit({run: gaps for run, gaps in points.items() if extent(run) < largest}):
+            for run, gaps in ((run, gaps) for run, gaps in points.items() if extent(run) == largest):
                 low, high = found.bounds(run, len(gaps))
                 off = gaps.mean() - found.gap(run)
                 error = abs((high if off > 0 else low) - found.gap(run)) / found.t
@@ -247,10 +249,9 @@ def trend(results: Results) -> Iterator[Row]:
 
 def predictions(results: Results) -> Iterator[Row]:
     """The gaps of runs that are not there yet: the mean over seeds, and the most that a single seed may have."""
-    short = [("short", plan.ruled, size) for size in (10.0, 30.0)]
-    full = [("full", plan.full, size) for size in (1.0, 30.0, 134.0, 500.0)]
+    full = [("full", plan.full, size) for size in (3.0, 30.0, 134.0, 500.0)]
     for method, found in laws_of(results).items():
-        for part, make, size in (*short, *full):
+        for part, make, size in (("short", plan.ruled, 30.0), *full):
             if not len(results.gaps(run := make(method, size))):
                 yield {
                     "method": NAMES[method],

@@ -85,7 +85,7 @@ def rungs(method: str) -> list[Run]:
 
 def checked(method: str, size: float) -> list[Run]:
     """The runs that are repeated at half and at twice their rate."""
-    ends = [at_batch(method, BATCHES[0]), at_batch(method, BATCHES[-1])]
+    ends = [at_batch(method, BATCHES[0]), at_batch(method, BATCHES[-1]), ruled(method, steps=LONG)]
     others = ends if size == SMALLEST else [full(method, size)]
     return [ruled(method, size), *(others if method in ("adamw", *ONEBIT) else [])]
 
@@ -113,10 +113,20 @@ TUNING: dict[Run, tuple[dict[str, Any], ...]] = {
 MEMORIES: tuple[dict[str, Any], ...] = ({}, {"b1": 0.9}, {"b1": 0.975}, {"mu": 0.15}, {"mu": 0.6})
 START_SIZE = 0.3
 ONE_RATES = (0.001, 0.002, 0.004, 0.008, 0.016)
-# AdamW's long runs, and the rate that did best in TUNING. More seeds tell whether that was chance.
+# AdamW's long runs, and the rate that did best in TUNING. Gaps are measured against these.
 RETUNED = {full("adamw", SIZES[1]): 0.0453, ruled("adamw", steps=LONG): 0.064}
 # Runs of density 0.25 that are compared with density 1 at four times their batch.
 QUARTERS = (at_batch("onebit_d0.25", 1024), at_batch("onebit_d0.25", 512), ruled("onebit_d0.25", steps=LONG))
+LINGERING = (at_batch("onebit_d1", BATCHES[0]), *rungs("onebit_d1"))
+# Runs that were repeated with settings which the ladder does not keep.
+AS_DENSITY_1 = tuple(
+    run for run in rungs("onebit_d0.25") if run.size <= 3 and (run.size == SMALLEST or run.steps == SHORT)
+)
+BY_AGREEMENT = (ruled("onebit_d1"), ruled("onebit_d1", SIZES[1]), full("onebit_d1", SMALLEST))
+
+
+def at_best_rate(run: Run) -> Run:
+    return replace(run, rate=RETUNED.get(run, run.rate))
 
 
 def fourfold(run: Run) -> Run:
@@ -172,20 +182,16 @@ def _bytes(method: str, size: float) -> list[Run]:
 
 
 def _quarter(method: str, size: float) -> list[Run]:
-    return [as_density_1(run) for run in rungs(method) if (method, run.size) == ("onebit_d0.25", size)]
+    return [as_density_1(run) for run in AS_DENSITY_1 if (run.method, run.size) == (method, size)]
 
 
 def _linger(method: str, size: float) -> list[Run]:
-    runs = {
-        "onebit_d1": [replace(at_batch("onebit_d1", batch), linger=3) for batch in (BATCHES[0], BATCH)],
-        "onebit_d0.25": list(without().values()),
-    }
-    return runs.get(method, []) if size == SMALLEST else []
+    runs = (*(replace(run, linger=3) for run in LINGERING), *without().values())
+    return [run for run in runs if (run.method, run.size) == (method, size)]
 
 
 def _agreement(method: str, size: float) -> list[Run]:
-    runs = [ruled(method, size), *([full(method, size)] if size == SMALLEST else [])]
-    return [replace(run, agreement=1.0) for run in runs if method == "onebit_d1"]
+    return [replace(run, agreement=1.0) for run in BY_AGREEMENT if (run.method, run.size) == (method, size)]
 
 
 def _batch(method: str, size: float) -> list[Run]:
@@ -221,7 +227,7 @@ def _one_rate(method: str, size: float) -> list[Run]:
 
 
 def _retuned(method: str, size: float) -> list[Run]:
-    return [replace(x, rate=rate) for x, rate in RETUNED.items() if (x.method, x.size) == (method, size)]
+    return [at_best_rate(run) for run in RETUNED if (run.method, run.size) == (method, size)]
 
 
 # Each gives its runs of a method, a size and a seed.

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from scripts.bench._ladder_plan import ruled
+from scripts.bench._ladder_plan import at_best_rate, ruled
 from scripts.bench._ladder_run import Run
 from scripts.bench._study import with_error
 
@@ -37,10 +37,14 @@ class Results:
     def losses(self, run: Run) -> np.ndarray:
         return np.array(list(self.by_seed(run).values()))
 
+    def dense(self, run: Run) -> Run:
+        """AdamW on the batches of a run. It has a better rate than the rule's as soon as that has as many seeds."""
+        plain = ruled("adamw", run.size, run.steps, run.batch)
+        return max(at_best_rate(plain), plain, key=lambda x: len(self.losses(x)))
+
     def gaps(self, run: Run, other: Run | None = None, figure: str = "loss") -> np.ndarray:
         """How far a run ends above another with each seed that both have; by default above AdamW on the same batches."""
-        other = other or ruled("adamw", run.size, run.steps, run.batch)
-        ours, theirs = self.by_seed(run, figure), self.by_seed(other, figure)
+        ours, theirs = self.by_seed(run, figure), self.by_seed(other or self.dense(run), figure)
         return np.array([ours[seed] - theirs[seed] for seed in ours if seed in theirs])
 
 

@@ -15,7 +15,7 @@ from scripts.bench._study import Row
 def _gaps_of(results: Results, dense: Run, methods: tuple[str, ...]) -> Row:
     """AdamW's loss, and the gap of each method on the same batches."""
     gaps = {NAMES[m]: cell(results.gaps(ruled(m, dense.size, dense.steps, dense.batch))) for m in methods}
-    return {"AdamW's loss": cell(results.losses(dense), "")} | gaps
+    return {"AdamW's loss": cell(results.losses(results.dense(dense)), "")} | gaps
 
 
 def gaps(results: Results) -> Iterator[Row]:
@@ -73,19 +73,6 @@ def tuning(results: Results) -> Iterator[Row]:
                     "with": _settings(change),
                     "change in loss": cell(found),
                 }
-
-
-def retuned(results: Results) -> Iterator[Row]:
-    """The gaps of the long runs to AdamW at the best of the rates that one seed has tried."""
-    for plain, rate in plan.RETUNED.items():
-        if len(found := results.gaps(dense := replace(plain, rate=rate), plain)):
-            ours = {NAMES[m]: ruled(m, plain.size, plain.steps, plain.batch) for m in ONEBIT}
-            yield {
-                **_length(plain),
-                "AdamW's rate": f"{rate:g} in place of {plain.rate:g}",
-                "change in its loss": cell(found),
-                **{name: cell(results.gaps(run, dense)) for name, run in ours.items()},
-            }
 
 
 def _settings(change: dict[str, float]) -> str:
@@ -174,7 +161,7 @@ def remedies(results: Results) -> Iterator[Row]:
 
 
 def agreement(results: Results) -> Iterator[Row]:
-    for plain in plan.rungs("onebit_d1"):
+    for plain in plan.BY_AGREEMENT:
         if len(found := results.gaps(replace(plain, agreement=1.0), plain)):
             yield {
                 "parameters": f"{plain.size:g} M",
@@ -197,7 +184,7 @@ def equal_bytes(results: Results) -> Iterator[Row]:
 
 
 def quarter(results: Results) -> Iterator[Row]:
-    for run in plan.rungs("onebit_d0.25"):
+    for run in plan.AS_DENSITY_1:
         if len(before := results.gaps(plan.as_density_1(run))):
             yield _length(run) | {"settings of density 1": cell(before), "its own": cell(results.gaps(run))}
 
@@ -210,10 +197,14 @@ def without(results: Results) -> Iterator[Row]:
 
 
 def linger(results: Results) -> Iterator[Row]:
-    for batch in plan.BATCHES:
-        plain = at_batch("onebit_d1", batch)
+    for plain in plan.LINGERING:
         if len(results.gaps(run := replace(plain, linger=3), plain)):
-            yield {"tokens in a step": f"{batch:,}", **_by_frequency(results, run, plain)}
+            yield _length(run) | {
+                "gap without": cell(results.gaps(plain)),
+                "gap with it": cell(results.gaps(run)),
+                "change": cell(results.gaps(run, plain)),
+                "change after a rare token": cell(results.gaps(run, plain, "after_rare")),
+            }
 
 
 def memory(results: Results) -> Iterator[Row]:
@@ -226,7 +217,7 @@ def memory(results: Results) -> Iterator[Row]:
 
 SCALING = {
     table.__name__: table
-    for table in (gaps, shapes, rates, retuned, tuning, batches, best_batches, equal_bytes, workers)
+    for table in (gaps, shapes, rates, tuning, batches, best_batches, equal_bytes, workers)
 }
 LIMITS = {
     table.__name__: table

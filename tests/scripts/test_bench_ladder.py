@@ -116,6 +116,19 @@ def test_the_largest_size_has_no_part_in_its_prediction():
     assert before["predicted"] == after["predicted"] and before["measured"] != after["measured"]
 
 
+def test_gaps_are_to_adamw_at_its_better_rate_once_that_has_as_many_seeds():
+    ours, dense = (plan.ruled(method, steps=plan.LONG) for method in ("onebit_d1", "adamw"))
+    better = plan.at_best_rate(dense)
+    runs = {
+        replace(run, seed=seed): {"loss": loss}
+        for run, loss in ((ours, 3.0), (dense, 2.5))
+        for seed in (0, 1)
+    }
+    runs[better] = {"loss": 2.0}
+    assert Results(runs).gaps(ours).tolist() == [0.5, 0.5]
+    assert Results(runs | {replace(better, seed=1): {"loss": 2.0}}).gaps(ours).tolist() == [1.0, 1.0]
+
+
 def test_the_trend_shows_a_gap_that_grows_with_the_size():
     runs = {}
     for size in plan.SIZES[:-1]:
