@@ -168,6 +168,10 @@ def _seeded(make: Callable[[str, float], list[Run]]) -> Callable[[str, float, in
     return lambda method, size, seed: [replace(run, seed=seed) for run in make(method, size)]
 
 
+def _listed(*runs: Run) -> Callable[[str, float, int], list[Run]]:
+    return _seeded(lambda method, size: [run for run in runs if (run.method, run.size) == (method, size)])
+
+
 def _rates(method: str, size: float, seed: int) -> list[Run]:
     return [times(run, factor) for run in checked(method, size) for factor in (1, 0.5, 2) if seed == 0]
 
@@ -179,19 +183,6 @@ def _long(method: str, size: float) -> list[Run]:
 def _bytes(method: str, size: float) -> list[Run]:
     runs = {"onebit_d1": [fourfold(run) for run in QUARTERS], "onebit_d0.25": list(QUARTERS)}
     return runs.get(method, []) if size == SMALLEST else []
-
-
-def _quarter(method: str, size: float) -> list[Run]:
-    return [as_density_1(run) for run in AS_DENSITY_1 if (run.method, run.size) == (method, size)]
-
-
-def _linger(method: str, size: float) -> list[Run]:
-    runs = (*(replace(run, linger=3) for run in LINGERING), *without().values())
-    return [run for run in runs if (run.method, run.size) == (method, size)]
-
-
-def _agreement(method: str, size: float) -> list[Run]:
-    return [replace(run, agreement=1.0) for run in BY_AGREEMENT if (run.method, run.size) == (method, size)]
 
 
 def _batch(method: str, size: float) -> list[Run]:
@@ -226,10 +217,6 @@ def _one_rate(method: str, size: float) -> list[Run]:
     return [at_one_rate(method, rate) for rate in ONE_RATES if is_compared]
 
 
-def _retuned(method: str, size: float) -> list[Run]:
-    return [at_best_rate(run) for run in RETUNED if (run.method, run.size) == (method, size)]
-
-
 # Each gives its runs of a method, a size and a seed.
 PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
     "short": _seeded(lambda method, size: [ruled(method, size)]),
@@ -238,16 +225,16 @@ PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
     "batch": _seeded(_batch),
     "workers": _seeded(_workers),
     "bytes": _seeded(_bytes),
-    "quarter": _seeded(_quarter),
-    "linger": _seeded(_linger),
+    "quarter": _listed(*map(as_density_1, AS_DENSITY_1)),
+    "linger": _listed(*(replace(run, linger=3) for run in LINGERING), *without().values()),
     "rates": _rates,
     "tuning": _tuning,
     "memory": _memory,
     "remedies": _seeded(_remedies),
-    "agreement": _seeded(_agreement),
+    "agreement": _listed(*(replace(run, agreement=1.0) for run in BY_AGREEMENT)),
     "start": _seeded(_start),
     "one_rate": _seeded(_one_rate),
-    "retuned": _seeded(_retuned),
+    "retuned": _listed(*map(at_best_rate, RETUNED)),
 }
 
 
