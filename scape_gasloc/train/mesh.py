@@ -149,7 +149,6 @@ def make_mesh(
         sizes = {WORKER_AXIS: islands, **sizes}
     if fsdp * tensor > 1:
         sizes |= {FSDP_AXIS: fsdp, TENSOR_AXIS: tensor}
-    if len(sizes) == 1:
-        return jax.make_mesh((workers,), (axis_name,), axis_types=(AxisType.Auto,), devices=devices)
-    grid = np.array(devices).reshape(*sizes.values())  # jax.make_mesh may reorder the devices of several axes
+    # Not jax.make_mesh, which refuses the devices of several hosts and may reorder those of one.
+    grid = np.array(devices).reshape(*sizes.values())
     return Mesh(grid, tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes))
