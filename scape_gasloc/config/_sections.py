@@ -170,7 +170,7 @@ class MeshConfig(Settings):
     """Devices that share a worker's parameters and its sequences."""
     tensor: int = 1
     """Devices that share each matrix of a worker, and take the same sequences."""
-    platform: Literal["auto", "cpu", "gpu"] = "auto"
+    platform: Literal["auto", "cpu", "gpu", "tpu"] = "auto"
     """Which devices to use. auto uses what JAX finds."""
     workers_per_device: int = 0
     """Workers that share a device. 1 gives each its own, on a CPU a virtual one; the number of workers, or more, puts all

@@ -39,7 +39,8 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
 
 def keep_heap_for(config: Config) -> None:
     """`keep_heap` if the run is on CPUs and does not forbid it."""
-    if config.run.keep_heap and (config.mesh.platform == "cpu" or left_out() or not gpu_models()):
+    platform = config.mesh.platform
+    if config.run.keep_heap and platform != "tpu" and (platform == "cpu" or left_out() or not gpu_models()):
         keep_heap()
 
 

@@ -27,7 +27,7 @@ class TooFewDevices(ValueError):
 
 def prepare_devices(
     workers: int,
-    platform: Literal["auto", "cpu", "gpu"] = "auto",
+    platform: Literal["auto", "cpu", "gpu", "tpu"] = "auto",
     *,
     islands: int = 1,
     devices_of_worker: int = 1,
@@ -67,6 +67,8 @@ def prepare_devices(
         advice = "Start a new process, or use"
         if platform == "gpu":
             advice = f"{idle or 'Install jax[cuda] on a machine with GPUs.'} Or use"
+        if platform == "tpu":
+            advice = "Install jax[tpu] on a machine with TPUs. Or use"
         raise ValueError(
             f"mesh.platform = {platform}, but JAX runs on {kind}. {advice} --mesh.platform {kind}."
         )

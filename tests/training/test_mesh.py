@@ -45,6 +45,8 @@ def test_virtual_devices_of_a_fresh_process():
 def test_missing_platform_is_named():
     with pytest.raises(ValueError, match=r"mesh.platform = gpu, but JAX runs on cpu. Install jax\[cuda\]"):
         prepare_devices(1, "gpu")
+    with pytest.raises(ValueError, match=r"mesh.platform = tpu, but JAX runs on cpu. Install jax\[tpu\]"):
+        prepare_devices(1, "tpu")
 
 
 def test_gpus_that_do_not_work_are_an_error(monkeypatch):
