@@ -27,6 +27,7 @@ from scape_gasloc._here import here
 from scape_gasloc.commands import _command
 from scape_gasloc.prepare import Settings, State, prepare, told
 from scape_gasloc.prepare._documents import TOO_LONG
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, duration, quantity
 from scape_gasloc.text._sources import Source
 
@@ -87,7 +88,7 @@ class ProgressLine:
 
 def main(settings: Settings) -> int:
     """Makes the token files; returns the exit code."""
-    console, asked_to_stop = Console(highlight=False), False
+    console, asked_to_stop = console_on(highlight=False), False
 
     def stop(number: int, frame: FrameType | None) -> None:
         nonlocal asked_to_stop

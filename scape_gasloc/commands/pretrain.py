@@ -57,6 +57,7 @@ from scape_gasloc.distributed._processes import from_first, is_first, require_sa
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
 from scape_gasloc.report import REPORT_FILE, summary_rows
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
 from scape_gasloc.train._sharing import keep_heap_for
@@ -99,7 +100,7 @@ def main(arguments: list[str] | None = None) -> int:
     if outcome.failure and (is_first() or outcome.exit_code == NOT_WRITTEN):
         _print_error(f"error: {outcome.failure}")
     if outcome.summary is not None:
-        show_summary(outcome, Console())
+        show_summary(outcome, console_on())
     return outcome.exit_code
 
 

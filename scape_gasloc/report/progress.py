@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, TextIO
 
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from scape_gasloc.report import members
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report._units import amount, duration, quantity
 
 
@@ -21,7 +22,7 @@ class Progress:
     """Shows step, mean loss since the last line, tokens/s, bytes sent against dense, time left and skipped steps."""
 
     def __init__(self, total_steps: int, *, start_step: int = 0, file: TextIO | None = None):
-        self.console = Console(file=file or sys.stdout, highlight=False)
+        self.console = console_on(file or sys.stdout, highlight=False)
         self.total_steps, self.start_step = total_steps, start_step
         self._live: Live | None = None
         self._clock: tuple[float, int] | None = None

@@ -1,10 +1,17 @@
 """The progress line: what it says, plain lines without a terminal."""
 
+import contextlib
 import io
+import os
+import subprocess
+import sys
+import termios
 
 import pytest
 
 from scape_gasloc.report.progress import Progress, amount, duration, quantity
+from tests.helpers import long
+from tests.training.runs_for_tests import environment
 
 RECORD = {
     "step": 50, "loss": 2.5, "loss_mean": 2.25, "tokens_per_sec": 12345.0, "bytes_sent_total": 2e6,
@@ -21,6 +28,36 @@ def test_plain_line_without_a_terminal():
     assert line == "step 50/100  mean loss 2.250  12.3k tokens/s  sent 2 MB (10.0x fewer)"
     assert note == "saved"
     assert "\x1b" not in out.getvalue()
+
+
+IN_A_TERMINAL = """
+import fcntl, sys, termios
+from scape_gasloc.report.progress import Progress
+if sys.argv[1] == "True":
+    fcntl.ioctl(1, termios.TIOCSCTTY, 0)
+with Progress(100) as progress:
+    progress.note("saved")
+"""
+
+
+@pytest.mark.parametrize(
+    ("columns", "controls", "is_live"),
+    [(80, True, True), pytest.param(0, True, False, marks=long), pytest.param(80, False, False, marks=long)],
+)
+def test_the_bar_is_only_for_a_terminal_that_is_looked_at(columns, controls, is_live):
+    """A launcher's pseudo-terminal has no size, or does not control the process."""
+    screen, terminal = os.openpty()
+    termios.tcsetwinsize(terminal, (24, columns))
+    command, shown = [sys.executable, "-c", IN_A_TERMINAL, str(controls)], b""
+    subprocess.run(
+        command, stdout=terminal, env=environment() | {"TERM": "xterm"}, start_new_session=True, check=True
+    )
+    os.close(terminal)
+    with contextlib.suppress(OSError):  # at the end of a terminal's output
+        while part := os.read(screen, 4096):
+            shown += part
+    os.close(screen)
+    assert b"saved" in shown and (b"\x1b" in shown) == is_live
 
 
 def test_time_left_follows_the_steps(monkeypatch):
