@@ -22,7 +22,8 @@ endif
 
 # The second supported JAX line, where the first Python has the older one. A pyenv shim can be on PATH and refuse to run.
 NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (3, 12))' && \
-	for p in python3.13 python3.12 python3.14 "$$HOME"/.pyenv/versions/3.1[234]*/bin/python; do \
+	for p in python3.13 python3.12 python3.14 "$$HOME"/.pyenv/versions/3.13*/bin/python \
+	"$$HOME"/.pyenv/versions/3.1[24]*/bin/python; do \
 	"$$p" -c 'import sys, venv, ensurepip; sys.exit(not (3, 12) <= sys.version_info[:2] <= (3, 14))' >/dev/null 2>&1 && \
 	{ command -v "$$p"; break; }; done)
 # What its API could break: the optimizers' contract, types under shard_map, the kernels, the code of the README.
@@ -33,12 +34,13 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next lint format ecosystem gpu-compile clean
+.PHONY: help demo test test-all test-next test-newest lint format ecosystem gpu-compile clean
 
 help:
 	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
+	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
@@ -55,11 +57,21 @@ test: $(VENV)/.installed-test
 
 test-all: ecosystem gpu-compile
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
-	$(if $(filter tests,$(TESTS)),$(MAKE) test-next CHOICE=)
+	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-newest CHOICE=)
 
 test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
 	$(if $(NEXT_PYTHON),$(MAKE) test VENV=.venv-next PYTHON="$(NEXT_PYTHON)" TESTS="$(NEXT_TESTS)")
+
+# What a user gets today: the newest versions that pyproject.toml admits, not the pinned ones. It runs in the environment's
+# folder, so that the installed package is imported.
+test-newest:
+	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear .venv-newest
+	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check --no-input .
+	cd .venv-newest && bin/python -m pip list --disable-pip-version-check | grep -E '^(jax|flax|optax|orbax)' && \
+		bin/scape-gasloc train --config tiny --run.steps 2 --data.cache data && \
+		bin/scape-gasloc train --resume --run.steps 4
+	rm -rf .venv-newest
 
 lint: $(VENV)/.installed-dev
 	$(PY) -m ruff check .
@@ -113,5 +125,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-next .gpu-compile build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-next .venv-newest .gpu-compile build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
