@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import os
 import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from scape_gasloc._here import install
+from scape_gasloc.distributed._processes import is_first
 
 WANDB = "wandb"
 
@@ -71,34 +73,61 @@ class Wandb:
         identity = folder / WANDB / "id"  # so that a resumed run goes on in the same curves
         if not identity.exists():
             identity.write_text(uuid.uuid4().hex[:12])
-        self._run = wandb.init(
-            id=identity.read_text(),
-            resume="allow",
-            name=folder.name,
-            dir=folder,
-            config=dict(settings),
-            settings=wandb.Settings(console="off"),
-        )
+        try:
+            self._run = wandb.init(
+                id=identity.read_text(),
+                resume="allow",
+                name=folder.name,
+                dir=folder,
+                config=dict(settings),
+                settings=wandb.Settings(console="off"),
+            )
+        except wandb.Error as error:
+            raise ValueError(_cannot_start(error)) from error
+        # wandb's own step may only grow: it would drop the steps that are taken again after a crash or a rollback.
+        self._run.define_metric("*", step_metric="step")
 
     def write(self, step: int, figures: Mapping[str, float]) -> None:
-        self._run.log(dict(figures), step=step)
+        self._run.log({**figures, "step": step})
 
     def close(self) -> None:
         self._run.finish()
 
 
 def missing(names: Sequence[str]) -> str | None:
-    """An error message if a tracker is not there."""
+    """An error message if a tracker is not there, or if wandb has no key or no server."""
     for name in names:
         try:
             if name == WANDB:
                 if importlib.util.find_spec(WANDB) is None:
                     return f"log.trackers: wandb is not installed. Install it: {install(WANDB)}"
+                if is_first() and (problem := _login_problem()):  # the other hosts need no key
+                    return problem
             else:
                 _own(name)
         except (ImportError, AttributeError) as error:
             return f"log.trackers: {name} must be wandb or MODULE:FUNCTION, got: {error}."
     return None
+
+
+def _login_problem() -> str | None:
+    import wandb
+
+    if os.environ.get("WANDB_MODE") in ("offline", "dryrun", "disabled"):
+        return None
+    try:
+        wandb.login(verify=True)
+    except wandb.Error as error:
+        return _cannot_start(error)
+    return None
+
+
+def _cannot_start(error: Exception) -> str:
+    reason = " ".join(str(error).split()).rstrip(".")
+    return (
+        f"log.trackers: wandb cannot start ({reason}). Give it a key by `wandb login` or WANDB_API_KEY, or set "
+        "WANDB_MODE=offline where there is no network."
+    )
 
 
 def start(names: Sequence[str], folder: Path, settings: Mapping[str, Any]) -> list[Tracker]:

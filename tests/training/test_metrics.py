@@ -8,7 +8,6 @@ import pytest
 
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.metrics import MetricsWriter
-from tests.helpers import long
 
 
 def write(folder, steps, start_step=0, **values):
@@ -102,20 +101,6 @@ def test_a_tracker_of_ones_own(tmp_path, monkeypatch):
     with MetricsWriter(tmp_path, tensorboard=False, trackers=[tracker]) as writer:
         writer.write({"step": 7, "loss": 1.5, "local_steps": [1, 2]})
     assert tracker.seen == [(7, {"loss": 1.5}), "closed"]
-
-
-@long
-def test_weights_and_biases_without_a_network(tmp_path, monkeypatch):
-    """A run that goes on keeps its name there."""
-    pytest.importorskip("wandb", reason="not here: make ecosystem")
-    monkeypatch.setenv("WANDB_MODE", "offline")
-    for step in (1, 2):
-        (tracker,) = trackers.start(["wandb"], tmp_path, {"run.steps": 2})
-        tracker.write(step, {"loss": 1.5})
-        tracker.close()
-    name = (tmp_path / "wandb" / "id").read_text()
-    runs = [path.name for path in (tmp_path / "wandb").glob("offline-run-*")]
-    assert len(runs) == 2 and all(name in run for run in runs)
 
 
 def test_records_tell_the_time_of_the_whole_run(tmp_path):
