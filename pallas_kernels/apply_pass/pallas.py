@@ -105,6 +105,8 @@ def update(
         plt.store(out_ref.at[at], out, mask=inside)
         plt.store(h_ref.at[at], new_h, mask=inside)
         word = row * rows.row_words + start + lax.iota(jnp.int32, part_words)
+        if not interpret:  # every warp reads the last mask, and the first alone writes over it
+            plt.debug_barrier()
         plt.store(last_ref.at[word], jnp.where(s.ok, words, last), mask=word < rows.words)
 
     new_h, new_last, *new_age_and_out = _pallas.call(

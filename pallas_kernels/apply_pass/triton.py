@@ -113,6 +113,7 @@ def apply_pass(
     tl.store(out_ptr + at, out, mask=inside)
     tl.store(h_ptr + at, new_h, mask=inside)
     at = word + tl.arange(0, part // 32)
+    tl.debug_barrier()  # every warp reads the last mask, and the first alone writes over it
     tl.store(last_ptr + at, tl.where(ok, words, last), mask=at < (size + 31) // 32)
 
 

@@ -18,6 +18,7 @@ import jax
 
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.simulate.gpu_compiler import ROOT, compiled, devices, folder, triton_folder
+from tests.gpu_compile.races import races
 
 __all__ = [
     "ROOT",
@@ -33,6 +34,8 @@ __all__ = [
 
 # Fails the compilation of a kernel that does not fit into its registers.
 NO_SPILLS = {"xla_gpu_fail_ptx_compilation_on_register_spilling": True}
+# The project's kernels that get a buffer to write into. XLA's own fusions are not looked at for races.
+_IN_PLACE = re.compile(r"apply_pass|moment_pass|select_moment|\w+_rows|encode_bits|combine_bits")
 _PTXAS_LINES = {
     "registers": r"Used (\d+) registers",
     "spill_stores": r"(\d+) bytes spill stores",
@@ -84,7 +87,10 @@ def record_jax_triton() -> None:
 
 
 def ptxas_reports() -> dict[str, dict[str, int]]:
-    """Of each kernel compiled since the last call: registers of a thread, bytes of spills and stack, by `ptxas -v`."""
+    """Of each kernel compiled since the last call: registers of a thread, bytes of spills and stack, by `ptxas -v`.
+
+    Of the project's kernels also the bytes that warps race for.
+    """
     reports = {}
     for file in sorted(Path(os.environ["GPU_COMPILE_PTX"]).glob("*.ptx")):
         target = re.search(r"^\.target (\w+)", file.read_text(), re.MULTILINE)
@@ -103,5 +109,6 @@ def _ptxas_report(file: Path, target: str) -> dict[str, dict[str, int]]:
     )
     return {
         name: {key: int(re.search(line, text)[1]) for key, line in _PTXAS_LINES.items()}
+        | ({"races": races(file.read_text())} if _IN_PLACE.fullmatch(name) else {})
         for name, text in kernels
     }

@@ -36,9 +36,21 @@ def test_one_kernel_and_nothing_else(reports, op, kernel, spec):
     assert report["alias_bytes"] == report["donated_bytes"]
     assert list(report["kernels"]) == [kernel]
     numbers = report["kernels"][kernel]
-    assert numbers["spill_stores"] == numbers["spill_loads"] == numbers["stack"] == 0
+    assert numbers["spill_stores"] == numbers["spill_loads"] == numbers["stack"] == numbers["races"] == 0
     # Of 65536: room for at least 16 warps on a multiprocessor, to wait for memory while others work.
     assert 0 < numbers["registers"] <= 128
+
+
+@pytest.mark.parametrize("language", ["pallas", "triton"])
+def test_no_warp_overwrites_what_another_has_yet_to_read(language):
+    """All warps of apply_pass read the last mask, and the first alone writes the new one over it."""
+    reports = deviceless.run("tests.gpu_compile.compile_in_place", language)
+    assert {x["kernel"] for x in reports if x["block"] == 1024} == {
+        "apply_pass",
+        "encode_bits",
+        "combine_bits",
+    }
+    assert not [x for x in reports if x["races"]]
 
 
 @pytest.mark.parametrize("op", compile_kernels.SHARDED)

@@ -21,6 +21,7 @@ def test_every_kernel_compiles_in_place_and_without_spills(language):
         assert report["alias_bytes"] == report["donated_bytes"], report
         numbers = report["kernels"][report["op"]]
         assert numbers["spill_stores"] == numbers["spill_loads"] == numbers["stack"] == 0, report
+        assert not numbers.get("races"), report
         # Room for three programs of four warps on a multiprocessor.
         assert numbers["registers"] <= 168, report
 

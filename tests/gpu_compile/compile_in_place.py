@@ -1,0 +1,46 @@
+"""Compiles the kernels that read what they overwrite, at every length of a row; one line of JSON with the races of each."""
+
+import functools
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from pallas_kernels._arg_specs import Call, Leaf
+from pallas_kernels._rows import MAX_KERNEL_BLOCK, MIN_BLOCK
+from pallas_kernels.apply_pass import arg_specs as apply_specs
+from pallas_kernels.one_bit import arg_specs as bits_specs
+from pallas_kernels.one_bit import gpu
+from tests.gpu_compile import compile_kernels, deviceless
+
+BLOCKS = [1 << n for n in range(MIN_BLOCK.bit_length() - 1, MAX_KERNEL_BLOCK.bit_length())]
+
+
+def calls(block: int) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
+    """Function, call, and the arguments that it replaces. Triton's layouts follow dtypes and whether a size is even."""
+    even, odd = Leaf((1024, 1536), 0.1, block=block), Leaf((1001, 37), 0.1, "bfloat16", block)
+    for call in (apply_specs._call(even), apply_specs._call(odd, age=True, staleness_power=1.0)):
+        yield compile_kernels.apply_with, call, compile_kernels.in_place(compile_kernels.apply_with, call)
+    if gpu.no_kernel(block, even.size, block) is None:
+        for leaf in (Leaf(even.shape, 1.0, block=block), Leaf(odd.shape, 32 / block, "bfloat16", block)):
+            yield gpu.encode, bits_specs._encode(leaf), (0,)
+            yield gpu.combine, bits_specs._combine(leaf), (0,)
+
+
+def main(language: str) -> None:
+    deviceless.record_jax_triton()
+    mesh = Mesh(np.array(deviceless.devices(1)), ("one",))
+    whole = NamedSharding(mesh, PartitionSpec())
+    for block in BLOCKS:
+        for function, call, donated in calls(block):
+            bound = functools.partial(function, **call.static, implementation=language)
+            arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=whole) for a in call.arrays]
+            deviceless.compile_on(mesh, jax.jit(bound, donate_argnums=donated), *arrays, spills=True)
+            for kernel, numbers in deviceless.ptxas_reports().items():
+                if "races" in numbers:
+                    print(
+                        json.dumps({"kernel": kernel, "block": block, "races": numbers["races"]}), flush=True
+                    )
