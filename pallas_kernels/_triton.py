@@ -218,12 +218,12 @@ def _jax_triton() -> Any:
 
 
 def _mend_dead_code_rule(primitive: Any) -> None:
-    """jax-triton 0.4.1 registers a rule of two arguments, and JAX 0.12 calls it with three."""
+    """jax-triton 0.4.1 registers a rule of two arguments, as JAX 0.11 calls it; JAX 0.12 gives three, the equation last."""
     from jax._src.interpreters import partial_eval
 
     rules: Any = partial_eval.dce_rules
     if len(inspect.signature(rules[primitive]).parameters) == 2:
-        rules[primitive] = lambda used, _, eqn: ([True] * len(eqn.invars), eqn)
+        rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
 def _lower(library: Any, ctx: Any, *args: Any, **params: Any) -> Any:
