@@ -69,7 +69,7 @@ def gasloc_round(
         return jax.lax.fori_loop(0, steps, step, (theta, state))
 
     y, state = jax.vmap(local_steps)(theta, state, batches, steps)
-    z = jnp.einsum("ij,j...->i...", mix, y)
+    z = jnp.einsum("ij,j...->i...", mix, y, precision="highest")
     delta = theta - z
     b = gamma * b + delta
     return theta - learning_rate * (delta + gamma * b), b, state

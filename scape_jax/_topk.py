@@ -1,6 +1,7 @@
 """Top-k of the raw gradient with error feedback: the sparse method that SCAPE is measured against."""
 
 import functools
+import itertools
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -114,15 +115,20 @@ def _gather_sum(
         return []
     words = jnp.concatenate([lax.bitcast_convert_type(x, jnp.uint32) for x in [*sent, *at]])
     words = collectives.all_gather(words, axis_name)
-    half = words.shape[1] // 2
-    sums, start = [], 0
-    for x, i in zip(total, at, strict=True):
-        part = slice(start, start + i.size)
-        values = lax.bitcast_convert_type(words[:, :half][:, part], jnp.float32).reshape(-1)
-        places = lax.bitcast_convert_type(words[:, half:][:, part], jnp.int32).reshape(-1)
-        sums.append(jnp.zeros(x.shape, x.dtype).at[places].add(values, mode="promise_in_bounds"))
-        start += i.size
-    return sums
+    ends = list(itertools.accumulate(i.size for i in at))[:-1]
+
+    def add(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
+        values, places = (
+            jnp.split(lax.bitcast_convert_type(half, dtype), ends)
+            for half, dtype in zip(jnp.split(message, 2), (jnp.float32, jnp.int32), strict=True)
+        )
+        return [
+            x.at[i].add(v, unique_indices=True, mode="promise_in_bounds")
+            for x, i, v in zip(sums, places, values, strict=True)
+        ], None
+
+    # Worker after worker: on a GPU a scatter that meets an entry twice adds in any order, and the replicas would drift.
+    return lax.scan(add, [jnp.zeros(x.shape, x.dtype) for x in total], words)[0]
 
 
 def topk(
