@@ -38,6 +38,14 @@ def is_shared() -> bool:
     return _place.get() is not None
 
 
+def is_batched() -> bool:
+    """Whether the caller is being traced for several workers at once, who do not take turns."""
+    place = _place.get()
+    if not place or not place.axis:
+        return False
+    return (place.workers.size if place.workers.together else place.workers.shape[place.axis]) > 1
+
+
 def all_gather(x: jax.Array, axis_name: Any) -> jax.Array:
     """`lax.all_gather` over the axis of a vmap.
 

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
+from pallas_kernels.workers.shared_map import is_batched
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._layers import Attend, attention_implementation, by_cpu_kernel
 from scape_gasloc.models._partitioning import Partitioning
@@ -21,16 +22,19 @@ def positions_in(documents_BxL: Array) -> Array:
 def attend_within(config: Config, documents_BxL: Array, division: Partitioning | None = None) -> Attend:
     """Causal attention among the tokens of one document."""
     implementation = attention_implementation(config)
-    if config.attention is None and documents_BxL.shape[1] % 2:
-        implementation = "xla"  # cuDNN takes no mask of an odd length in training
+    # cuDNN takes no mask of an odd length in training, and under a vmap only one for each head, which saves little memory.
+    is_vmapped = is_batched()
+    if config.attention is None and (documents_BxL.shape[1] % 2 or is_vmapped):
+        implementation = "xla"
     same_Bx1xLxL = (documents_BxL[:, :, None] == documents_BxL[:, None, :])[:, None]
 
     def attend(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, same_Bx1xLxL: Array) -> Array:
+        masks = q_BxLxHxE.shape[2] if implementation == "cudnn" and is_vmapped else 1
         return jax.nn.dot_product_attention(
             q_BxLxHxE,
             k_BxLxKxE,
             v_BxLxKxE,
-            mask=same_Bx1xLxL,
+            mask=jnp.repeat(same_Bx1xLxL, masks, axis=1),
             is_causal=True,
             implementation=implementation,
         )
