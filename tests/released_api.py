@@ -1,4 +1,4 @@
-"""What programs can use of this project: public names with their parameters, settings, presets and scripts.
+"""What programs can use of this project: public names with their parameters, settings, presets, commands and scripts.
 
     python -m tests.released_api        # adds today's to tests/released_api.json, after a release
 
@@ -12,6 +12,7 @@ import pkgutil
 from pathlib import Path
 from typing import Any
 
+from scape_gasloc._here import NAMES
 from training.config import Config, dotted
 from training.config.presets import PRESETS
 
@@ -40,7 +41,7 @@ def names_of(module: str) -> dict[str, list[str] | None]:
     for name in listed or [name for name in vars(loaded) if not name.startswith("_")]:
         thing = getattr(loaded, name)
         ours = listed or name.isupper() or getattr(thing, "__module__", "").startswith(module.split(".")[0])
-        if inspect.ismodule(thing) or not ours:
+        if inspect.ismodule(thing) or not ours or name == "TYPE_CHECKING":
             continue
         found[name] = parameters(thing)
         if inspect.isclass(thing):
@@ -52,7 +53,7 @@ def names_of(module: str) -> dict[str, list[str] | None]:
 
 
 def surface() -> dict[str, Any]:
-    """Module -> name -> parameters; settings, presets and scripts as lists."""
+    """Module -> name -> parameters; settings, presets, commands and scripts as lists."""
     modules = list(PACKAGES)
     for package in PACKAGES:
         paths = importlib.import_module(package).__path__
@@ -67,6 +68,7 @@ def surface() -> dict[str, Any]:
     return found | {
         "settings": sorted(dotted(Config())),
         "presets": sorted(PRESETS),
+        "commands": sorted(NAMES.values()),
         "scripts": sorted(scripts),
     }
 
@@ -76,7 +78,7 @@ def joined(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     whole = {}
     for key in sorted(old | new):
         a, b = old.get(key), new.get(key)
-        whole[key] = (a | b if isinstance(a, dict) else sorted({*a, *b})) if a and b else a or b
+        whole[key] = (a | b if isinstance(a, dict) else sorted({*a, *b})) if a and b else a or b or {}
     return whole
 
 

@@ -1,4 +1,4 @@
-"""Programs that were written for an earlier release keep working: its names, parameters, settings and scripts are there."""
+"""Programs written for commits c301b51 and 5ab42f5 keep working: their names, parameters, settings and scripts are there."""
 
 import importlib
 import json
@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from scape_gasloc._here import NAMES
 from tests.released_api import FILE, ROOT, parameters
 from training.config import Config, dotted
 from training.config.presets import PRESETS
 
 RELEASED = json.loads(FILE.read_text())
-LISTS = {"settings": set(dotted(Config())), "presets": set(PRESETS)}
+LISTS = {"settings": set(dotted(Config())), "presets": set(PRESETS), "commands": set(NAMES.values())}
 
 
 def problems(name: str, thing: Any, before: list[str] | None) -> list[str]:
@@ -56,7 +57,7 @@ def test_a_lost_parameter_is_found():
 
 
 @pytest.mark.parametrize("kind", list(LISTS))
-def test_settings_and_presets(kind: str):
+def test_settings_presets_and_commands(kind: str):
     assert set(RELEASED[kind]) <= LISTS[kind]
 
 
