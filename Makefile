@@ -34,7 +34,7 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest lint format ecosystem gpu-compile clean
+.PHONY: help demo test test-all test-next test-newest lint format ecosystem gpu-compile s3-server clean
 
 help:
 	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
@@ -45,6 +45,7 @@ help:
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
+	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
 demo: $(VENV)/.installed-test
@@ -55,7 +56,7 @@ demo: $(VENV)/.installed-test
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
-test-all: ecosystem gpu-compile
+test-all: ecosystem gpu-compile s3-server
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
 	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-newest CHOICE=)
 
@@ -110,6 +111,13 @@ gpu-compile: $(VENV)/.installed-test
 	}; \
 	fetch "$$folder" $(GPU_COMPILER) && fetch "$$folder-triton" $(GPU_TRITON)
 
+# A real S3 server for the tests of buckets, which are skipped without it. One on PATH, `weed`, does as well.
+CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
+s3-server:
+	@[ -x .s3-server/bin/weed ] || [ -z "$(CONDA)" ] || \
+		"$(CONDA)" create --yes --quiet --prefix "$$PWD/.s3-server" --override-channels -c conda-forge seaweedfs=4.18
+	@[ -x .s3-server/bin/weed ] || command -v weed >/dev/null || echo "Buckets are not tested: that needs micromamba, mamba or conda."
+
 # The stamp is younger than what it was made from, so the install runs again only when a dependency changes.
 # Without build isolation the pinned setuptools builds the package; an isolated build would fetch any version.
 $(VENV)/.installed-%: pyproject.toml constraints.txt
@@ -125,5 +133,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-next .venv-newest .gpu-compile build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-next .venv-newest .gpu-compile .s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -5,12 +5,24 @@ from __future__ import annotations
 import contextlib
 import os
 import pathlib
+import re
 import secrets
 from collections.abc import Iterator
 from typing import BinaryIO
 
+from scape_gasloc._buckets import SCHEMES, BucketPath
+
+Place = pathlib.Path | BucketPath
+"""A file or folder, on a disk or in a bucket."""
+
 ABOUT = "about"
 """The part of a run's config.json that is no setting: what made the run."""
+
+# `pathlib.Path` makes one slash of two, so the schemes that people are likely to type count with one, too.
+_URL = re.compile(
+    r"(?:([a-z][a-z0-9+.-]*)://|(s3[an]?|gc?s|az|abfss?|r2|oss|hf|hdfs|https?|s?ftp|file):(?:/|$))(.*)",
+    re.DOTALL | re.IGNORECASE,
+)
 
 
 def expand(path: str) -> str:
@@ -20,6 +32,60 @@ def expand(path: str) -> str:
     exactly that name exists, it is the one that is meant: earlier versions wrote into a folder called `~`.
     """
     return path if os.path.lexists(path) else os.path.expanduser(path)
+
+
+def place(path: str | os.PathLike[str] | BucketPath) -> Place:
+    """The file or folder that a user means: s3://BUCKET/NAME and gs://BUCKET/NAME are in a bucket, all else is on a disk.
+
+    Where a local folder of that name exists, it is the one that is meant: earlier versions wrote into one called `gs:`.
+
+    Raises:
+      ValueError: it is the address of another service, or names no bucket.
+    """
+    if isinstance(path, BucketPath):
+        return path
+    text = os.fspath(path)
+    url = _URL.fullmatch(text)
+    if url is None or os.path.lexists(text):
+        return pathlib.Path(expand(text))
+    scheme, names = (url[1] or url[2]).lower(), [name for name in url[3].split("/") if name not in ("", ".")]
+    if scheme not in SCHEMES:
+        raise ValueError(
+            f"{scheme}://{url[3]} cannot be used: only folders on a disk and buckets at s3:// and gs:// can. For another "
+            "service that speaks S3, write s3://BUCKET/NAME and set AWS_ENDPOINT_URL."
+        )
+    if not names or ".." in names:
+        raise ValueError(
+            f"{scheme}://{url[3]} is no folder in a bucket. Write {scheme}://BUCKET/NAME, without '..'."
+        )
+    return BucketPath(scheme, names[0], "/".join(names[1:]))
+
+
+def on_disk(path: str | os.PathLike[str], what: str) -> pathlib.Path:
+    """`place` for a path that cannot be in a bucket; `what` names it in the error."""
+    found = place(path)
+    if isinstance(found, BucketPath):
+        raise ValueError(
+            f"{what} cannot be in a bucket, got {found}. Name a path on this machine, and copy from or to the bucket with "
+            "`aws s3 sync` or `gcloud storage rsync`."
+        )
+    return found
+
+
+def names_below(folder: Place) -> list[str]:
+    """The files below a folder at any depth, by their names from there, in order."""
+    if isinstance(folder, BucketPath):
+        return folder.names()
+    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+
+
+def write_whole(path: Place, data: bytes) -> None:
+    """Writes a file that no reader sees in part."""
+    if isinstance(path, BucketPath):
+        path.write_bytes(data)
+        return
+    with replace_atomically(path) as file:
+        file.write(data)
 
 
 @contextlib.contextmanager

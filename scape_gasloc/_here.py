@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -28,7 +29,7 @@ def here(text: str) -> str:
     """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
     python = _python()
     if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
-        return re.sub(r"\bpython (?=scripts/)", f"{python} ", text)
+        return re.sub(r"\bpython (?=scripts/)", lambda found: f"{python} ", text)
     installed = shutil.which("scape-gasloc")
     in_path = installed is not None and Path(installed).parent == Path(sys.executable).parent
     start = "scape-gasloc" if in_path else f"{python} -m scape_gasloc"
@@ -36,6 +37,12 @@ def here(text: str) -> str:
         rf"\bpython scripts/({'|'.join(NAMES)})\.py\b", lambda found: f"{start} {NAMES[found[1]]}", text
     )
     return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)
+
+
+def quoted(path: object) -> str:
+    """A path as one word of a shell, which also does not look like a flag."""
+    text = str(path)
+    return shlex.quote(f"./{text}" if text.startswith("-") else text)
 
 
 def install(extra: str) -> str:
@@ -47,4 +54,4 @@ def _python() -> str:
     """This Python, as short as it can be typed. Without an activated environment, `python` is another one or none."""
     if sys.executable == shutil.which("python"):
         return "python"
-    return sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python"
+    return quoted(sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python")

@@ -38,7 +38,19 @@ _NEW_PATHS["training.mixture"] = "scape_gasloc.data._mixture"
 
 # New path -> names that lie elsewhere now, and where.
 _ELSEWHERE = {
-    "scape_gasloc.commands.pretrain": {"prepare_devices": "scape_gasloc.train.mesh"},
+    "scape_gasloc.checkpoint.runs": {
+        "expand": "scape_gasloc._files",
+        "from_first": "scape_gasloc.distributed._processes",
+        "replace_atomically": "scape_gasloc._files",
+    },
+    "scape_gasloc.commands.compare": {"expand": "scape_gasloc._files"},
+    "scape_gasloc.commands.pretrain": {
+        "expand": "scape_gasloc._files",
+        "prepare_devices": "scape_gasloc.train.mesh",
+        "require_same": "scape_gasloc.distributed._processes",
+    },
+    "scape_gasloc.evaluate.trained": {"expand": "scape_gasloc._files"},
+    "scape_gasloc.report": {"expand": "scape_gasloc._files"},
     "scape_gasloc.train.mesh": {"Config": "scape_gasloc.config", "division_of": "scape_gasloc.config"},
     "scape_gasloc.train.method": {"TYPE_CHECKING": "typing"},
     "scape_gasloc.train.preflight": {

@@ -7,28 +7,30 @@ another model, optimizer or number of workers is refused with the differences, a
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import itertools
 import json
-import os
-import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 import jax
-import orbax.checkpoint as ocp
 
-from scape_gasloc.checkpoint import _parameters
+from scape_gasloc._buckets import BucketError, BucketPath
+from scape_gasloc._files import Place, place
+from scape_gasloc.checkpoint import _arrays, _integrity, _masters, _parameters, _sight
+from scape_gasloc.checkpoint._holding import Held
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
-from scape_gasloc.checkpoint._integrity import newest_whole, seal
+from scape_gasloc.checkpoint._integrity import META, newest_whole, seal
 from scape_gasloc.checkpoint._leaves import by_path, like, shapes
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.checkpoint._snapshot import Snapshot
+from scape_gasloc.checkpoint._stores import store_at
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.distributed._processes import from_first, is_first
+from scape_gasloc.distributed._texts import of_all
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
 Resize = Callable[[Any, Any], tuple[Any, Any]]
@@ -54,38 +56,63 @@ class Checkpoints:
     listing of a shared file system.
 
     Args:
-      folder: of the run.
+      folder: of the run, on a disk or in a bucket.
       keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
       own: this run alone writes there, and removes what is left of an unfinished save.
+      held: what `runs.held` gave for the folder.
     """
 
-    def __init__(self, folder: str | Path, *, keep: int = 2, keep_every: int = 0, own: bool = False):
-        self.folder = Path(folder).absolute() / CHECKPOINT_FOLDER
-        from_first(self._make_folder)
-        self._reader = ocp.CheckpointManager(self.folder, options=ocp.CheckpointManagerOptions(create=False))
+    def __init__(
+        self,
+        folder: str | Place,
+        *,
+        keep: int = 2,
+        keep_every: int = 0,
+        own: bool = False,
+        held: Held | None = None,
+    ):
+        self.folder = place(folder).absolute() / CHECKPOINT_FOLDER
+        self._store = store_at(self.folder)
+        from_first(lambda: self._prepare(own))
+        if isinstance(self.folder, Path) and not is_first():
+            _sight.unseen(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
         self._copies = {"params": Snapshot(), "opt_state": Snapshot()}
-        self._writer = Writer(self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own)
+        self._writer = Writer(
+            self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
+        )
         self.look()
 
-    def _make_folder(self) -> str:
-        self.folder.mkdir(parents=True, exist_ok=True)
+    def _prepare(self, own: bool) -> str:
+        if isinstance(self.folder, Path):
+            self.folder.mkdir(parents=True, exist_ok=True)
+        if own:
+            self._store.remove_unfinished()
         return ""
 
     def look(self) -> None:
         """Sets `steps` to those of the finished checkpoints in order. Later saves are added to it, and none is removed."""
-        self.steps = json.loads(from_first(lambda: json.dumps(finished(self.folder.parent))))
+        self.steps = json.loads(from_first(lambda: json.dumps(self._store.finished())))
 
-    def newest_whole(self, note: Callable[[str], Any], before: int | None = None) -> int:
+    def newest_whole(
+        self, note: Callable[[str], Any], before: int | None = None, *, parameters_only: bool = False
+    ) -> int:
         """The step of the newest checkpoint whose files are undamaged, and before step `before` if that is given.
 
-        The first process reads all its files for that. `note` is called for each newer checkpoint that is damaged.
+        The first process reads all its files for that. Of a bucket each process reads a share, and with `parameters_only`
+        just what `restore_params` needs. `note` is called for each newer checkpoint that is damaged.
 
         Raises:
           ValueError: there is none.
         """
         steps = [step for step in self.steps if before is None or step < before]
-        step, *problems = from_first(lambda: "\n".join(newest_whole(self.folder, steps))).split("\n")
+        if isinstance(self.folder, BucketPath):
+            found = newest_whole(self.folder, steps, lambda saved: _damaged_in_bucket(saved, parameters_only))
+        else:
+            found = json.loads(
+                from_first(lambda: json.dumps(newest_whole(self.folder, steps, _integrity.damaged)))
+            )
+        step, *problems = found
         for text in problems:
             note(f"{text}; going on from step {step} instead")
         return int(step)
@@ -96,9 +123,9 @@ class Checkpoints:
         self.sum_up(step)
 
     def sum_up(self, step: int) -> None:
-        """Writes the checksums of a restored checkpoint that has none, because its run ended before it could."""
+        """Writes the checksums of a restored checkpoint that has none, as earlier versions could leave one."""
         folder = self.folder / str(step)
-        if is_first() and not (folder / SUMS).exists():
+        if is_first() and isinstance(folder, Path) and not (folder / SUMS).exists():
             with self._writer.clearly():
                 seal(folder)
 
@@ -110,11 +137,7 @@ class Checkpoints:
 
         def move() -> str:
             for step in later:
-                aside = self.folder.parent / DAMAGED_FOLDER
-                aside.mkdir(exist_ok=True)
-                free = next(n for n in itertools.count(1) if not os.path.lexists(aside / f"{step}-{n}"))
-                # A rename would fail where one of the two folders is a link to another disk.
-                shutil.move(self.folder / str(step), aside / f"{step}-{free}")
+                self._store.move(step, DAMAGED_FOLDER)
             return ""
 
         with self._writer.clearly():
@@ -155,7 +178,6 @@ class Checkpoints:
     def wait(self) -> None:
         """Returns once everything saved is on disk, with its checksums. Raises NotWritten."""
         self._writer.wait()
-        self._writer.wait_for_sums()
 
     def is_writing(self) -> bool:
         """Whether a save is under way."""
@@ -240,7 +262,7 @@ class Checkpoints:
     def restore_params(self, params: Any, config: Config, step: int | None = None) -> Any:
         """The parameters alone, in the shapes and shardings of `params`; see `_parameters.restore`."""
         saved = self._saved(step)
-        read = lambda leaves: self._read(saved.step, {"params": leaves})["params"]  # noqa: E731
+        read = lambda item, leaves: self._read(saved.step, {item: leaves})[item]  # noqa: E731
         return _parameters.restore(saved, read, params, config)
 
     def told_params(self, config: Config, step: int | None = None) -> str:
@@ -261,21 +283,28 @@ class Checkpoints:
                 f"no checkpoint of step {step} in {self.folder}, which holds {self.steps}. Use one."
             )
         step = max(self.steps) if step is None else step
-        return Saved(self.folder, step, self._readable(step, meta=ocp.args.JsonRestore())["meta"])
+        folder = self.folder / str(step)
+        with self._readable(step):
+            if isinstance(folder, Path) and not is_first():
+                _wait_until_seen(folder)
+            meta = json.loads((folder / META).read_bytes())
+        return Saved(self.folder, step, meta)
 
     def _read(self, step: int, wanted: Mapping[str, Any]) -> dict[str, Any]:
         """The arrays of each item, in the shapes and shardings of its tree."""
-        abstract = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), dict(wanted)
-        )
-        items = {name: ocp.args.StandardRestore(by_path(tree)) for name, tree in abstract.items()}
-        found = self._readable(step, **items)
-        return {name: like(tree, found[name]) for name, tree in wanted.items()}
+        folder = self.folder / str(step)
+        with self._readable(step):
+            return {
+                name: like(tree, _arrays.read(folder / name, by_path(tree))) for name, tree in wanted.items()
+            }
 
-    def _readable(self, step: int, **items: Any) -> Any:
-        """What orbax reads. Its own errors, which name files deep inside a checkpoint, become a clear one."""
+    @contextlib.contextmanager
+    def _readable(self, step: int) -> Iterator[None]:
+        """Turns errors that name files deep inside a checkpoint into a clear one."""
         try:
-            return self._reader.restore(step, args=ocp.args.Composite(**items))
+            yield
+        except BucketError:
+            raise
         except Exception as error:  # a damaged file can make the layers below raise anything
             others = [other for other in self.steps if other != step]
             advice = (
@@ -290,17 +319,41 @@ class Checkpoints:
 
     def close(self) -> None:
         self._writer.close()
-        self._reader.close()
 
     def __enter__(self) -> Checkpoints:
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if not isinstance(error, NotWritten):  # otherwise orbax would wait and fail once more
+        if error is None:
+            self.wait()
+        if not isinstance(error, NotWritten):  # a save that failed may never end
             self.close()
 
 
-def finished(folder: Path) -> list[int]:
-    """The steps of a run's finished checkpoints, which only then get a number as their name."""
-    found = (folder / CHECKPOINT_FOLDER).glob("*")
-    return sorted(int(path.name) for path in found if path.name.isdecimal())
+def finished(folder: Place) -> list[int]:
+    """The steps of a run's finished checkpoints."""
+    return store_at(folder / CHECKPOINT_FOLDER).finished()
+
+
+def _wait_until_seen(folder: Path) -> None:
+    """Waits until this host sees the files of a checkpoint that the first process has found."""
+    missing = _sight.unseen(folder, {META: 1})
+    missing = missing or _sight.unseen(
+        folder, {name: size for name, (size, _) in _integrity.written(folder).items()}
+    )
+    if missing is not None:
+        raise FileNotFoundError(f"process {jax.process_index()} does not see {missing}")
+
+
+def _damaged_in_bucket(folder: Place, parameters_only: bool) -> str | None:
+    """`_integrity.damaged` by all processes together."""
+
+    def share(names: list[str]) -> list[str]:
+        with contextlib.suppress(
+            FileNotFoundError, ValueError, KeyError, TypeError
+        ):  # its checksum will tell
+            if parameters_only and not _masters.are_sharded(json.loads((folder / META).read_bytes())):
+                names = [name for name in names if not name.startswith("opt_state/")]
+        return names[jax.process_index() :: jax.process_count()]
+
+    return next(filter(None, of_all("damage", _integrity.damaged(folder, share) or "")), None)

@@ -1,34 +1,56 @@
 """Checksums of a checkpoint's files, which reveal a truncated file or a flipped bit before anything is loaded.
 
-A checkpoint without checksums is of an earlier version, or of a run that ended before it could write them. Orbax had
-finished it, so it counts as undamaged.
+A checkpoint in a folder that has no checksums is of an earlier version. Orbax had finished it, so it counts as undamaged.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from scape_gasloc._files import replace_atomically
-from scape_gasloc._here import here
+from scape_gasloc._buckets import BucketError, BucketPath
+from scape_gasloc._files import Place, names_below, write_whole
+from scape_gasloc._here import here, quoted
 
 FILE = "checksums.json"
+META = "meta/metadata"
 _CHUNK_BYTES = 1 << 22
+
+Sums = dict[str, tuple[int, int]]  # name of a file -> its size and CRC-32
+
+
+def sums_of(folder: Path, names: Iterable[str]) -> Sums:
+    return {name: _sum(folder / name) for name in names}
+
+
+def sum_of(data: bytes) -> tuple[int, int]:
+    return len(data), zlib.crc32(data)
+
+
+def write(folder: Place, sums: Sums) -> None:
+    write_whole(folder / FILE, (json.dumps(sums, indent=0, sort_keys=True) + "\n").encode())
+
+
+def written(folder: Place) -> Sums:
+    """The checksums of a checkpoint; none if it is of an earlier version."""
+    try:
+        found = json.loads((folder / FILE).read_text())
+    except FileNotFoundError:
+        return {}
+    return {str(name): (int(size), int(crc)) for name, (size, crc) in found.items()}
 
 
 def seal(folder: Path) -> None:
-    """Writes the size and the CRC-32 of each file of a finished checkpoint. Raises OSError if there is none."""
+    """Writes the checksums of all files of a finished checkpoint. Raises OSError if there is none."""
     if not folder.is_dir():
         raise FileNotFoundError(f"no checkpoint in {folder}")
-    sums = {name: [path.stat().st_size, _crc(path)] for name, path in _files(folder).items()}
-    with replace_atomically(folder / FILE) as file:
-        file.write((json.dumps(sums, indent=0) + "\n").encode())
+    write(folder, sums_of(folder, (name for name in names_below(folder) if name != FILE)))
 
 
-def newest_whole(folder: Path, steps: Sequence[int]) -> list[str]:
-    """The newest of these steps in RUN/checkpoints whose files are undamaged, and what is wrong with newer ones.
+def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], str | None]) -> list[str]:
+    """The newest of these steps in RUN/checkpoints in which `check` finds no damage, and what is wrong with newer ones.
 
     Raises:
       ValueError: there is none.
@@ -36,7 +58,7 @@ def newest_whole(folder: Path, steps: Sequence[int]) -> list[str]:
     problems: list[str] = []
     for step in reversed(steps):
         saved = folder / str(step)
-        problem = damaged(saved) if (saved / "meta").is_dir() else f"{saved / 'meta'} is missing"
+        problem = check(saved) if (saved / "meta").is_dir() else f"{saved / 'meta'} is missing"
         if not problem:
             return [str(step), *problems]
         problems.append(f"the checkpoint of step {step} is damaged: {problem}")
@@ -47,46 +69,47 @@ def newest_whole(folder: Path, steps: Sequence[int]) -> list[str]:
         )
     raise ValueError(
         f"a whole checkpoint is needed in {folder}, got none: the run ended before its first. Go on with it: "
-        + here(f"python scripts/pretrain.py --resume {folder.parent}.")
+        + here(f"python scripts/pretrain.py --resume {quoted(folder.parent)}.")
     )
 
 
-def damaged(folder: Path) -> str | None:
-    """Says which file of a checkpoint is not as it was written, or returns None."""
+def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> str | None:
+    """Says which file of a checkpoint is not as it was written, or returns None.
+
+    chosen: takes the names of all files, and returns those to read.
+
+    Raises:
+      BucketError: the bucket cannot be read, which is no damage.
+    """
     try:
-        written = json.loads((folder / FILE).read_text())
-        sums = {str(name): (int(size), int(crc)) for name, (size, crc) in written.items()}
-    except FileNotFoundError:
-        return None
+        sums = written(folder)
+    except BucketError:
+        raise
     except (ValueError, TypeError, AttributeError, RecursionError, OSError) as error:
         return f"{folder / FILE} cannot be read ({error})"
-    files = _files(folder)
-    for name in sorted(sums):
-        size, crc = sums[name]
-        path = files.get(name)  # a path made from the name could lead anywhere
+    there = set(names_below(folder))
+    for name in chosen(sorted(sums)):
+        path, (size, crc) = folder / name, sums[name]
+        if name not in there:  # a name that is not listed could lead anywhere
+            return f"{path} is missing"
         try:
-            if path is None:
-                return f"{folder / name} is missing"
-            if path.stat().st_size != size:
-                return f"{path} has {path.stat().st_size} bytes of {size}"
-            if _crc(path) != crc:
-                return f"{path} has other bytes than were written"
+            found_size, found_crc = _sum(path)
+        except BucketError:
+            raise
         except OSError as error:
             return f"{path} cannot be read ({error})"
+        if found_size != size:
+            return f"{path} has {found_size} bytes of {size}"
+        if found_crc != crc:
+            return f"{path} has other bytes than were written"
     return None
 
 
-def _files(folder: Path) -> dict[str, Path]:
-    return {
-        path.relative_to(folder).as_posix(): path
-        for path in sorted(folder.rglob("*"))
-        if path.is_file() and path.name != FILE
-    }
-
-
-def _crc(path: Path) -> int:
-    crc = 0
+def _sum(path: Place) -> tuple[int, int]:
+    if isinstance(path, BucketPath):
+        return sum_of(path.read_bytes())
+    size, crc = 0, 0
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
-            crc = zlib.crc32(chunk, crc)
-    return crc
+            size, crc = size + len(chunk), zlib.crc32(chunk, crc)
+    return size, crc

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import orbax.checkpoint as ocp
 
 from scape_gasloc import models
 from scape_gasloc.checkpoint._leaves import as_saved, by_path, shapes
 from scape_gasloc.config import Config, division_of, path_predicate, update
+
+Read = Callable[
+    [str, dict[str, Any]], dict[str, Any]
+]  # name of an item, leaves by their paths -> their arrays
 
 
 def are_sharded(meta: Mapping[str, Any]) -> bool:
@@ -35,11 +37,11 @@ def as_copied(meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, j
     return {path: copies[path] if texts[path] == saved.get(path) else x for path, x in params.items()}
 
 
-def exact(folder: Path, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
+def exact(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
     """The float32 parameters of the leaves that have owners, by their paths.
 
     Args:
-      folder: of the checkpoint.
+      read: reads from the checkpoint.
       meta: its JSON item.
       params: leaves with the wanted shapes and shardings, by their paths.
     """
@@ -51,10 +53,7 @@ def exact(folder: Path, meta: Mapping[str, Any], params: Mapping[str, Any]) -> d
     like = next(iter(params.values()))
     wanted = {name: as_saved(params[path], saved[name]) for path, name in paths.items()}
     wanted[scale] = as_saved(like, saved[scale])
-    arguments = ocp.checkpoint_utils.construct_restore_args(wanted)
-    found = ocp.PyTreeCheckpointHandler().restore(
-        folder / "opt_state", args=ocp.args.PyTreeRestore(wanted, arguments, partial_restore=True)
-    )
+    found = read("opt_state", wanted)
     config = meta["config"]
     stays = path_predicate(tuple(config["optimizer.no_decay"]))
     decaying = [path for path in paths if config["optimizer.weight_decay"] and not stays(path)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -16,14 +15,10 @@ from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.config import Config
 
 
-def restore(
-    saved: Saved, read: Callable[[dict[str, Any]], dict[str, Any]], params: Any, config: Config
-) -> Any:
+def restore(saved: Saved, read: _masters.Read, params: Any, config: Config) -> Any:
     """The parameters in the shapes and shardings of `params`.
 
     Of a run in rounds they are those of the worker config.checkpoint.parameters_worker, or the mean over all workers.
-
-    read: returns the arrays of leaves by their paths.
     """
     workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
     saved.check_worker(worker)
@@ -33,13 +28,13 @@ def restore(
     if sharded:
         wanted = _masters.as_copied(saved.meta, wanted)
     saved.check_leaves({"params": wanted}, config)
-    found = read(wanted)
+    found = read("params", wanted)
     if workers:
         shardings = {path: x.sharding for path, x in by_path(params).items()}
         of_one = _mean if worker is None else functools.partial(_pick, worker)
         found = jax.jit(of_one, out_shardings=shardings)(found)
     if sharded:
-        found |= _masters.exact(saved.folder, saved.meta, by_path(params))
+        found |= _masters.exact(read, saved.meta, by_path(params))
     return like(params, found)
 
 

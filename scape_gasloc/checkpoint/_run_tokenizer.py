@@ -10,7 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from scape_gasloc._files import Place
 from scape_gasloc.config import Config
+from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._fast_tokenizer import BESIDE, FILE
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, tokenizer_of
@@ -30,7 +32,7 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any]) -> None:
         return
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
-    problem = _copy(config.data.sources[0], partial)
+    problem = _copy(tokens_here(config.data.sources[0], config.data.cache), partial)
     if problem:
         shutil.rmtree(partial)
         note(f"the run keeps no tokenizer: {problem}. To use its model, --tokenizer will have to name one")
@@ -38,11 +40,11 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any]) -> None:
     os.replace(partial, kept)
 
 
-def of_run(config: Config, folder: Path) -> Tokenizer:
+def of_run(config: Config, folder: Place) -> Tokenizer:
     """The tokenizer that the run keeps, or for a run of an earlier version the one of its token files."""
     if (folder / KEPT_FOLDER).is_dir():
-        return get_tokenizer(folder / KEPT_FOLDER)
-    source = config.data.sources[0]
+        return get_tokenizer(str(folder / KEPT_FOLDER))
+    source = tokens_here(config.data.sources[0], config.data.cache)
     if source != "stdlib" and not (Path(source) / "train.tokens").is_file():
         raise ValueError(
             f"a run must have a tokenizer, got none in {folder} and no token files in {source}, which would name it. "

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
+from scape_gasloc._files import Place
+from scape_gasloc._here import quoted
 from scape_gasloc.checkpoint._leaves import as_saved, by_path, changed, differences, like, shapes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._stored_settings import completed
@@ -31,7 +32,7 @@ class Saved:
       meta: its JSON item: step, config, leaves, data and totals.
     """
 
-    def __init__(self, folder: Path, step: int, meta: Any):
+    def __init__(self, folder: Place, step: int, meta: Any):
         if not _is_meta(meta):
             raise ValueError(
                 f"the checkpoint in {folder / str(step)} must hold its step, config, leaves, data and totals in meta/, but "
@@ -104,7 +105,7 @@ class Saved:
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
                 "devices a worker its state is of their parts. Go on with these, or start from its parameters: "
-                f"--checkpoint.parameters_from {self.run}."
+                f"--checkpoint.parameters_from {quoted(self.run)}."
             )
 
     def check_settings(self, config: Config) -> None:

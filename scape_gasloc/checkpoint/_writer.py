@@ -1,17 +1,20 @@
 """Writes checkpoints while the run goes on, one at a time, and reports clearly what cannot be written.
 
-One thread hands the copied state to orbax and waits until it is on disk. Another one then computes the checksums, for which
-no later save waits. The processes wait for one another through JAX's coordination service, since the devices are busy with
-the exchanges of the run.
+In a thread, each process writes its part (`_part`) and delivers it with its checksums. Once all have done so, the first one
+makes the checkpoint count (`_stores`) and removes older ones. The processes wait for one another through JAX's coordination
+service, since the devices are busy with the exchanges of the run.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
+import json
 import logging
 import math
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,12 +22,18 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import orbax.checkpoint as ocp
 
-from scape_gasloc.checkpoint._integrity import seal
+from scape_gasloc import _buckets
+from scape_gasloc._buckets import BucketError, BucketPath
+from scape_gasloc._files import Place, names_below
+from scape_gasloc._here import quoted
+from scape_gasloc.checkpoint import _integrity, _part
+from scape_gasloc.checkpoint._arrays import PART
+from scape_gasloc.checkpoint._holding import Held, TakenOver
+from scape_gasloc.checkpoint._stores import store_at
 from scape_gasloc.distributed._lost import LostPeer, lost_peer
 from scape_gasloc.distributed._processes import is_first
-from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
+from scape_gasloc.distributed._texts import to_all, to_first
 
 _LOOK_SECS = 0.05
 
@@ -33,7 +42,7 @@ class NotWritten(OSError):
     """The run's folder cannot be written. What it held before is undamaged."""
 
 
-def not_written(folder: Path, steps: Sequence[int], error: BaseException) -> NotWritten | LostPeer:
+def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> NotWritten | LostPeer:
     """Turns any error of a save into a clear one. `steps` are those of the checkpoints in the folder."""
     if isinstance(error, NotWritten | LostPeer):
         return error
@@ -46,16 +55,23 @@ def not_written(folder: Path, steps: Sequence[int], error: BaseException) -> Not
     if isinstance(error, FileNotFoundError):
         advice = "bring it back"
     text = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]
+    resume = f"then go on with --resume {quoted(folder)}."
+    if isinstance(error, TakenOver):
+        return NotWritten(f"this process no longer trains in {folder}: {text}.")
+    if isinstance(error, BucketError):
+        return NotWritten(f"the run cannot be saved: {error}. {last}; see to the bucket, {resume}")
+    what = f"the run's folder {folder}"
+    if isinstance(folder, BucketPath):
+        what = f"the temporary folder {tempfile.gettempdir()} (TMPDIR), through which files go to {folder},"
     return NotWritten(
-        f"the run's folder {folder} must be there and writable, with space left, got: {text}. {last}; {advice}, then go on "
-        f"with --resume {folder}."
+        f"{what} must be there and writable, with space left, got: {text}. {last}; {advice}, {resume}"
     )
 
 
 class _Errors(logging.Filter):
     """Catches the errors that orbax logs in its own threads.
 
-    Orbax raises them only once every process has waited for that save, which a process with a full disk never ends. Writes
+    Orbax raises them only once all writes of that save have ended, which on a full disk may be never. Writes
     that are still under way then outlive their event loop, for which Python would print a traceback each.
     """
 
@@ -102,22 +118,37 @@ class Writer:
       folder: RUN/checkpoints.
       steps: returns the saved steps; the one that is being written comes last.
       keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
-      own: this run alone writes there, and removes what is left of an unfinished save.
+      own: this run alone writes there.
+      held: the run's folder, if this run holds it.
     """
 
     def __init__(
-        self, folder: Path, steps: Callable[[], Sequence[int]], *, keep: int, keep_every: int, own: bool
+        self,
+        folder: Place,
+        steps: Callable[[], Sequence[int]],
+        *,
+        keep: int,
+        keep_every: int,
+        own: bool,
+        held: Held | None = None,
     ):
-        self._folder, self._steps = folder, steps
-        self._keep, self._keep_every, self._own = keep, keep_every, own
-        config_file = folder.parent / "config.json"  # if it vanishes, another folder has taken the run's name
-        self._marker = config_file if config_file.is_file() else None
-        self._manager: ocp.CheckpointManager | None = None
+        self._folder, self._steps, self._held = folder, steps, held
+        self._keep, self._keep_every = keep, keep_every
+        self._marker: Path | None = None  # if it vanishes, another folder has taken the run's name
+        if isinstance(folder, BucketPath):
+            folder = dataclasses.replace(folder, patience=self._patience)
+        elif (folder.parent / "config.json").is_file():
+            self._marker = folder.parent / "config.json"
+        self._store = store_at(folder)
         self._thread: threading.Thread | None = None
-        self._sealing: list[threading.Thread] = []
         self._unfinished: int | None = None
+        self._is_awaited = False
         self._error: BaseException | None = None
         _ERRORS.begin(forget=own)
+
+    def _patience(self) -> float:
+        """While the run goes on, a save waits for the bucket however long that is away."""
+        return _buckets.PATIENCE_SECS if self._is_awaited else math.inf
 
     @property
     def is_busy(self) -> bool:
@@ -131,7 +162,7 @@ class Writer:
 
         The arrays must not change until then, and the save before must have ended (`wait`).
         """
-        self._unfinished = step
+        self._unfinished, self._is_awaited = step, False
         # A daemon, since in a folder that vanished it may never end, and must not keep the process alive.
         self._thread = threading.Thread(
             target=self._write, args=(step, arrays, meta), name="checkpoint", daemon=True
@@ -141,54 +172,27 @@ class Writer:
     def _write(
         self, step: int, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]
     ) -> None:
+        store, process = self._store, jax.process_index()
         try:
-            if self._manager is None:
-                self._manager = self._open([x for leaves in arrays.values() for x in leaves.values()])
-            items = {name: ocp.args.StandardSave(dict(leaves)) for name, leaves in arrays.items()}
-            self._manager.save(step, args=ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta))))
-            self._manager.wait_until_finished()
-            self._unfinished = None
+            part = store.part(step, process)
+            _part.write(part, arrays, meta)
+            sums = _integrity.sums_of(
+                part, (name for name in names_below(part) if not process or f"/{PART}" in name)
+            )
+            store.deliver(step, process, sums)
+            parts = [json.loads(text) for text in to_first("checkpoint", json.dumps(sums))]
             if is_first():
-                self._sealing = [thread for thread in self._sealing if thread.is_alive()]
-                self._sealing.append(threading.Thread(target=self._seal, args=(step,), daemon=True))
-                self._sealing[-1].start()
+                if self._held is not None:  # a run that goes on from here finds its metrics up to this step
+                    self._held.publish(self._patience)
+                store.commit(step, parts)
+                self._unfinished = None
+                for old in store.finished()[: -self._keep]:
+                    if not self._keep_every or old % self._keep_every:
+                        store.remove(old)
+            to_all("checkpoint", "counts")
+            self._unfinished = None
         except BaseException as error:  # `check` raises it in the run's own thread
             self._error = error
-
-    def _seal(self, step: int) -> None:
-        with contextlib.suppress(OSError):  # the disk is full, or newer checkpoints have replaced this one
-            seal(self._folder / str(step))
-
-    def _open(self, arrays: Sequence[jax.Array]) -> ocp.CheckpointManager:
-        """Makes orbax's manager for saves of these arrays."""
-        count = jax.process_count()
-        # If the processes are named, orbax lets them wait without an exchange between devices.
-        together = ocp.options.MultiprocessingOptions(
-            active_processes=set(range(count)) if count > 1 else None
-        )
-        # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.
-        options = ocp.CheckpointManagerOptions(
-            max_to_keep=self._keep,
-            keep_period=self._keep_every or None,
-            create=False,
-            cleanup_tmp_directories=self._own,
-            multiprocessing_options=together,
-            # The watchdog decides whether a save hangs. But some of orbax's barriers have a fixed timeout of 300 s, and what
-            # fails by them counts as a lost process.
-            async_options=ocp.AsyncOptions(timeout_secs=int(AFTER_ALL_SECS)),
-        )
-        # Compression takes memory in addition to the copy: allow a thirty-second of its size, or what the largest part
-        # needs.
-        parts = [x.sharding.shard_shape(x.shape) for x in arrays]
-        sizes = [math.prod(shape) * x.dtype.itemsize for shape, x in zip(parts, arrays, strict=True)]
-        max_bytes = max(max(sizes) + 1, sum(x.nbytes for x in arrays) // 32)
-        registry = ocp.handlers.DefaultCheckpointHandlerRegistry()
-        handler = _writing_each_part_once(
-            save_concurrent_gb=max_bytes / 1e9, multiprocessing_options=together
-        )
-        registry.add(None, ocp.args.StandardSave, handler)
-        registry.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=together))
-        return ocp.CheckpointManager(self._folder, options=options, handler_registry=registry)
 
     def check(self) -> None:
         """Raises NotWritten if a save has failed, or cannot end well. Does not wait."""
@@ -196,22 +200,23 @@ class Writer:
             error = self._error or _ERRORS.first
             if error is not None:
                 raise error
-            if is_first() and not (
-                self._folder.is_dir() and (self._marker is None or self._marker.is_file())
-            ):
-                raise FileNotFoundError("the folder is gone, or another one has its name")
+            if self._held is not None:
+                self._held.check()
+            if is_first() and isinstance(self._folder, Path):
+                if not self._folder.is_dir() or not (self._marker is None or self._marker.is_file()):
+                    raise FileNotFoundError("the folder is gone, or another one has its name")
 
     def wait(self) -> None:
         """Returns once everything is on disk. Raises NotWritten, also where a write would never end."""
+        self._is_awaited = True
         while self.is_busy:
             self.check()
             time.sleep(_LOOK_SECS)
         self.check()
 
     def wait_for_sums(self) -> None:
-        """Returns once the checksums of all checkpoints are written."""
-        for thread in self._sealing:
-            thread.join()
+        """Kept for earlier programs: the checksums are now written with the checkpoint."""
+        self.wait()
 
     @contextlib.contextmanager
     def clearly(self) -> Iterator[None]:
@@ -219,37 +224,18 @@ class Writer:
         try:
             yield
         except Exception as error:
-            gone = isinstance(error, FileNotFoundError)
+            unknown = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
             whole = [
                 step
                 for step in self._steps()
-                if step != self._unfinished and (gone or (self._folder / str(step)).is_dir())
+                if step != self._unfinished and (unknown or (self._folder / str(step)).is_dir())
             ]
             raise not_written(self._folder.parent, whole, error) from error
 
     def close(self) -> None:
         """Waits for the save that is under way, however it ends."""
+        self._is_awaited = True
         if self._thread is not None:
             self._thread.join()
-        self.wait_for_sums()
-        if self._manager is not None:
-            self._manager.close()
+        self._store.close()
         _ERRORS.end()
-
-
-def _writing_each_part_once(**options: Any) -> ocp.StandardCheckpointHandler:
-    """A handler by which one process writes each part of an array.
-
-    Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
-    save. Its global registry stays as it is: with this handler there, a user's own checkpoints would lose the type of keys.
-    """
-    types = ocp.type_handlers
-    handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
-    handlers[jax.Array] = types.ArrayHandler(use_replica_parallel=False)
-    standard = ocp.StandardCheckpointHandler(
-        **options
-    )  # which takes no registry, but is named in the checkpoint
-    standard._impl = ocp.PyTreeCheckpointHandler(
-        **options, type_handler_registry=types.create_type_handler_registry(*handlers.items())
-    )
-    return standard

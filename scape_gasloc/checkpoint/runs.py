@@ -6,40 +6,39 @@ import contextlib
 import dataclasses
 import json
 import os
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
-
-from scape_gasloc._files import ABOUT, expand, replace_atomically
-from scape_gasloc._here import here
+from scape_gasloc._buckets import BucketPath
+from scape_gasloc._files import ABOUT, Place, place, write_whole
+from scape_gasloc._here import here, quoted
+from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import _run_data
 from scape_gasloc.checkpoint._about import CPU_DEVICES, about
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
+from scape_gasloc.checkpoint._holding import LOCK_FILE
+from scape_gasloc.checkpoint._holding import held as held
 from scape_gasloc.config import Config, _stored_settings, to_dict, update
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
-from scape_gasloc.distributed._processes import from_first
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
-LOCK_FILE = ".lock"
+__getattr__ = elsewhere(__name__)
 
 
-def new_folder(config: Config) -> Path:
+def new_folder(config: Config) -> Place:
     """Makes the folder of a new run, with its config.json. Refuses a folder that already holds a run."""
     if config.run.folder:
-        folder = Path(config.run.folder)
+        folder = place(config.run.folder)
+        if isinstance(folder, BucketPath):
+            folder.names()  # raises if there is no such bucket; some servers would make one for a typing error
         if (folder / CONFIG_FILE).exists():
             raise ValueError(
-                f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume {folder} to go on "
-                "with it, or another folder."
+                f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume "
+                f"{quoted(folder)} to go on with it, or another folder."
             )
-        if os.path.lexists(folder) and not folder.is_dir():
+        if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
             raise ValueError(
                 f"run.folder must be a folder, got {folder}, which is {_kind(folder)}. Name another, or remove it."
             )
@@ -48,17 +47,18 @@ def new_folder(config: Config) -> Path:
                 f"run.folder must have no {KEPT_FOLDER} yet, got {folder} with one. The run keeps its own there: name "
                 "another folder."
             )
-        folder.mkdir(parents=True, exist_ok=True)
     else:
         folder = _numbered(config.run.name)
     save_config(config, folder)
     return folder
 
 
-def discard(folder: Path) -> None:
+def discard(folder: Place) -> None:
     """Takes back `new_folder` for a run that could not start, so that its command can be corrected and given again."""
     for name in (CONFIG_FILE, LOCK_FILE):
         (folder / name).unlink(missing_ok=True)
+    if isinstance(folder, BucketPath):
+        return
     for path in (folder / CHECKPOINT_FOLDER, folder):
         with contextlib.suppress(OSError):  # it holds something else
             path.rmdir()
@@ -68,7 +68,7 @@ def _kind(path: Path) -> str:
     return f"a link to {path.readlink()}, which is not there" if path.is_symlink() else "a file"
 
 
-def save_config(config: Config, folder: Path) -> None:
+def save_config(config: Config, folder: Place) -> None:
     """Writes config.json without the run's folder, which is where the file is, and with what made the run.
 
     Sources that were found from the run's folder keep their names in the file, so that a project can be moved.
@@ -79,11 +79,10 @@ def save_config(config: Config, folder: Path) -> None:
         if config.data.source == _run_data.find(folder, typed):
             config = update(config, {"data.source": typed})
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
-    with replace_atomically(path) as file:
-        file.write((json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
+    write_whole(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
 
 
-def cpu_devices(folder: Path) -> int | None:
+def cpu_devices(folder: Place) -> int | None:
     """The number of virtual devices that a run had; None if it ran on others, or does not say."""
     try:
         return max(1, int(json.loads((folder / CONFIG_FILE).read_bytes())[ABOUT][CPU_DEVICES]))
@@ -102,45 +101,10 @@ def _numbered(name: str) -> Path:
             number += 1
 
 
-@contextlib.contextmanager
-def held(folder: Path) -> Iterator[None]:
-    """Keeps other runs from writing into the folder. The system releases it when this process ends, in whatever way.
-
-    Raises:
-      ValueError: another run holds it; all processes raise the same.
-    """
-    with contextlib.ExitStack() as stack:
-        from_first(lambda: _lock(folder, stack))
-        yield
-
-
-def _lock(folder: Path, stack: contextlib.ExitStack) -> str:
-    if fcntl is None:  # Windows
-        return ""
-    path = folder / LOCK_FILE
-    if path.is_symlink():
-        raise ValueError(f"{path} must be a file of its own, got a link to {path.readlink()}. Remove it.")
-    file = stack.enter_context(open(path, "a+"))
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        file.seek(0)
-        holder = file.read().strip() or "another process"
-        raise ValueError(
-            f"a run's folder must be its own, but {holder} is training in {folder}. Wait for its end, end it, or start a "
-            "new run."
-        ) from None
-    except OSError:  # a file system without locks
-        return ""
-    file.truncate(0)
-    file.write(f"process {os.getpid()} on {socket.gethostname()}\n")
-    file.flush()
-    return ""
-
-
 def latest(note: Callable[[str], Any] = print) -> Path:
     """The folder in runs/ whose newest checkpoint was written last. `note` gets each newer run without a checkpoint."""
-    found = sorted(ROOT.glob(f"*/{CHECKPOINT_FOLDER}/[0-9]*"), key=lambda path: path.stat().st_mtime)
+    saved = (path for path in ROOT.glob(f"*/{CHECKPOINT_FOLDER}/*") if path.name.isdecimal())
+    found = sorted(saved, key=lambda path: path.stat().st_mtime)
     if not found:
         raise ValueError(
             f"this needs a run with a checkpoint, got none in {ROOT}/. Name the run's folder, or start one: "
@@ -153,10 +117,12 @@ def latest(note: Callable[[str], Any] = print) -> Path:
     return folder
 
 
-def load_config(folder: str | Path) -> Config:
+def load_config(folder: str | Place) -> Config:
     """The settings that a run started with, adapted to where its folder and data are now."""
-    folder = Path(expand(str(folder)))
+    folder = place(folder)
     if not (folder / CONFIG_FILE).is_file():
+        if isinstance(folder, BucketPath):
+            folder.names()  # raises if the bucket itself is missing
         raise ValueError(
             f"a run's folder must hold {CONFIG_FILE}, got {folder}. Give the folder printed at its start."
         )

@@ -11,7 +11,7 @@ from typing import Any
 
 import tyro
 
-from scape_gasloc._files import expand
+from scape_gasloc._files import on_disk, place
 from scape_gasloc._here import here
 
 
@@ -48,12 +48,21 @@ def print_anywhere() -> None:
 
 
 def with_paths(settings: Any) -> Any:
-    """Expands ~ in paths, which a shell leaves as it is in --out=~/here."""
+    """Expands ~ in paths, which a shell leaves as it is in --out=~/here, and refuses buckets where they cannot be used.
+
+    The settings' `in_buckets` names the fields that may be in one. These stay of the type Path, and go through `place`.
+    """
+
+    def checked(path: Path, name: str) -> Path:
+        if name in getattr(settings, "in_buckets", ()):
+            return Path(str(place(path)))
+        return on_disk(path, f"--{name.replace('_', '-')}")
+
     changed: dict[str, Any] = {}
     for field in dataclasses.fields(settings):
         value = getattr(settings, field.name)
         if isinstance(value, Path):
-            changed[field.name] = Path(expand(str(value)))
+            changed[field.name] = checked(value, field.name)
         elif isinstance(value, tuple) and any(isinstance(item, Path) for item in value):
-            changed[field.name] = tuple(Path(expand(str(item))) for item in value)
+            changed[field.name] = tuple(checked(item, field.name) for item in value)
     return dataclasses.replace(settings, **changed)

@@ -15,10 +15,13 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from scape_gasloc._files import expand
+from scape_gasloc._files import on_disk
 from scape_gasloc._here import here
+from scape_gasloc._old_names import elsewhere
 from scape_gasloc.commands._command import print_anywhere
 from scape_gasloc.report import compare, read_run
+
+__getattr__ = elsewhere(__name__)
 
 
 def console_table(rows: Sequence[tuple[str, ...]], title: str) -> Table:
@@ -48,8 +51,8 @@ def main(arguments: list[str] | None = None) -> int:
     )
     print_anywhere()
     options = parser.parse_args(arguments)
-    options.out = expand(options.out)
     try:
+        options.out = str(on_disk(options.out, "--out"))
         runs = [read_run(folder) for folder in options.runs]
         if not options.out.endswith(".png"):
             raise ValueError(
@@ -59,7 +62,7 @@ def main(arguments: list[str] | None = None) -> int:
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    Console().print(console_table(compare.table(runs), f"{len(runs)} runs"))
+    Console(markup=False, emoji=False).print(console_table(compare.table(runs), f"{len(runs)} runs"))
     print(f"picture: {picture}\npage: {page}")
     return 0
 

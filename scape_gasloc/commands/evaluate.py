@@ -23,7 +23,7 @@ import logging
 import tempfile
 import time
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import jax
 import tyro
@@ -31,7 +31,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from rich.console import Console
 from rich.table import Table
 
-from scape_gasloc._files import replace_atomically
+from scape_gasloc._files import place, replace_atomically
 from scape_gasloc._here import install
 from scape_gasloc.commands._command import run
 from scape_gasloc.evaluate import trained
@@ -49,6 +49,8 @@ METRICS = ("acc_norm", "acc", "exact_match", "em", "f1", "bits_per_byte", "word_
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
     """Models, and what to score them on."""
+
+    in_buckets: ClassVar[tuple[str, ...]] = ("models",)
 
     models: Annotated[tuple[Path, ...], tyro.conf.Positional]
     """Folders of runs or Hugging Face models."""
@@ -101,11 +103,11 @@ class Settings:
 def main(settings: Settings) -> dict[str, Any]:
     """Returns what is written to --out: the source of each model's parameters, and its scores by task."""
     settings.check()
-    mesh, results, console = make_mesh(jax.device_count()), {}, Console()
+    mesh, results, console = make_mesh(jax.device_count()), {}, Console(markup=False, emoji=False)
     replicated = NamedSharding(mesh, PartitionSpec())
     with tempfile.TemporaryDirectory() as folder_of_tasks:
         tasks = _Tasks(settings, Path(folder_of_tasks)) if settings.tasks else None
-        for folder in settings.models:
+        for folder in map(place, settings.models):
             began = time.perf_counter()
             model = trained.load(
                 folder,

@@ -12,12 +12,15 @@ holds config.json, generation_config.json, model.safetensors and the tokenizer's
 from __future__ import annotations
 
 import dataclasses
+import tempfile
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import tyro
 
 from scape_gasloc import models
+from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
+from scape_gasloc._files import Place, names_below, place
 from scape_gasloc.commands._command import run
 from scape_gasloc.data import _exported_tokenizer
 from scape_gasloc.evaluate import trained
@@ -28,10 +31,12 @@ from scape_gasloc.report.progress import amount
 class Settings:
     """The model, and the format to write."""
 
+    in_buckets: ClassVar[tuple[str, ...]] = ("run", "out")
+
     run: Annotated[Path, tyro.conf.Positional]
-    """Folder of the run."""
+    """Folder of the run, on a disk or in a bucket."""
     out: Path
-    """Folder for the model; files of a model that is already there are replaced."""
+    """Folder for the model, also in a bucket; files of a model that is already there are replaced."""
     worker: int | None = None
     """Take this worker's parameters from a run in rounds, counted from 0. The default is the mean of all workers."""
     dtype: Literal["float32", "bfloat16"] = "float32"
@@ -43,27 +48,50 @@ class Settings:
 def main(settings: Settings) -> None:
     if trained.is_hf(settings.run):
         raise ValueError(
-            f"a run's folder is needed, got {settings.run}, which is in Hugging Face format already."
+            f"a run's folder is needed, got {place(settings.run)}, which is in Hugging Face format already."
         )
     check_out(settings.out, "--out")
     model = trained.load(settings.run, worker=settings.worker, tokenizer=settings.tokenizer)
     write(model, settings.out, settings.dtype)
 
 
-def check_out(out: Path, flag: str) -> None:
+def check_out(out: Place, flag: str) -> None:
     """Raises ValueError unless a model may be written there."""
+    out = place(out)
     if (out / trained.CHECKPOINT_FOLDER).exists():
         raise ValueError(f"{flag} must not be a run's folder, got {out}. Name a new one.")
     if out.exists() and not out.is_dir():
         raise ValueError(f"{flag} must be a folder, got {out}, which is a file. Name another.")
 
 
-def write(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> None:
+def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"]) -> None:
     """Writes a model with its tokenizer, and says so."""
+    out = place(out)
+    size = _upload(model, out, dtype) if isinstance(out, BucketPath) else _save(model, out, dtype)
+    print(f"{model.told}: {models.num_params(model.config):,} parameters in {dtype}, {amount(size)} in {out}")
+
+
+def _save(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> int:
+    """Returns the bytes in the folder."""
     models.export_hf(model.config, model.params, out, dtype, end_of_text=model.tokenizer.end_of_text)
     _exported_tokenizer.save(model.tokenizer, out)
-    size = sum(path.stat().st_size for path in out.iterdir())
-    print(f"{model.told}: {models.num_params(model.config):,} parameters in {dtype}, {amount(size)} in {out}")
+    return sum(path.stat().st_size for path in out.iterdir())
+
+
+def _upload(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "bfloat16"]) -> int:
+    size = models.num_params(model.config) * (4 if dtype == "float32" else 2)
+    if out.scheme == "s3" and size > MAX_S3_BYTES:
+        raise ValueError(
+            f"the model has {amount(size)} in {dtype}, and one upload to S3 takes {amount(MAX_S3_BYTES)} at most. Export "
+            "into a folder on this machine, and copy that with `aws s3 sync`."
+        )
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        size = _save(model, folder, dtype)
+        # The weights come last, since they make the folder a model.
+        for file in sorted(names_below(folder), key=lambda file: file.endswith(".safetensors")):
+            (out / file).write_bytes((folder / file).read_bytes())
+    return size
 
 
 def command() -> None:

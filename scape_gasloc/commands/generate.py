@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Literal, TextIO
+from typing import Annotated, ClassVar, Literal, TextIO
 
 import tyro
 
@@ -36,8 +36,10 @@ _CODE, _PROSE = "def main(", "The "
 class Settings:
     """The model, and how to draw tokens from it."""
 
+    in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
+
     folder: Annotated[Path | None, tyro.conf.Positional] = None
-    """Folder of a run or a Hugging Face model; by default the newest run."""
+    """Folder of a run or a Hugging Face model, also s3://... or gs://...; by default the newest run."""
     prompt: str | None = None
     """Beginning of the text; "" starts a new document."""
     tokens: int = 200

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import jax
 import numpy as np
@@ -21,7 +21,8 @@ from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc import models
-from scape_gasloc._here import here
+from scape_gasloc._files import place
+from scape_gasloc._here import here, quoted
 from scape_gasloc.commands._command import run
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
@@ -31,13 +32,15 @@ from scape_gasloc.evaluate import trained
 class Settings:
     """The model to check."""
 
+    in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
+
     folder: Annotated[Path, tyro.conf.Positional]
     """Folder with config.json and .safetensors files."""
 
 
 def main(settings: Settings) -> None:
-    folder = settings.folder
-    config, params = models.import_hf(folder)
+    folder, files = place(settings.folder), trained.hf_here(settings.folder)
+    config, params = models.import_hf(files)
     broken = [
         jax.tree_util.keystr(path, simple=True, separator="/")
         for path, x in jax.tree_util.tree_leaves_with_path(params)
@@ -53,16 +56,14 @@ def main(settings: Settings) -> None:
         if name not in ("attention", "remat", "scan_unroll", "loss_chunk", "init_std"):
             table.add_row(name.replace("_", " "), str(value))
     try:
-        tokenizer = get_tokenizer(folder)
+        tokenizer = get_tokenizer(files)
         table.add_row("tokenizer", f"{tokenizer.name}, {tokenizer.vocab_size:,} ids")
     except (ValueError, OSError) as error:
         table.add_row("tokenizer", f"cannot be read: {error}")
-    console = Console()
+    console = Console(markup=False, emoji=False)
     console.print(table)
     console.print("Go on training it, on token files made with its tokenizer:")
-    train = (
-        f"python scripts/pretrain.py --config {_nearest(config)} {trained.FLAG} {folder} --data.source TOKENS"
-    )
+    train = f"python scripts/pretrain.py --config {_nearest(config)} {trained.FLAG} {quoted(folder)} --data.source TOKENS"
     console.print(f"    {here(train)}", soft_wrap=True, highlight=False)
 
 

@@ -15,7 +15,6 @@ everything that is needed to make the same files again.
 
 from __future__ import annotations
 
-import shlex
 import signal
 import time
 from types import FrameType
@@ -23,7 +22,7 @@ from types import FrameType
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
-from scape_gasloc._here import here
+from scape_gasloc._here import here, quoted
 from scape_gasloc.commands import _command
 from scape_gasloc.prepare import Settings, State, prepare, told
 from scape_gasloc.prepare._documents import TOO_LONG
@@ -118,7 +117,7 @@ def main(settings: Settings) -> int:
             )
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
-    source, size = shlex.quote(str(settings.out)), manifest["tokenizer"]["vocab_size"]
+    source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]
     train = f"python scripts/pretrain.py --config demo --data.source {source} --model.vocab_size {size}"
     console.print(here(train), soft_wrap=True, markup=False)
     return 0

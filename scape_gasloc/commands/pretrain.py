@@ -13,9 +13,10 @@ The last command starts from the parameters of another run, or of a Hugging Face
 configuration (--config) is a set of defaults. --config-file FILE.json (or .yaml) changes some of them, and every setting can
 be set by its dotted name on top; --config demo --help lists them all. Results go to a new folder in runs/: config.json,
 metrics.jsonl, tensorboard/, checkpoints/, summary.json, report.html. --resume [FOLDER] goes on with a run (without FOLDER:
-the newest) from its newest checkpoint, with its settings.
+the newest) from its newest checkpoint, with its settings. --run.folder, --resume and --data.source also take s3://BUCKET/NAME
+and gs://BUCKET/NAME.
 
-To train with several processes, start the same command once for each of them, in a working folder that all of them see: by
+To train with several processes, start the same command once for each of them, with a --run.folder that all of them see: by
 srun, mpirun or a local launcher, with the environment variables JAX_COORDINATOR_ADDRESS (host:port of process 0),
 JAX_NUM_PROCESSES and JAX_PROCESS_ID, or with --coordinator HOST:PORT --processes N --process I. Each process has an equal
 share of the workers; only process 0 prints and writes. If a process does not start within --start-timeout SECS (300), or
@@ -37,28 +38,29 @@ import os
 import sys
 import time
 import traceback
-from pathlib import Path
 
+import jax
 import tyro
 from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc import config as settings
-from scape_gasloc._files import expand
+from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands._command import print_anywhere, program
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
+from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._lost import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
-from scape_gasloc.distributed._processes import from_first, is_first, require_same
+from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
-from scape_gasloc.train import NOT_WRITTEN, Outcome, build, preflight, prepare_for, train
+from scape_gasloc.train import NOT_WRITTEN, Outcome, _instead, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
 from scape_gasloc.train._sharing import keep_heap_for
 
@@ -73,22 +75,34 @@ def main(arguments: list[str] | None = None) -> int:
     os.umask(os.umask(0) | 0o002)  # the files of a run must not be writable by everyone
     try:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
-        config, resumed = parse(rest)
+        try:
+            config, resumed = parse(rest)
+        except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
+            if os.environ.get("SCAPE_TRACEBACK"):
+                raise
+            _print_error(f"error: {error}")
+            call_off(flags, str(error), start_secs)
+            return 2
         keep_heap_for(config)  # before the threads that join the processes
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
-        if processes > 1 and sys.stdout is not None:
-            _keep_output_to_python()
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
+        if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
+            _keep_output_to_python()
         require_same_devices()
         if processes > 1:
             compile_once(PROGRAMS)
         else:
             keep_programs(PROGRAMS)
-        setup = build(config)
+        try:
+            setup = build(config)
+        except preflight.LacksMemoryOrData as error:
+            if resumed or processes > 1:
+                raise
+            raise ValueError(f"{error}\n{_instead.commands(config, rest)}".rstrip()) from None
         connect(setup, peers())
-        require_same("the token files", f"{setup.data.train.checksum} {setup.data.validation.checksum}")
+        preflight.require_same_tokens(config, setup.data)
         preflight.agree_on_kernels(config)
-        folder = resumed or Path(from_first(lambda: str(runs.new_folder(config))))
+        folder = resumed or place(from_first(lambda: str(runs.new_folder(config))))
         outcome = train(setup, folder, resume=resumed is not None)
     except (ValueError, OSError) as error:
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
@@ -104,7 +118,7 @@ def main(arguments: list[str] | None = None) -> int:
     return outcome.exit_code
 
 
-def parse(arguments: list[str]) -> tuple[settings.Config, Path | None]:
+def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     """Returns the settings, and the folder of the run to resume."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
@@ -115,7 +129,7 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Path | None]:
     if options.resume is not None:
         if options.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
-        folder = runs.latest() if options.resume == _NEWEST else Path(expand(options.resume))
+        folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
         base = runs.load_config(folder)
     else:
         base = settings.preset(options.config or "demo")
@@ -142,11 +156,14 @@ def _with_models_shape(base: settings.Config, arguments: list[str]) -> settings.
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument(FLAG, default=base.checkpoint.parameters_from, dest="source")
     source = first.parse_known_args(arguments)[0].source
-    return start_from(Path(expand(source)), base) if source and is_hf(expand(source)) else base
+    return start_from(place(source), base) if source and is_hf(source) else base
 
 
 def _keep_output_to_python() -> None:
-    """Discards what is printed below Python: for each group of devices gloo prints a line, often inside another one."""
+    """Discards what is printed below Python: for each group of devices gloo prints a line, often inside another one.
+
+    Only for CPUs: on GPUs, NCCL writes its warnings there.
+    """
     sys.stdout.flush()
     python_output = os.dup(sys.stdout.fileno())
     with open(os.devnull, "w") as nowhere:
@@ -162,7 +179,7 @@ def show_summary(outcome: Outcome, console: Console) -> None:
     for row in summary_rows(outcome.summary):
         table.add_row(*row)
     console.print(table)
-    console.print(f"report: {outcome.folder / REPORT_FILE}", soft_wrap=True, highlight=False)
+    console.print(f"report: {outcome.folder / REPORT_FILE}", soft_wrap=True, highlight=False, markup=False)
 
 
 def _print_error(text: str) -> None:

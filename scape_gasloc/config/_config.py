@@ -14,7 +14,7 @@ import json
 from pathlib import Path
 
 from scape_gasloc import models
-from scape_gasloc._files import replace_atomically
+from scape_gasloc._files import Place, replace_atomically
 from scape_gasloc.config._fields import Settings, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
@@ -161,7 +161,7 @@ class Config(Settings):
             file.write((json.dumps(to_dict(self), indent=2) + "\n").encode())
 
     @classmethod
-    def load(cls, path: str | Path) -> Config:
+    def load(cls, path: str | Place) -> Config:
         return update(cls(), read_values(path))
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from scape_gasloc._files import ABOUT, expand
+from scape_gasloc._files import ABOUT, Place, place
 
 _YAML, _JSON = (".yaml", ".yml"), (".json", ".jsonc", ".json5")
 _INDENT = re.compile(r"^[ \t]+(?=[^\s#])", re.MULTILINE)
@@ -20,12 +20,12 @@ _OUTSIDE_COMMENTS = re.compile(rf"^(?:(?!#|//).)*{_INVALID}", re.MULTILINE)
 _NO_BREAK = re.compile(r"^[ \u00a0]+|:\u00a0+", re.MULTILINE)  # spaces of web pages and word processors
 
 
-def read_values(path: str | Path) -> dict[str, Any]:
+def read_values(path: str | Place) -> dict[str, Any]:
     """The settings in a .json, .yaml or .yml file."""
-    path = Path(expand(str(path)))
+    path = place(path)
     if not path.is_file():
         raise ValueError(f"no settings file at {path}. Give --config-file a .json or .yaml file that exists.")
-    kind = path.suffix.lower()
+    kind = Path(path.name).suffix.lower()
     if kind not in (*_YAML, *_JSON):
         raise ValueError(f"a settings file must end in .json, .yaml or .yml, got {path}. Rename it.")
     data = path.read_bytes()
@@ -44,8 +44,8 @@ def read_values(path: str | Path) -> dict[str, Any]:
         )
     values.pop(ABOUT, None)
     if _INVALID in text and _INVALID in str(values):  # harmless in a comment
-        place = _OUTSIDE_COMMENTS.search(text)
-        line = text.count("\n", 0, place.end() if place else 0) + 1
+        found = _OUTSIDE_COMMENTS.search(text)
+        line = text.count("\n", 0, found.end() if found else 0) + 1
         raise ValueError(f"{path} must be in UTF-8, got other letters in line {line}. Save it as that.")
     return values
 

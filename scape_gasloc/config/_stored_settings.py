@@ -6,9 +6,9 @@ What such a run did is not always what new runs do by default.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
+from scape_gasloc._files import Place
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted, update
 from scape_gasloc.config._settings_file import read_values
@@ -27,7 +27,7 @@ def completed(stored: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def read(path: Path) -> Config:
+def read(path: Place) -> Config:
     """Reads a run's config.json."""
     stored = read_values(path)
     config = update(update(Config(), _BEFORE), stored)

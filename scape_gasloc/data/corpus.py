@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from scape_gasloc._files import replace_atomically
+from scape_gasloc.data._downloads import default_cache_folder
 from scape_gasloc.data.token_file import TokenFile, open_tokens, write_tokens
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
 
@@ -137,12 +138,6 @@ def encode_documents(documents: Iterable[str], tokenizer: Tokenizer) -> Iterator
     for text in documents:
         ids = tokenizer.encode(text)
         yield np.append(ids, np.asarray([tokenizer.end_of_text], ids.dtype))
-
-
-def default_cache_folder() -> pathlib.Path:
-    """Returns `$XDG_CACHE_HOME/scape-gasloc` where that is set, else `./data`."""
-    base = os.environ.get("XDG_CACHE_HOME")
-    return pathlib.Path(base, "scape-gasloc") if base else pathlib.Path("data")
 
 
 def prepare_stdlib(

@@ -220,9 +220,24 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
     return TokenFile(path, header, tokens)
 
 
+def bytes_of_file(block: bytes, path: str) -> int:
+    """The size of the token file that begins with this header. Raises ValueError if it is none."""
+    header = _unpack(block, path)
+    return TOKENS_OFFSET + header.count * header.dtype.itemsize
+
+
 def _read_header(path: pathlib.Path) -> TokenHeader:
     with open(path, "rb") as file:
         block = file.read(TOKENS_OFFSET)
+    header, expected, size = _unpack(block, str(path)), bytes_of_file(block, str(path)), path.stat().st_size
+    if size != expected:
+        raise ValueError(
+            f"{path} must have {expected} bytes for its {header.count} tokens, got {size}. Write the file again."
+        )
+    return header
+
+
+def _unpack(block: bytes, path: str) -> TokenHeader:
     if block[: len(_MAGIC)] != _MAGIC:
         raise ValueError(
             f"a token file must start with {_MAGIC!r}, got {block[: len(_MAGIC)]!r} in {path}, which is another kind of "
@@ -231,10 +246,9 @@ def _read_header(path: pathlib.Path) -> TokenHeader:
             )
         )
     again = "Write the file again."
-    size = path.stat().st_size
     if len(block) < TOKENS_OFFSET:
         raise ValueError(
-            f"a token file has {TOKENS_OFFSET} bytes of header, got {size} bytes in {path}. {again}"
+            f"a token file has {TOKENS_OFFSET} bytes of header, got {len(block)} bytes in {path}. {again}"
         )
     body, (crc,) = block[: -_CRC.size], _CRC.unpack(block[-_CRC.size :])
     _, version, item_bytes, vocab_size, count, digest, name = _HEADER.unpack_from(body)
@@ -252,9 +266,6 @@ def _read_header(path: pathlib.Path) -> TokenHeader:
             f"{item_bytes} bytes for {vocab_size} ids in {path}. {again}"
         )
     dtype = np.dtype(f"<u{item_bytes}")
-    expected = TOKENS_OFFSET + count * item_bytes
-    if size != expected:
-        raise ValueError(f"{path} must have {expected} bytes for its {count} tokens, got {size}. {again}")
     return TokenHeader(name.rstrip(b"\0").decode(errors="replace"), vocab_size, count, dtype, digest.hex())
 
 

@@ -13,9 +13,11 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from scape_gasloc._files import expand
+from scape_gasloc._buckets import BucketPath
+from scape_gasloc._files import expand, place
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data._byte_level import byte_characters
+from scape_gasloc.data._downloads import copy_of, is_of_tokenizer, tokens_here
 from scape_gasloc.data._fast_tokenizer import CONFIG, FILE, config_of, replace_surrogates
 from scape_gasloc.data.token_file import one_sequence, open_tokens
 
@@ -130,12 +132,18 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         "byte";
         "gpt2", or OWNER/NAME for another tokenizer on the hub;
         a tokenizer.json, or a folder with one or with GPT-2's vocab.json and merges.txt;
-        a folder that scripts/prepare_data.py made, or a run's folder, for the tokenizer that was used there.
+        a folder that scripts/prepare_data.py made, or a run's folder, for the tokenizer that was used there;
+        such a folder in a bucket.
     """
     spec = expand(os.fspath(spec))
     if spec == "byte":
         return ByteTokenizer()
-    path = pathlib.Path(spec)
+    path = place(spec)
+    if isinstance(path, BucketPath):
+        kept = path / KEPT_FOLDER
+        if not (kept / FILE).is_file() and not path.is_dir():
+            raise ValueError(f"there is no tokenizer in {path}, which is empty. Name a folder with a {FILE}.")
+        path = copy_of(kept if (kept / FILE).is_file() else path, is_of_tokenizer)
     if (path / "manifest.json").is_file():
         return _prepared(path)
     if (path / KEPT_FOLDER / "tokenizer.json").is_file() and not (path / "tokenizer.json").exists():
@@ -152,7 +160,7 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
 
 def tokenizer_of(source: str | os.PathLike[str]) -> Tokenizer:
     """Returns the tokenizer that made the tokens of a source: a folder of token files, or "stdlib"."""
-    folder = pathlib.Path(source)
+    folder = pathlib.Path(tokens_here(os.fspath(source)))
     if source == "stdlib":
         return ByteTokenizer()
     if (folder / "manifest.json").is_file():

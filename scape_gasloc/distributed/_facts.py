@@ -12,6 +12,9 @@ from pathlib import Path
 
 import jax
 
+CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
+# Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
+_OF_A_HOST = ("data.source", "data.cache")
 _PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels")
 _VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", "optax", "numpy")
 _GPUS = Path("/proc/driver/nvidia/gpus")
@@ -21,7 +24,7 @@ _MAX_CHARACTERS = 100  # of a value in a message
 
 def facts_of(settings: Mapping[str, object]) -> dict[str, str]:
     """What this process has, by name. Does not start JAX's devices, which must come after the meeting."""
-    facts = {name: str(value) for name, value in settings.items()}
+    facts = {name: str(value) for name, value in settings.items() if name not in _OF_A_HOST}
     on_cpu = "cpu" in (jax.config.jax_platforms, facts.get("mesh.platform"))
     command = getattr(sys.modules["__main__"], "__file__", None)
     if command:
@@ -34,7 +37,8 @@ def facts_of(settings: Mapping[str, object]) -> dict[str, str]:
             facts[f"code of {package}"] = _digest(
                 folder, sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
             )
-    facts["Python"] = platform.python_version()
+    facts["Python"] = ".".join(platform.python_version_tuple()[:2])
+    facts["kind of processor"] = platform.machine()
     for name in _VERSIONS:
         try:
             facts[name] = importlib.metadata.version(name)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import contextlib
 import os
 import signal
 import sys
@@ -19,14 +20,17 @@ from collections.abc import Mapping
 import jax
 
 from scape_gasloc.distributed._aborts import wait_before_aborts
-from scape_gasloc.distributed._facts import facts_of
+from scape_gasloc.distributed._address import exchange_by
+from scape_gasloc.distributed._facts import CANNOT_START, facts_of
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
 from scape_gasloc.distributed._lost import Missing
 from scape_gasloc.distributed._peers import Peers
+from scape_gasloc.distributed._processor import use_common_instructions
 from scape_gasloc.distributed._rendezvous import meet
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 START_TIMEOUT_SECS = 300.0
+_CALL_OFF_SECS = 20.0
 _peers: Peers | None = None
 
 
@@ -74,7 +78,17 @@ def join(
     wait_before_aborts(_peers)
     _initialize(group, timeout_secs)
     atexit.register(_leave)  # runs before JAX's own, which waits for the others
+    exchange_by(links.values())
+    use_common_instructions()
     return group.count
+
+
+def call_off(flags: Flags, problem: str, timeout_secs: float) -> None:
+    """In place of `join`, tells the other processes why this one cannot start, so that they do not wait for it."""
+    with contextlib.suppress(ValueError):  # which all processes that are there get
+        group = describe(os.environ, flags)
+        if group.coordinator is not None:
+            meet(group, {CANNOT_START: problem}, min(timeout_secs, _CALL_OFF_SECS))
 
 
 def _leave() -> None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from scape_gasloc.distributed._facts import differences, numbered, shortened
+from scape_gasloc.distributed._facts import CANNOT_START, differences, numbered, shortened
 from scape_gasloc.distributed._group import Group
 from scape_gasloc.distributed._lost import Missing
 
@@ -191,6 +191,9 @@ class _First:
         self._index_of.pop(link, None)
 
     def _differences(self) -> str | None:
+        for index, hello in sorted(self.present.items()):
+            if CANNOT_START in hello["facts"]:
+                return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
         found = differences({index: hello["facts"] for index, hello in self.present.items()})
         return found and (
             f"all processes must run the same, got differences:\n{found}\n"

@@ -3,16 +3,30 @@
 JAX can do both (`jax_compilation_cache_dir`, `jax_share_binary_between_hosts`). But its key to a program contains a
 fingerprint of the devices, and that of a CPU device contains the number of its process (JAX 0.10 and 0.12). So every process
 but the first missed the cache, which only the first one fills, and waited for a program that was shared under another key.
-Four processes on two cores took 100 s to compile SCAPE's two programs.
+Four processes on two cores took 100 s to compile SCAPE's two programs. JAX also shares only what it has just compiled: a
+process that does not see the first one's cache would wait in vain for a program from there.
 """
 
+import functools
+import inspect
+import os
 import pathlib
+from typing import Any
 
 import jax
-from jax._src import cache_key  # there is no public way to a key
+from jax._src import (  # there is no public way to a key, or to what is shared
+    cache_key,
+    compilation_cache,
+    compiler,
+)
+from jax._src.distributed import global_state
+
+from scape_gasloc.distributed import _processor
+from scape_gasloc.distributed._texts import of_all
 
 PROGRAMS = "runs/.compiled"  # where scripts keep them
 _SHARE_SECS = 300
+_OF_ONE_PROCESS = ("JAX_PROCESS_ID", "JAX_LOCAL_DEVICE_IDS", "JAX_COORDINATOR_ADDRESS")
 
 
 def keep_programs(folder: str | pathlib.Path) -> None:
@@ -29,16 +43,61 @@ def keep_programs(folder: str | pathlib.Path) -> None:
 def compile_once(folder: str | pathlib.Path) -> None:
     """Makes this process compile as described above if its backend is the CPU. Every process must call it.
 
+    Where hosts differ in their processors or in what they tell JAX and XLA, each process compiles for itself.
+
     Args:
-      folder: of compiled programs, which all processes can read. JAX_COMPILATION_CACHE_DIR overrides it. It may be kept: the
-        key contains the version of JAX, the program and its compiler options. JAX warns if another type of processor
-        compiled a program.
+      folder: of compiled programs. JAX_COMPILATION_CACHE_DIR overrides it. It may be kept, and need not be shared: the key
+        contains the version of JAX, the program, its compiler options and the type of processor.
     """
     if jax.default_backend() != "cpu":
         return
-    # A key by the kind of the devices alone, as JAX itself makes it for a backend without a fingerprint.
-    setattr(cache_key, "_hash_accelerator_config", cache_key._hash_devices)  # noqa: B010
+    setattr(cache_key, "_hash_accelerator_config", _hash_processor)  # noqa: B010
     keep_programs(folder)
+    if len(set(of_all("compiler", _what_shapes_keys()))) > 1:
+        return
+    if jax.process_index() == 0 and jax.process_count() > 1:
+        _share_what_is_cached()
     jax.config.update("jax_share_binary_between_hosts", True)
-    # In case the processes have different programs, or another run fills the folder at the same moment.
+    # In case the processes have different programs.
     jax.config.update("jax_share_binary_between_hosts_timeout_ms", _SHARE_SECS * 1000)
+
+
+def _hash_processor(digest: Any, devices: Any) -> None:
+    cache_key._hash_devices(digest, devices)
+    digest.update(_processor.fingerprint().encode())
+
+
+def _what_shapes_keys() -> str:
+    variables = {
+        name: value.split()
+        for name, value in sorted(os.environ.items())
+        if name.startswith(("JAX_", "XLA_FLAGS")) and name not in _OF_ONE_PROCESS
+    }
+    # The compression depends on the packages that are installed.
+    return repr((_processor.fingerprint(), variables, compilation_cache.compress_executable(b"")))
+
+
+@functools.cache
+def _share_what_is_cached() -> None:
+    read = compiler._cache_read
+
+    def read_and_share(*arguments: Any, **named: Any) -> Any:
+        program, secs = read(*arguments, **named)
+        given = inspect.signature(read).bind(*arguments, **named).arguments
+        if program is not None and not given["executable_devices"].is_fully_addressable:
+            # From the file, since a program that was loaded loses its kernels when it is serialized again.
+            cache, key, client = (
+                compilation_cache._get_cache(given["backend"]),
+                given["cache_key"],
+                global_state.client,
+            )
+            kept = cache and cache.get(key)
+            if not kept or client is None:
+                return None, None
+            data, _ = compilation_cache.extract_executable_and_time(
+                compilation_cache.decompress_executable(kept)
+            )
+            client.key_value_set_bytes(key, compilation_cache.compress_executable(data), allow_overwrite=True)
+        return program, secs
+
+    setattr(compiler, "_cache_read", read_and_share)  # noqa: B010

@@ -15,16 +15,20 @@ import jax
 import numpy as np
 
 from scape_gasloc import models
-from scape_gasloc._files import expand
+from scape_gasloc._buckets import BucketPath
+from scape_gasloc._files import Place, place
+from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import CHECKPOINT_FOLDER, Checkpoints, runs
 from scape_gasloc.checkpoint._run_tokenizer import of_run
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._model_section import section_for
+from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
 from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
 from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
 
 FLAG = "--checkpoint.parameters_from"
 """The option of scripts/pretrain.py that also takes the folder of a Hugging Face model."""
+__getattr__ = elsewhere(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,13 +44,24 @@ class Trained:
     """The tokens that the model's tokenizer puts before a prompt."""
 
 
-def is_hf(folder: str | Path) -> bool:
+def is_hf(folder: str | Place) -> bool:
     """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no safetensors."""
-    return any(Path(folder).glob("*.safetensors"))
+    folder = place(folder)
+    if isinstance(folder, BucketPath):
+        return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
+    return any(folder.glob("*.safetensors"))
+
+
+def hf_here(folder: str | Place) -> Path:
+    """The folder of a model in Hugging Face format, or if it is in a bucket that of its copy on this machine."""
+    folder = place(folder)
+    if isinstance(folder, BucketPath):
+        return copy_of(folder, lambda name: name.endswith(".safetensors") or is_of_tokenizer(name))
+    return folder
 
 
 def load(
-    folder: str | Path,
+    folder: str | Place,
     *,
     worker: int | None = None,
     tokenizer: str = "",
@@ -57,23 +72,24 @@ def load(
     """Loads the model in a folder. For a run, its parameters come from the newest complete checkpoint.
 
     Args:
-      folder: the folder of a run or of a Hugging Face model.
+      folder: the folder of a run or of a Hugging Face model, on a disk or in a bucket.
       worker: the worker whose parameters are taken from a run in rounds. By default, the mean of all workers.
       tokenizer: an argument of `get_tokenizer`. By default, the model's tokenizer.
       dtype: the dtype of the computation. By default, that of the training.
       sharding: the sharding of every parameter. By default, all are on one device.
       note: is called with a message about each damaged checkpoint.
     """
-    folder, beginning = Path(expand(str(folder))), ()
+    folder, beginning = place(folder), ()
     sharding = sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
     if is_hf(folder):
         if worker is not None:
             raise ValueError(
                 f"a worker can be taken from a run in rounds only, got {worker} for {folder}. Leave it out."
             )
+        origin, folder = str(folder), hf_here(folder)
         config, params = models.import_hf(folder)
         params = jax.device_put(params, sharding)
-        text_tokenizer, origin = get_tokenizer(tokenizer or folder), str(folder)
+        text_tokenizer = get_tokenizer(tokenizer or folder)
         beginning = _beginning(folder, text_tokenizer)
     else:
         run = run_config(folder)
@@ -87,7 +103,7 @@ def load(
             models.abstract_params(config),
         )
         with Checkpoints(folder) as checkpoints:
-            step = checkpoints.newest_whole(note)
+            step = checkpoints.newest_whole(note, parameters_only=True)
             params, origin = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
         raise ValueError(
@@ -109,13 +125,16 @@ def _beginning(folder: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
     return added if expected in added else ()
 
 
-def run_config(folder: Path) -> Config:
+def run_config(folder: Place) -> Config:
     """Returns the settings of a run that has checkpoints."""
     if not folder.is_dir():
         raise ValueError(
             f"a model's folder is needed, got {folder}, which is not a folder. Name a run such as runs/demo-1."
         )
-    if not (folder / CHECKPOINT_FOLDER).is_dir():
+    is_run = (
+        isinstance(folder, BucketPath) and (folder / "config.json").is_file()
+    )  # a bucket has no empty folders
+    if not is_run and not (folder / CHECKPOINT_FOLDER).is_dir():
         raise ValueError(
             f"a model's folder must hold checkpoints/ (a run) or *.safetensors (Hugging Face), got {folder} without either. "
             "Name one that does."
@@ -123,9 +142,9 @@ def run_config(folder: Path) -> Config:
     return runs.load_config(folder)
 
 
-def start_from(folder: Path, config: Config) -> Config:
+def start_from(folder: Place, config: Config) -> Config:
     """Returns the settings of a run that starts from the Hugging Face model in `folder`, and so has its shape."""
-    model = models.read_hf_config(folder)
+    model = models.read_hf_config(hf_here(folder))
     changes = {
         "model": section_for(model, near=config.model.preset),
         "data.length": min(config.data.length, model.max_length),
@@ -135,11 +154,12 @@ def start_from(folder: Path, config: Config) -> Config:
 
 
 def start_params(
-    folder: Path, model: models.Config, tokenizer_name: str, sharding: jax.sharding.Sharding
+    folder: Place, model: models.Config, tokenizer_name: str, sharding: jax.sharding.Sharding
 ) -> Any:
     """Returns the parameters of the Hugging Face model in `folder`, for a run of `model` on tokens of that tokenizer."""
+    files = hf_here(folder)
     try:
-        name = get_tokenizer(folder).name
+        name = get_tokenizer(files).name
     except (ValueError, OSError):  # Without its tokenizer, only the size of the vocabulary can be compared.
         name = tokenizer_name
     if name != tokenizer_name:
@@ -147,6 +167,6 @@ def start_params(
             f"the tokens must be those the model in {folder} was trained on, got tokenizer {tokenizer_name!r} in the data "
             f"and {name!r} in the model's folder. Prepare the data with the model's tokenizer."
         )
-    _, params = models.import_hf(folder)
+    _, params = models.import_hf(files)
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return jax.device_put(jax.tree.map(np.asarray, params), sharding)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from scape_gasloc._files import ABOUT, expand
+from scape_gasloc._files import ABOUT, Place, on_disk, place
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report.progress import amount, duration, lost, quantity, spread
@@ -44,7 +44,7 @@ vertical-align: top } td.number { text-align: right; font-variant-numeric: tabul
 class RunResults:
     """The results in a run's folder."""
 
-    folder: Path
+    folder: Place
     config: dict[str, Any]
     records: list[dict[str, Any]]
     summary: dict[str, Any]
@@ -62,9 +62,9 @@ class RunResults:
         return self.folder.name if details in self.folder.name else f"{self.folder.name} ({details})"
 
 
-def read_run(folder: str | Path) -> RunResults:
+def read_run(folder: str | Place) -> RunResults:
     """Reads a run's folder. The summary of an unfinished run is empty."""
-    folder = Path(expand(str(folder)))
+    folder = place(folder)
     config = folder / CONFIG_FILE
     if not config.is_file():
         raise ValueError(
@@ -81,6 +81,7 @@ def read_run(folder: str | Path) -> RunResults:
 
 def write_report(folder: str | Path) -> Path:
     """Writes FOLDER/report.html and returns its path."""
+    folder = on_disk(folder, "a run whose report is made again")
     run = read_run(folder)
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
@@ -89,7 +90,7 @@ def write_report(folder: str | Path) -> Path:
         f"<h2>Made by</h2>{_table([(key, _text(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(json.dumps(settings, indent=1))}</pre>"
     )
-    path = run.folder / REPORT_FILE
+    path = folder / REPORT_FILE
     write_page(path, html_page(run.label, _STYLE, body))
     return path
 

@@ -12,7 +12,10 @@ from rich.console import Console
 def console_on(file: TextIO | None = None, **options: Any) -> Console:
     """A console on `file` or the standard output, which writes plain lines to a launcher's pseudo-terminal."""
     return Console(
-        file=file, force_terminal=False if _is_of_launcher(file or sys.stdout) else None, **options
+        emoji=False,  # a path may hold :smile:
+        file=file,
+        force_terminal=False if _is_of_launcher(file or sys.stdout) else None,
+        **options,
     )
 
 

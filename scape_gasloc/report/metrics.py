@@ -15,6 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from scape_gasloc._files import Place, place
 from scape_gasloc.report.trackers import TensorBoard, Tracker
 
 METRICS_FILE = "metrics.jsonl"
@@ -88,9 +89,9 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def read(folder: str | Path) -> list[dict[str, Any]]:
+def read(folder: str | Place) -> list[dict[str, Any]]:
     """All records of a run, in order."""
-    path = Path(folder) / METRICS_FILE
+    path = place(folder) / METRICS_FILE
     return [record for record, _ in _records(path)] if path.is_file() else []
 
 
@@ -114,7 +115,7 @@ def truncate_after(path: Path, step: int) -> None:
             file.truncate(end)
 
 
-def _records(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
+def _records(path: Place) -> Iterator[tuple[dict[str, Any], int]]:
     """Yields (record, offset of the end of its line). Stops before an incomplete last line."""
     offset = 0
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):

@@ -39,7 +39,7 @@ class Loop:
         if self._member is not None:
             self._member.on_wait = run.watchdog.waiting
         self._guard = Guard(run.setup.mesh)
-        self._report = LiveReport(run.folder) if is_first() else None
+        self._report = LiveReport(run.held.files) if is_first() else None
         self._log = RunLog(
             writer,
             run.progress,

@@ -198,6 +198,21 @@ def memory_problem(config: Config) -> str | None:
     return "\n    ".join(lines)
 
 
+def fits_with_checkpoint(config: Config) -> bool:
+    """Whether the run fits with room to spare, on a CPU beside the copy of its state that a checkpoint is written from."""
+    on_cpu = jax.default_backend() == "cpu"
+    available = available_bytes() if on_cpu else device_bytes()
+    try:
+        devices = devices_here(config)
+    except ValueError:  # its workers cannot be dealt over these devices
+        return False
+    one = estimate_memory(config, devices=config.mesh.devices)
+    copy = (
+        config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes) if on_cpu else 0
+    )
+    return available is None or _needed_bytes(config, devices) + copy <= _TRUSTED * available
+
+
 def _needed_bytes(config: Config, devices: int) -> int:
     """Bytes for one device, or on a CPU for all workers of this process, which share the machine's memory."""
     devices = min(devices, config.mesh.devices)

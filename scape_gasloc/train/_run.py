@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from pathlib import Path
 from typing import Any, TextIO
 
+from scape_gasloc._files import Place
+from scape_gasloc.checkpoint._holding import Held
 from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._stop import CommonStop
@@ -22,7 +23,8 @@ class Run:
     """What stays the same when a run goes back to a checkpoint and tries again."""
 
     setup: Setup
-    folder: Path
+    folder: Place
+    held: Held
     progress: Progress
     stop: CommonStop
     watchdog: Watchdog
@@ -33,7 +35,9 @@ class Run:
         self.progress.note(text)
 
 
-def begin_run(setup: Setup, folder: Path, out: TextIO | None, stack: contextlib.ExitStack) -> Run:
+def begin_run(
+    setup: Setup, folder: Place, held: Held, out: TextIO | None, stack: contextlib.ExitStack
+) -> Run:
     """Starts the progress display, the watchdog, and the handling of signals to any process, until `stack` closes."""
     config, unit, others = setup.config, setup.unit, peers()
     progress = stack.enter_context(Progress(config.run.steps, file=out))
@@ -63,7 +67,7 @@ def begin_run(setup: Setup, folder: Path, out: TextIO | None, stack: contextlib.
     hang = Hang(others, lambda: stop.passed)
     watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)
-    return Run(setup, folder, progress, stop, watchdog)
+    return Run(setup, folder, held, progress, stop, watchdog)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +79,7 @@ class Outcome:
       failure: an error message.
     """
 
-    folder: Path
+    folder: Place
     step: int
     summary: dict[str, Any] | None
     exit_code: int

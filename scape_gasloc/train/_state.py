@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import jax
 
 from scape_gasloc import models
+from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
@@ -68,7 +68,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
     params = models.init_params(setup.model, config.run.seed, setup.param_shardings)
     source = ""
     if config.checkpoint.parameters_from:
-        params, source = _params_from(Path(config.checkpoint.parameters_from), setup, params)
+        params, source = _params_from(place(config.checkpoint.parameters_from), setup, params)
     totals = {"bytes_sent": 0.0, "dense_bytes": 0.0, "secs": 0.0, "rollbacks": 0.0}
     return State(0, *method.begin(params), loader, totals, source, method=method)
 
@@ -98,14 +98,14 @@ def _make_loader(setup: Setup) -> BatchLoader:
     )
 
 
-def _params_from(folder: Path, setup: Setup, like: Any) -> tuple[Any, str]:
+def _params_from(folder: Place, setup: Setup, like: Any) -> tuple[Any, str]:
     """The parameters of a run or of a Hugging Face model, shaped and placed as `like`, and a description of their source."""
     if trained.is_hf(folder):
         tokenizer = setup.data.train.tokenizer_name
         return trained.start_params(folder, setup.model, tokenizer, setup.param_shardings), str(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
     with Checkpoints(folder) as checkpoints:
-        step = checkpoints.newest_whole(print)
+        step = checkpoints.newest_whole(print, parameters_only=True)
         params = checkpoints.restore_params(like, setup.config, step)
         return params, checkpoints.told_params(setup.config, step)
 

@@ -9,6 +9,7 @@ Measurements stay on the device until a step is long done (_log.py), so that no 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import os
 import time
@@ -17,8 +18,9 @@ from pathlib import Path
 from typing import TextIO
 
 from scape_gasloc import report
-from scape_gasloc._files import replace_atomically
+from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
+from scape_gasloc.checkpoint._sight import require_shared
 from scape_gasloc.checkpoint._writer import NotWritten, not_written
 from scape_gasloc.config import dotted
 from scape_gasloc.distributed._processes import from_first, is_first
@@ -35,51 +37,59 @@ from scape_gasloc.train.summary import summarise
 NOT_WRITTEN = 74  # exit code: EX_IOERR of sysexits.h
 
 
-def train(setup: Setup, folder: Path, *, resume: bool = False, out: TextIO | None = None) -> Outcome:
+def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | None = None) -> Outcome:
     """Takes the remaining steps, and leaves metrics, checkpoints, summary.json and report.html in `folder`.
 
     The first Ctrl-C or SIGTERM ends the run after the current step or round, with a checkpoint. The second one ends the
     process at once, and so does the first until one step is done, since nothing is lost by that. Several processes that
-    train together all call this function with the same shared folder: the first process writes and prints, and a signal to
-    any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the folder cannot be
-    written, the run ends with exit code 74 and keeps the checkpoints that are whole. A run in which nothing was finite ends
-    with exit code 1.
+    train together all call this function with the same folder, shared or in a bucket: the first process writes and prints,
+    and a signal to any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the
+    folder cannot be written, the run ends with exit code 74 and keeps the checkpoints that are whole. A run in which nothing
+    was finite ends with exit code 1.
 
     After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead goes
     back to the last checkpoint before them, and on with the data after them.
     """
-    config = setup.config
+    folder = place(folder)
     with contextlib.ExitStack() as stack:
         if not is_first():
             out = stack.enter_context(open(os.devnull, "w"))
         try:
-            stack.enter_context(runs.held(folder))
+            held = stack.enter_context(runs.held(folder))
+            require_shared(folder, lambda: None if resume else runs.discard(folder))
         except OSError as error:
-            return _unwritable(folder, finished(folder), error)
-        run = begin_run(setup, folder, out, stack)
-        try:
-            result = _attempt(run, resume)
-            while isinstance(result, Trouble):
-                result = _attempt(run, True, back=result)
-        except NotWritten as error:
-            return _unwritable(folder, (), error)
-    if isinstance(result, Outcome):
-        if is_first():
-            _live_report.write(folder)
-        return result
+            return _unwritable(folder, finished(folder) if isinstance(folder, Path) else (), error)
+        with contextlib.ExitStack() as training:
+            run = begin_run(setup, folder, held, out, training)
+            try:
+                result = _attempt(run, resume)
+                while isinstance(result, Trouble):
+                    result = _attempt(run, True, back=result)
+            except NotWritten as error:
+                return _unwritable(folder, (), error)
+        return _conclude(run, result)
+
+
+def _conclude(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
+    """Writes the report, and the summary if all steps were taken."""
+    files = run.held.files
+    outcome = result if isinstance(result, Outcome) else Outcome(run.folder, result[0].step, None, 0)
     if not is_first():
-        return Outcome(folder, config.run.steps, None, 0)
+        return outcome
     try:
-        summary = summarise(setup, *result, metrics.read(folder))
-        with replace_atomically(folder / report.SUMMARY_FILE) as file:
-            file.write((json.dumps(summary, indent=2) + "\n").encode())
-        report.write_report(folder)
+        if isinstance(result, Outcome):
+            _live_report.write(files)
+        else:
+            outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
+            write_whole(files / report.SUMMARY_FILE, (json.dumps(outcome.summary, indent=2) + "\n").encode())
+            report.write_report(files)
+        run.held.publish()
     except OSError as error:
-        return _unwritable(folder, [config.run.steps], error)
-    return Outcome(folder, config.run.steps, summary, 0)
+        return _unwritable(run.folder, [outcome.step], error)
+    return outcome
 
 
-def _unwritable(folder: Path, steps: Sequence[int], error: OSError) -> Outcome:
+def _unwritable(folder: Place, steps: Sequence[int], error: OSError) -> Outcome:
     return Outcome(folder, 0, None, NOT_WRITTEN, str(not_written(folder, steps, error)))
 
 
@@ -88,10 +98,10 @@ def _attempt(
 ) -> Outcome | Trouble | tuple[State, Evaluation]:
     """Trains from the start or a checkpoint to the end, or until the run has to go back."""
     began, setup, folder, note = time.perf_counter(), run.setup, run.folder, run.progress.note
-    config, total = setup.config, setup.config.run.steps
+    config, total, files = setup.config, setup.config.run.steps, run.held.files
     with contextlib.ExitStack() as stack:
         limits = {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every}
-        checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True))
+        checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
         if resume and checkpoints.steps:
@@ -104,7 +114,7 @@ def _attempt(
                 f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
                 "Use a larger --run.steps to go on."
             )
-        saved_summary = from_first(lambda: _text(folder / report.SUMMARY_FILE)) if state.step == total else ""
+        saved_summary = from_first(lambda: _text(files / report.SUMMARY_FILE)) if state.step == total else ""
         if saved_summary:
             note(f"{folder} is finished at step {total}; a larger --run.steps goes on with it.")
             return Outcome(folder, total, json.loads(saved_summary) if is_first() else None, 0)
@@ -119,15 +129,15 @@ def _attempt(
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
             if is_first():
-                _run_tokenizer.keep(config, folder, note)
+                _run_tokenizer.keep(config, files, note)
                 if resume:  # not earlier: some settings may be new, and the checkpoint had to fit them
-                    runs.save_config(config, folder)
+                    runs.save_config(config, files)
                 writer = stack.enter_context(
                     metrics.MetricsWriter(
-                        folder,
+                        files,
                         start_step=state.step,
                         tensorboard=config.log.tensorboard,
-                        trackers=trackers.start(config.log.trackers, folder, dotted(config)),
+                        trackers=trackers.start(config.log.trackers, files, dotted(config)),
                         secs=time.perf_counter() - began + state.totals["secs"],
                     )
                 )

@@ -4,50 +4,72 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import socket
 from pathlib import Path
+from platform import python_version
 
 import jax
 import numpy as np
 
 from pallas_kernels import decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
-from scape_gasloc._here import here
+from scape_gasloc._files import place
+from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config
+from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
-from scape_gasloc.distributed._processes import gathered
+from scape_gasloc.distributed._facts import numbered
+from scape_gasloc.distributed._processes import gathered, is_first
+from scape_gasloc.distributed._texts import of_all
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer
 
 
+class LacksMemoryOrData(ValueError):
+    """A smaller run, or one on the built-in text, could start on this machine."""
+
+
 def check(config: Config) -> None:
     """Raises one ValueError that lists everything missing. The devices must exist."""
-    results = memory_problem(config), missing_data(config), missing_kernel(config), old_gpu(config)
-    problems = [problem for problem in (*results, trackers.missing(config.log.trackers)) if problem]
+    large = memory_problem(config), missing_data(config)
+    results = *large, missing_kernel(config), old_gpu(config), trackers.missing(config.log.trackers)
+    problems = [problem for problem in results if problem]
     if problems:
-        raise ValueError(f"{config.run.name} cannot run here as set:\n  " + "\n  ".join(problems))
+        kind = LacksMemoryOrData if any(large) else ValueError
+        raise kind(f"{config.run.name} cannot run here as set:\n  " + "\n  ".join(problems))
+
+
+def lacking_source(config: Config) -> str | None:
+    """The first folder of `data.source` that lacks token files."""
+    return next(
+        (source for source in config.data.sources if source != "stdlib" and _missing_in(source)), None
+    )
+
+
+def _missing_in(source: str) -> list[str]:
+    return [f"{split}.tokens" for split in SPLITS if not (place(source) / f"{split}.tokens").is_file()]
 
 
 def missing_data(config: Config) -> str | None:
     """An error message if a folder of `data.source` lacks token files."""
-    for source in config.data.sources:
-        folder = Path(source)
-        missing = [name for name in ("train.tokens", "validation.tokens") if not (folder / name).is_file()]
-        if missing and source != "stdlib":
-            break
-    else:
+    source = lacking_source(config)
+    if source is None:
         return None
-    vocabulary = config.model.build().vocab_size
+    folder, missing, vocabulary = place(source), _missing_in(source), config.model.build().vocab_size
     lacks = f"{missing[0]} is missing" if len(missing) == 1 else "both are missing"
+    out, copy = (
+        (quoted(folder), "") if isinstance(folder, Path) else ("FOLDER", f" Then copy FOLDER to {folder}.")
+    )
     return (
         f"data: {folder} must hold train.tokens and validation.tokens, but {lacks}.\n    "
         + here(
-            f"Make them from your text: python scripts/prepare_data.py --source TEXT --out {folder}, with a --tokenizer "
+            f"Make them from your text: python scripts/prepare_data.py --source TEXT --out {out}, with a --tokenizer "
         )
-        + f"of at most {vocabulary} ids.\n    "
+        + f"of at most {vocabulary} ids.{copy}\n    "
         "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in bytes."
     )
 
@@ -76,6 +98,33 @@ def agree_on_kernels(config: Config) -> None:
         found = gathered(np.array([x.is_available() for x in libraries], np.int32)[None])
         if (found != found[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"
+            if is_first():
+                lacking = numbered(np.flatnonzero((found < found.max(axis=0)).any(axis=1)))
+                print(
+                    f"all use plain JAX: the faster CPU kernels are missing in {lacking} (no C compiler, or no AVX2)"
+                )
+
+
+def require_same_tokens(config: Config, data: Data) -> None:
+    """Raises ValueError in all processes unless they have opened the same tokens, wherever each keeps them."""
+    if jax.process_count() == 1:
+        return
+    checksums = of_all("tokens", f"{data.train.checksum} {data.validation.checksum}")
+    others = [index for index, checksum in enumerate(checksums) if checksum != checksums[0]]
+    if not others:
+        return
+    python = f" (Python {python_version()})" * ("stdlib" in config.data.sources)
+    found = of_all("tokens", f"{len(data.train):,} tokens in {data.train} on {socket.gethostname()}{python}")
+    advice = "Give every host the same files by --data.source."
+    if python:
+        advice = here(
+            "The built-in text is the source code of each host's own Python. Prepare it once, by python "
+            "scripts/prepare_data.py --source stdlib --out FOLDER, and give every host that folder by --data.source."
+        )
+    raise ValueError(
+        f"the token files must be the same in all processes, but differ in {numbered(others)}: process 0 has {found[0]}, "
+        f"process {others[0]} has {found[others[0]]}. {advice}"
+    )
 
 
 def old_gpu(config: Config) -> str | None:
@@ -101,7 +150,8 @@ class Data:
 def open_data(config: Config) -> Data:
     """Opens the token files of the run, and checks them against each other and the model's vocabulary."""
     trains, validations = [], []
-    for source in config.data.sources:
+    sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
+    for source in sources:
         if source == "stdlib":
             corpus = prepare_stdlib(config.data.cache or None)
             train_file, validation_file = corpus.train, corpus.validation
@@ -124,5 +174,5 @@ def open_data(config: Config) -> Data:
             f"{train.vocab_size} in {train} (tokenizer {train.tokenizer_name!r}). Set --model.vocab_size "
             f"{train.vocab_size}, or use tokens made for this model."
         )
-    end_of_text = tokenizer_of(config.data.sources[0]).end_of_text if config.data.mask_documents else None
+    end_of_text = tokenizer_of(sources[0]).end_of_text if config.data.mask_documents else None
     return Data(train, validation, end_of_text)

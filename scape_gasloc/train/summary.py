@@ -9,7 +9,8 @@ from typing import Any
 import jax
 
 from scape_gasloc import models
-from scape_gasloc._here import here
+from scape_gasloc._files import Place
+from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
@@ -20,7 +21,7 @@ from scape_gasloc.train._state import State
 from scape_gasloc.train.outer import growth_warning, make_outer
 
 
-def startup_text(setup: Setup, folder: Path, state: State) -> str:
+def startup_text(setup: Setup, folder: Place, state: State) -> str:
     """Describes the run that is about to start, in a few aligned lines."""
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
@@ -51,6 +52,10 @@ def startup_text(setup: Setup, folder: Path, state: State) -> str:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
     if warning := config.optimizer.decay_warning():
         rows.append(("WARNING", warning))
+    if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
+        rows.append(
+            ("WARNING", f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
+        )
     if not config.swarm.is_on and config.swarm != SwarmConfig():
         rows.append(
             ("WARNING", "this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
@@ -58,7 +63,10 @@ def startup_text(setup: Setup, folder: Path, state: State) -> str:
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
         ("memory", f"about {estimate_memory(config, devices=setup.mesh.size)}"),
-        ("curves", f"{folder / REPORT_FILE}" + f", tensorboard --logdir {folder}" * config.log.tensorboard),
+        (
+            "curves",
+            f"{folder / REPORT_FILE}" + f", tensorboard --logdir {quoted(folder)}" * config.log.tensorboard,
+        ),
     ]
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
@@ -102,11 +110,11 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
     return rows
 
 
-def resume_hint(folder: Path) -> str:
+def resume_hint(folder: Place) -> str:
     """The command that goes on with the run, started by this Python."""
     count = jax.process_count()
     where = f", in all {count} processes" if count > 1 else ""
-    return here(f"to go on{where}: python scripts/pretrain.py --resume {folder}")
+    return here(f"to go on{where}: python scripts/pretrain.py --resume {quoted(folder)}")
 
 
 _ROUNDS = (

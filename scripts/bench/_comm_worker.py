@@ -15,7 +15,7 @@ from typing import Any
 
 import jax
 import tyro
-from jax.sharding import AxisType
+from jax.sharding import Mesh
 
 from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
@@ -49,7 +49,7 @@ def main(task: Task) -> None:
     join()
     compile_once(task.cache)
     config, workers = model(task.million), jax.process_count()
-    mesh = jax.make_mesh((workers,), ("all",), axis_types=(AxisType.Auto,))
+    mesh = Mesh(jax.devices()[:workers], ("all",))
     loader = make_loader(
         prepare_stdlib().train,
         global_batch=task.rows * workers,

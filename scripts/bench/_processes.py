@@ -1,4 +1,4 @@
-"""Several processes that train together, started and disturbed by chaos.py and standstill.py."""
+"""Several processes that train together, started and disturbed by chaos.py, standstill.py and hosts.py."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
+from scape_gasloc._files import Place
 from scape_gasloc.report import metrics
+from scripts.bench._hosts import Host
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 POLL_SECS = 0.05
@@ -22,17 +24,21 @@ class Group:
     Args:
       folder: working folder of the processes, with one file for the output of each.
       arguments: for scripts/pretrain.py.
-      count: number of processes.
+      count: number of processes, or a host for each, which may have another working folder.
       environment: variables of the processes.
+      program: what Python runs in place of scripts/pretrain.py.
     """
 
     def __init__(
         self,
         folder: pathlib.Path,
         arguments: tuple[str, ...],
-        count: int,
+        count: int | Sequence[Host],
         environment: Mapping[str, str] = os.environ,
+        program: pathlib.Path = ROOT / "scripts" / "pretrain.py",
     ):
+        hosts, count = ((), count) if isinstance(count, int) else (count, len(count))
+        command = [sys.executable, str(program), *arguments]
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -44,10 +50,13 @@ class Group:
                 "JAX_NUM_PROCESSES": str(count),
                 "JAX_PROCESS_ID": str(index),
             }
+            if hosts:
+                self.processes.append(hosts[index].start(command, {**environment, **group}, path))
+                continue
             with path.open("w") as file:
                 self.processes.append(
                     subprocess.Popen(
-                        [sys.executable, str(ROOT / "scripts" / "pretrain.py"), *arguments],
+                        command,
                         cwd=folder,
                         env={**environment, **group},
                         stdin=subprocess.DEVNULL,
@@ -97,7 +106,7 @@ class Group:
             process.wait()
 
 
-def losses(folder: pathlib.Path) -> dict[int, float]:
+def losses(folder: Place) -> dict[int, float]:
     """The logged loss of each step."""
     return {r["step"]: r["loss"] for r in metrics.read(folder) if "loss" in r}
 

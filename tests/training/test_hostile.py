@@ -28,9 +28,6 @@ from tests.test_layering import ROOT, imported_names, modules
 from tests.training.runs_for_tests import tiny, write_corpus
 from tests.training.test_token_file import _Hostile
 
-# Of a read that failed orbax leaves tasks behind, which complain when they are collected.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-
 # No archive is unpacked anywhere, so no name in one can lead out of its folder.
 MODULES = {
     "pickle", "_pickle", "cPickle", "dill", "cloudpickle", "joblib", "jsonpickle", "marshal", "shelve", "torch",
@@ -136,13 +133,13 @@ def replace(checkpoint, pattern, content):
     seal(checkpoint)
 
 
-# Kinds of files in a checkpoint, and whether orbax restores a state without.
+# Kinds of files in a checkpoint, and whether the state is restored without.
 KINDS = {
     "params/ocdbt.process_*/d/*": False,
     "params/ocdbt.process_*/manifest.ocdbt": True,
     "params/d/*": False,
     "params/manifest.ocdbt": False,
-    "params/_METADATA": False,
+    "params/_METADATA": True,
     "params/_sharding": True,
     "meta/metadata": False,
     "_CHECKPOINT_METADATA": True,

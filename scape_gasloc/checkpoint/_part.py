@@ -1,0 +1,76 @@
+"""Lets Orbax write this process's part of a checkpoint into a folder of its own, as if it were alone.
+
+The part of the first process has all the files of a checkpoint but the index of the arrays (`_arrays`) and the databases of
+the other processes. No process looks at what another one writes, so the folders need not be on one disk.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import orbax.checkpoint as ocp
+
+from scape_gasloc.checkpoint._arrays import usable_name
+
+_FILE_BYTES = 1 << 27  # roughly; a file goes to a bucket from memory, and in one request
+
+
+def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]) -> None:
+    """Makes the folder. Each shard of an array is written by the one process that holds its first replica."""
+    index = jax.process_index()
+    alone = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
+    handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
+    leaves = [x for item in arrays.values() for x in item.values()]
+    handlers.add(None, ocp.args.StandardSave, _array_handler(leaves, alone))
+    handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=alone))
+    # In the background it would signal to all processes that the folders are made, under one key for all.
+    at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
+    options = ocp.CompositeOptions(multiprocessing_options=alone, async_options=at_once)
+    handler = ocp.CompositeCheckpointHandler(handler_registry=handlers, composite_options=options)
+    items = {name: ocp.args.StandardSave(dict(item)) for name, item in arrays.items()}
+    # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.
+    with (
+        usable_name(folder.parent) as parent,
+        ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
+    ):
+        checkpointer.save(
+            parent / folder.name, ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
+        )
+
+
+def _array_handler(
+    arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions
+) -> ocp.StandardCheckpointHandler:
+    """A handler by which one process writes each shard of an array.
+
+    Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
+    save. Its global registry stays as it is: with this handler there, a user's own checkpoints would lose the type of keys.
+    """
+    # Compression takes memory in addition to the copy: allow a thirty-second of its size, or what the largest shard needs.
+    largest = max(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in arrays)
+    max_bytes = max(largest + 1, sum(x.nbytes for x in arrays) // 32)
+    options = {"save_concurrent_gb": max_bytes / 1e9, "multiprocessing_options": alone}
+    types = ocp.type_handlers
+    handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
+    handlers[jax.Array] = types.ArrayHandler(primary_host=alone.primary_host, use_replica_parallel=False)
+    standard = ocp.StandardCheckpointHandler(
+        **options
+    )  # which takes no registry, but is named in the checkpoint
+    registry = types.create_type_handler_registry(*handlers.items())
+    standard._impl = _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
+    return standard
+
+
+class _WithoutIndex(ocp.PyTreeCheckpointHandler):
+    async def async_save(self, directory: Any, args: Any) -> Any:
+        return await super().async_save(
+            directory, args=dataclasses.replace(args, ocdbt_target_data_file_size=_FILE_BYTES)
+        )
+
+    def finalize(self, directory: Any) -> None:
+        """Orbax would make the index here, of this part alone."""

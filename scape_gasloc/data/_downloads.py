@@ -1,0 +1,100 @@
+"""Copies on this machine of token files, tokenizers and models that lie in a bucket: these are read from a disk."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from scape_gasloc._buckets import BucketPath
+from scape_gasloc._files import place, replace_atomically, write_whole
+from scape_gasloc.data.token_file import TOKENS_OFFSET, bytes_of_file
+
+_VERSIONS = ".versions.json"
+_PIECE_BYTES = 1 << 25
+_AT_ONCE = 8
+
+
+def default_cache_folder() -> Path:
+    """Returns `$XDG_CACHE_HOME/scape-gasloc` where that is set, else `./data`."""
+    base = os.environ.get("XDG_CACHE_HOME")
+    return Path(base, "scape-gasloc") if base else Path("data")
+
+
+def is_of_tokenizer(name: str) -> bool:
+    return name.endswith((".json", ".jinja")) or name == "merges.txt"
+
+
+def tokens_here(source: str, cache: str = "") -> str:
+    """A source of token files as it is, or if it is in a bucket the folder of its copy."""
+    folder = place(source)
+    if not isinstance(folder, BucketPath):
+        return source
+    is_wanted = lambda name: name in ("train.tokens", "validation.tokens") or is_of_tokenizer(name)  # noqa: E731
+    return str(copy_of(folder, is_wanted, cache))
+
+
+def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:
+    """A folder in the cache with the wanted files of `folder` itself. Downloads those that are missing or have changed."""
+    digest = hashlib.sha256(str(folder).encode()).hexdigest()[:8]
+    name = re.sub(r"[^\w.-]", "_", folder.name)[:40]
+    copy = Path(cache or default_cache_folder()) / "buckets" / f"{name}-{digest}"
+    names = [name for name in folder.names() if "/" not in name and name[0] != "." and is_wanted(name)]
+    copy.mkdir(parents=True, exist_ok=True)
+    with _alone_in(copy):
+        try:
+            versions = json.loads((copy / _VERSIONS).read_bytes())
+        except (OSError, ValueError):
+            versions = {}
+        for old in copy.iterdir():
+            if old.name.endswith(".tmp") or (
+                old.name in versions and is_wanted(old.name) and old.name not in names
+            ):
+                old.unlink()
+        for name in names:
+            version = (folder / name).version()
+            if versions.get(name) != version or not (copy / name).is_file():
+                _download(folder / name, copy / name, version)
+                versions[name] = version
+                write_whole(copy / _VERSIONS, json.dumps(versions).encode())
+    return copy
+
+
+@contextlib.contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Lets the processes that share a cache download once."""
+    with open(folder / ".lock", "a") as file:
+        with contextlib.suppress(ImportError, OSError):  # Windows, or a file system without locks
+            import fcntl
+
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def _download(source: BucketPath, to: Path, version: str) -> None:
+    if not source.name.endswith(".tokens"):
+        write_whole(to, source.read_bytes())
+        return
+    # In pieces, since it may be larger than the memory, and a broken connection then costs one piece.
+    size = bytes_of_file(source.read_bytes(0, TOKENS_OFFSET), str(source))
+    if size > (free := shutil.disk_usage(to.parent).free):
+        raise ValueError(
+            f"{source} has {size:,} bytes, but the disk of {to.parent} has room for {free:,}. Name a folder on a larger "
+            "one by --data.cache."
+        )
+    if size > _PIECE_BYTES:
+        print(f"downloading {source} ({size / 1e9:.2f} GB) to {to.parent}", file=sys.stderr, flush=True)
+    starts = range(0, size, _PIECE_BYTES)
+    with replace_atomically(to) as file, ThreadPoolExecutor(_AT_ONCE) as pool:
+        for first in range(0, len(starts), _AT_ONCE):
+            some = starts[first : first + _AT_ONCE]
+            file.writelines(pool.map(lambda x: source.read_bytes(x, min(x + _PIECE_BYTES, size)), some))
+        if source.version() != version:
+            raise ValueError(f"{source} was replaced while it was downloaded. Start again.")

@@ -1,0 +1,69 @@
+"""Commands for a run that cannot start on this machine: one that prepares its data, and a trial that fits."""
+
+from __future__ import annotations
+
+import importlib.util
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from scape_gasloc._here import here, install
+from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config.presets import _TEXTS
+from scape_gasloc.train._memory import fits_with_checkpoint
+from scape_gasloc.train.preflight import lacking_source
+
+_STEPS, _LENGTH = 4, 64
+
+
+def commands(config: Config, arguments: Sequence[str]) -> str:
+    """Lines for the end of the error. `arguments` are those of the command that gave `config`."""
+    lines, source = [], lacking_source(config)
+    if source is not None and source in _TEXTS:
+        text, tokenizer = _TEXTS[source]
+        command = here(
+            f"python scripts/prepare_data.py --source {text} --tokenizer {tokenizer} --out {source}"
+        )
+        if not all(map(importlib.util.find_spec, ("datasets", "tokenizers"))):
+            command = f"{install('data')} && {command}"
+        lines += [
+            "To prepare the data, which downloads the text and takes an hour or more:",
+            f"    {command}",
+        ]
+    trial = next(
+        (x for x in _trials(config, source is None) if fits_with_checkpoint(update(config, x))), None
+    )
+    if trial is not None:
+        now = dotted(config)
+        flags = [
+            f"--{key}" if value == () else f"--{key} {shlex.quote(str(value))}"
+            for key, value in trial.items()
+            if value != now[key]
+        ]
+        command = " ".join([here("python scripts/pretrain.py"), *map(shlex.quote, arguments), *flags])
+        text = "" if source is None else ", on the built-in text"
+        lines += [f"To try {_STEPS} short steps on this machine{text}:", f"    {command}"]
+    return "\n".join(lines)
+
+
+def _trials(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
+    """Settings of small runs that are valid, from the one that is most like `config`: all layers first, then two workers."""
+    in_rounds, layers = config.outer.name != "none", config.model.build().n_layers
+    short: dict[str, Any] = {} if has_data else {"data.source": "stdlib", "data.weights": ()}
+    short |= {"run.steps": _STEPS, "log.every": 1, "eval.final_batches": 1}
+    if (
+        config.schedule.end_learning_rate
+    ):  # so few steps have no warm-up, and the peak would make the loss jump
+        short["schedule.learning_rate"] = config.schedule.end_learning_rate
+    short |= {"run.folder": ""}  # the real run still needs its own
+    short |= {"data.length": min(_LENGTH, config.data.length), "data.accumulate": 1, "data.global_batch": 2}
+    short |= {"outer.local_steps": 2, "mesh.data": 1} if in_rounds else {}
+    for shift in range(layers.bit_length()):
+        for workers in (2, 1):
+            trial = short | {"mesh.worker" if in_rounds else "mesh.data": workers}
+            trial |= {"model.n_layers": layers >> shift} if shift else {}
+            try:
+                update(config, trial)
+            except ValueError:
+                continue
+            yield trial

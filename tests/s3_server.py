@@ -1,0 +1,128 @@
+"""A real S3 server on loopback, SeaweedFS, with one bucket and dummy keys. `make s3-server` fetches it.
+
+python -m tests.s3_server COMMAND...    runs a command for which s3://lab is there, and removes the bucket afterwards
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+BUCKET, KEY, SECRET = "lab", "dummy-key", "dummy-secret"
+FETCHED = Path(__file__).parents[1] / ".s3-server" / "bin"
+PROGRAM = shutil.which("weed", path=f"{FETCHED}{os.pathsep}{os.environ.get('PATH', '')}")
+MISSING = "needs SeaweedFS: make s3-server"
+_PORTS = (
+    "master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc", "s3.port",
+    "s3.port.grpc",
+)  # fmt: skip
+
+
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)
+        ]
+
+
+def variables(endpoint):
+    """The environment of a client of this address, in which it looks for no other credentials and asks no cloud."""
+    return {
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_ENDPOINT_URL_S3": endpoint,
+        "AWS_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "TENSORSTORE_GCS_HTTP_URL": endpoint,
+        "GOOGLE_AUTH_TOKEN_FOR_TESTING": SECRET,
+        "GCE_METADATA_ROOT": endpoint.removeprefix("http://"),
+        "no_proxy": "127.0.0.1",
+    }
+
+
+class Server:
+    """Keeps its objects in `folder`; a context manager."""
+
+    def __init__(self, folder):
+        self.folder, self.ports = Path(folder), dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True))
+        self.environment = variables(f"http://127.0.0.1:{self.ports['s3.port']}")
+        self.process = None
+
+    def start(self):
+        keys = {
+            "name": "test",
+            "credentials": [{"accessKey": KEY, "secretKey": SECRET}],
+            "actions": ["Admin"],
+        }
+        (self.folder / "keys.json").write_text(json.dumps({"identities": [keys]}))
+        flags = {
+            **self.ports, "dir": ".", "ip": "127.0.0.1", "ip.bind": "127.0.0.1", "s3": "true", "s3.config": "keys.json",
+            "s3.port.iceberg": 0, "master.telemetry": "false", "master.volumeSizeLimitMB": 2000, "volume.max": 100,
+            "filer.localSocket": "filer.sock", "s3.localSocket": "s3.sock",
+        }  # fmt: skip
+        with open(self.folder / "log", "a") as log:
+            self.process = subprocess.Popen(
+                [PROGRAM, "server", *(f"-{name}={value}" for name, value in flags.items())],
+                cwd=self.folder,
+                stdout=log,
+                stderr=log,
+            )
+        deadline = time.monotonic() + 120
+        while True:
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.ports["s3.port"])):
+                return
+            assert self.process.poll() is None and time.monotonic() < deadline, (
+                self.folder / "log"
+            ).read_text()
+            time.sleep(0.1)
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+
+    @contextlib.contextmanager
+    def down(self):
+        """Connections are refused inside, and those that were open are cut."""
+        self.stop()
+        try:
+            yield
+        finally:
+            self.start()
+
+    @contextlib.contextmanager
+    def silent(self):
+        """Nothing is answered inside."""
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
+    def __enter__(self):
+        self.start()
+        master = f"-master=127.0.0.1:{self.ports['master.port']}.{self.ports['master.port.grpc']}"
+        command = f"s3.bucket.create -name {BUCKET}\n".encode()
+        subprocess.run(
+            [PROGRAM, "shell", master], input=command, capture_output=True, check=True, timeout=120
+        )
+        return self
+
+    def __exit__(self, *unused):
+        self.stop()
+
+
+if __name__ == "__main__":
+    if PROGRAM is None:
+        sys.exit(MISSING)
+    with tempfile.TemporaryDirectory() as folder, Server(folder) as server:
+        sys.exit(subprocess.call(sys.argv[1:], env=os.environ | server.environment))
