@@ -26,12 +26,22 @@ export XLA_FLAGS="${XLA_FLAGS:-} ${xla[*]}"
 
 # train FLAGS: starts a new run, or after a requeue with the same job id resumes the run of this job; one log for each task.
 train() {
-    local code=0
+    local code=0 folder="" before="" word
+    # The tasks run in the job's folder. DATA may also be a bucket, or stdlib.
+    if [[ $CODE != /* ]]; then CODE=$PWD/$CODE; fi
+    if [[ $PYTHON != /* && $PYTHON == */* ]]; then PYTHON=$PWD/$PYTHON; fi
+    if [[ $DATA != /* && -d $DATA ]]; then DATA=$PWD/$DATA; fi
+    for word; do
+        if [[ $before == --run.folder || $word == --run.folder=* ]]; then folder=${word#--run.folder=}; fi
+        before=$word
+    done
     mkdir -p "$OUT/$SLURM_JOB_ID"
     cd "$OUT/$SLURM_JOB_ID"
     # Name the platform, because JAX itself uses the CPU if it cannot start the GPUs.
     local platform=(--mesh.platform "${PLATFORM:-gpu}")
-    if compgen -G "runs/*/checkpoints/[0-9]*" > /dev/null; then
+    if [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 && ($folder == *://* || -f $folder/config.json) ]]; then
+        set -- --resume "$folder" "${platform[@]}"
+    elif compgen -G "runs/*/checkpoints/[0-9]*" > /dev/null; then
         set -- --resume "${platform[@]}"
     else
         set -- --config "$CONFIG" --data.source "$DATA" "${platform[@]}" "$@"

@@ -10,13 +10,15 @@
 #SBATCH --gpus-per-node=1
 #SBATCH --cpus-per-task=72
 #SBATCH --time=24:00:00
-#SBATCH --output=%x-%j.log
+#SBATCH --output=/dev/null
 #SBATCH --open-mode=append
 # To the tasks, 120 s before the limit: they save a checkpoint after the same step and end, and the job is put into the
 # queue again. --requeue does that where a node fails.
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
 set -euo pipefail
+# The job opens its log itself: Slurm would also replace a % in the name of the folder, and fail without a word.
+if [[ /dev/stdout -ef /dev/null ]]; then exec >> "$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1; fi
 
 CODE=${CODE:-$SLURM_SUBMIT_DIR}
 PYTHON=${PYTHON:-$CODE/.venv/bin/python}

@@ -1,6 +1,5 @@
-"""The Slurm jobs without a cluster: what they would run, and one of them run by a stand-in for srun on this machine."""
+"""What the Slurm jobs would run on eight GPUs, and after each exit code. test_launchers.py runs them under a real Slurm."""
 
-import json
 import subprocess
 import sys
 
@@ -8,43 +7,33 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.commands import pretrain
-from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment, write_corpus
+from tests.training.runs_for_tests import ROOT, environment
 
 JOBS = sorted((ROOT / "scripts" / "slurm").glob("*.sbatch"))
+RECORDERS = {
+    "srun": 'printf "%s\\n" "$XLA_FLAGS" "$@" > "$TOLD/srun"; exit "$EXIT"',
+    "scontrol": 'echo scontrol "$@" >> "$TOLD/scontrol"',
+}
 
 
-def job(file, tmp_path, *arguments, secs=60, **variables):
-    """Runs the batch script as Slurm would, with stand-ins for its two commands; returns its exit code and output."""
+def told(file, tmp_path, *arguments, code=0, **variables):
+    """Options of srun, arguments of pretrain.py and XLA_FLAGS, if srun ends with `code`."""
     (tmp_path / "bin").mkdir(exist_ok=True)
-    stand_ins = {
-        "srun": f'exec {sys.executable} -m tests.scripts.srun_for_tests "$@"',
-        "scontrol": f"echo scontrol $* >> {tmp_path}/scontrol",
-    }
-    for name, line in stand_ins.items():
+    for name, line in RECORDERS.items():
         (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{line}\n")
         (tmp_path / "bin" / name).chmod(0o755)
     known = environment()
     known |= {"PATH": f"{tmp_path}/bin:{known['PATH']}", "CODE": str(ROOT), "PYTHON": sys.executable}
     known |= {"OUT": f"{tmp_path}/out", "SLURM_JOB_ID": "4711", "SLURM_NNODES": "8"}
+    known |= {"TOLD": str(tmp_path), "EXIT": str(code), **variables}
     done = subprocess.run(
-        ["bash", str(file), *arguments],
-        cwd=tmp_path,
-        env=known | variables,
-        capture_output=True,
-        text=True,
-        timeout=secs,
+        ["bash", file, *arguments], cwd=tmp_path, env=known, capture_output=True, text=True, timeout=60
     )
-    return done.returncode, done.stdout + done.stderr
-
-
-def told(file, tmp_path, *arguments, code=0, **variables):
-    """Options of srun, arguments of pretrain.py and XLA_FLAGS."""
-    out = tmp_path / "told.json"
-    assert job(file, tmp_path, *arguments, TELL=str(out), EXIT=str(code), **variables) == (code, "")
-    options, command, flags = json.loads(out.read_text())
-    assert command[:2] == [sys.executable, str(ROOT / "scripts" / "pretrain.py")]
-    return options, command[2:], flags
+    assert (done.returncode, done.stdout + done.stderr) == (code, "")
+    flags, *words = (tmp_path / "srun").read_text().splitlines()
+    first = words.index(sys.executable)
+    assert words[first + 1] == str(ROOT / "scripts" / "pretrain.py")
+    return dict(word.removeprefix("--").split("=", 1) for word in words[:first]), words[first + 2 :], flags
 
 
 def test_there_are_jobs():
@@ -79,6 +68,12 @@ def test_a_job_that_ran_out_of_time_is_queued_again_and_goes_on(tmp_path):
     )  # another job does not take this run up
 
 
+@pytest.mark.parametrize("flag", [["--run.folder", "s3://b/my run"], ["--run.folder=s3://b/my run"]])
+def test_a_job_goes_on_in_the_folder_that_it_was_given(tmp_path, flag):
+    assert told(JOBS[0], tmp_path, *flag)[1][0] == "--config"
+    assert told(JOBS[0], tmp_path, *flag, SLURM_RESTART_COUNT="1")[1][:2] == ["--resume", "s3://b/my run"]
+
+
 @pytest.mark.parametrize(
     ("code", "restarts", "again"),
     [(75, "0", True), (137, "9", True), (75, "10", False), (2, "0", False), (130, "0", False)],
@@ -98,23 +93,3 @@ def test_xla_knows_the_flags(tmp_path):
         check=True,
         timeout=60,
     )
-
-
-@long
-def test_a_job_trains_over_two_tasks(tmp_path):
-    corpus = write_corpus(tmp_path, tokens=4000)
-    small = (
-        "--model.vocab_size 61 --model.n_layers 1 --optimizer.name adamw --run.steps 4"  # compiles quickly
-    )
-    arguments = f"{small} --eval.every 0 --eval.final_batches 1 --log.tensorboard False".split()
-    code, output = job(
-        ROOT / "scripts" / "slurm" / "llama500m.sbatch", tmp_path, *arguments, secs=120,
-        CONFIG="tiny", DATA=str(corpus), TASKS="2", SLURM_NNODES="2", PLATFORM="cpu",
-    )  # fmt: skip
-    folder = tmp_path / "out" / "4711"
-    first, second = ((folder / f"task-{task}.log").read_text() for task in (0, 1))
-    assert code == 0, output + first + second
-    assert "waiting for 2 processes at localhost:" in first and "(by Slurm)" in first and "report: " in first
-    assert "report: " not in second and "Traceback" not in first + second
-    assert json.loads((folder / "runs" / "tiny-1" / "config.json").read_text())["mesh"]["data"] == 2
-    assert json.loads((folder / "runs" / "tiny-1" / "summary.json").read_text())["steps"] == 4
