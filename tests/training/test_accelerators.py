@@ -44,7 +44,9 @@ def exported(config, platform):
         shape = (workers, config.outer.steps_per_round, rows // workers, length)
         batch = {"tokens": jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding_of_batches(step))}
         program, arguments = step._build.jitted("round", state), (state, batch, np.ones(workers, np.int32))
-    return jax.export.export(program, platforms=[platform])(*arguments).mlir_module()
+    # An export leaves the kernels in C out on every platform, so the program that a run compiles is added.
+    compiled_in_a_run = program.trace(*arguments).lower(lowering_platforms=(platform,)).as_text()
+    return jax.export.export(program, platforms=[platform])(*arguments).mlir_module() + compiled_in_a_run
 
 
 @pytest.mark.parametrize(
