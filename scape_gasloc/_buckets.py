@@ -94,9 +94,17 @@ class BucketPath:
 
     def names(self) -> list[str]:
         """The objects below this folder at any depth, by their names from here."""
-        found = self.tried(lambda: (self._store() + self._prefix).list().result())
-        # Web consoles make an empty object for a folder, whose name ends in a slash.
-        return sorted(name.decode() for name in found if name and not name.endswith(b"/"))
+        import tensorstore
+
+        prefix = self._prefix
+        below = tensorstore.KvStore.KeyRange(
+            prefix, f"{self.key}0" if self.key else ""
+        )  # "0" comes after "/"
+        found = (name.decode() for name in self.tried(lambda: self._store().list(below).result()))
+        # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
+        return sorted(
+            name[len(prefix) :] for name in found if name.startswith(prefix) and not name.endswith("/")
+        )
 
     def read_bytes(self, start: int | None = None, stop: int | None = None) -> bytes:
         """The content, or a range that lies inside it."""

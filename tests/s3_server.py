@@ -32,8 +32,9 @@ def free_ports(count):
         ]
 
 
-def variables(endpoint):
-    """The environment of a client of this address, in which it looks for no other credentials and asks no cloud."""
+def variables(port):
+    """The environment of a client of this port, in which it looks for no other credentials and asks no cloud."""
+    endpoint = f"http://127.0.0.1:{port}"
     return {
         "AWS_ENDPOINT_URL": endpoint,
         "AWS_ENDPOINT_URL_S3": endpoint,
@@ -45,7 +46,7 @@ def variables(endpoint):
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
         "TENSORSTORE_GCS_HTTP_URL": endpoint,
         "GOOGLE_AUTH_TOKEN_FOR_TESTING": SECRET,
-        "GCE_METADATA_ROOT": endpoint.removeprefix("http://"),
+        "GCE_METADATA_ROOT": f"127.0.0.1:{port}",
         "no_proxy": "127.0.0.1",
     }
 
@@ -55,8 +56,9 @@ class Server:
 
     def __init__(self, folder):
         self.folder, self.ports = Path(folder), dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True))
-        self.environment = variables(f"http://127.0.0.1:{self.ports['s3.port']}")
+        self.environment = variables(self.ports["s3.port"])
         self.process = None
+        self._own = os.environ | {"TMPDIR": str(self.folder.absolute())}  # for its logs
 
     def start(self):
         keys = {
@@ -74,6 +76,7 @@ class Server:
             self.process = subprocess.Popen(
                 [PROGRAM, "server", *(f"-{name}={value}" for name, value in flags.items())],
                 cwd=self.folder,
+                env=self._own,
                 stdout=log,
                 stderr=log,
             )
@@ -89,6 +92,8 @@ class Server:
     def stop(self):
         self.process.kill()
         self.process.wait()
+        for name, port in self.ports.items():  # it puts a socket for each there, whatever TMPDIR says
+            Path("/", "tmp", f"seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
 
     @contextlib.contextmanager
     def down(self):
@@ -113,7 +118,12 @@ class Server:
         master = f"-master=127.0.0.1:{self.ports['master.port']}.{self.ports['master.port.grpc']}"
         command = f"s3.bucket.create -name {BUCKET}\n".encode()
         subprocess.run(
-            [PROGRAM, "shell", master], input=command, capture_output=True, check=True, timeout=120
+            [PROGRAM, "shell", master],
+            env=self._own,
+            input=command,
+            capture_output=True,
+            check=True,
+            timeout=120,
         )
         return self
 

@@ -6,6 +6,7 @@ As a script this file is that process, a notebook without Jupyter: test_notebook
 import importlib
 import json
 import linecache
+import os
 import subprocess
 import sys
 import traceback
@@ -14,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from scape_gasloc.launch import Cluster
+from scripts.bench import _hosts
 from tests.helpers import long
-from tests.training.runs_for_tests import environment
+from tests.training.runs_for_tests import ROOT, environment
 
 NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
 NAMES = ("scape_from_scratch", "gasloc_and_stragglers", "multi_host")
@@ -67,13 +69,15 @@ def main(file: str, *replacement: str) -> None:
         sys.exit(1)
 
 
-def run(file, folder, *replacement):
+def run(file, folder, *replacement, **variables):
     """Runs this file as a script in `folder`."""
     return subprocess.run(
         [sys.executable, __file__, str(file), *replacement],
         cwd=folder,
         # Workers share what they have compiled, however short it took.
-        env=environment() | {"MPLBACKEND": "agg", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"},
+        env=environment()
+        | {"MPLBACKEND": "agg", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
+        | variables,
         capture_output=True,
         text=True,
         timeout=280,
@@ -102,6 +106,23 @@ def test_all_are_tested():
 def test_a_notebook_runs(name, folder):
     done = run(NOTEBOOKS / f"{name}.ipynb", folder)
     assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+
+
+@long
+@pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
+def test_the_one_with_workers_runs_on_several_hosts(tmp_path):
+    """Each worker has mounts of its own, and takes a boot id in them."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, pathlib, subprocess, uuid\n"
+        "if 'JAX_PROCESS_ID' in os.environ:\n"
+        "    own = pathlib.Path(__file__).with_name('boot-' + os.environ['JAX_PROCESS_ID'])\n"
+        "    own.write_text(f'{uuid.uuid4()}\\n')\n"
+        f"    assert os.readlink('/proc/self/ns/mnt') != {os.readlink('/proc/self/ns/mnt')!r}\n"
+        "    subprocess.run(['mount', '--bind', own, '/proc/sys/kernel/random/boot_id'], check=True)\n"
+    )
+    ended = run(NOTEBOOKS / "multi_host.ipynb", tmp_path, PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
+    assert ended.returncode == 0 and "sitecustomize" not in ended.stdout + ended.stderr, ended.stderr
+    assert len(list(tmp_path.glob("boot-*"))) == 4
 
 
 @long

@@ -27,10 +27,14 @@ _AT_ONCE = 4  # uploads; one connection does not fill a link in a data centre
 
 
 class InFolder:
-    """The checkpoints in RUN/checkpoints, a folder that all processes see."""
+    """The checkpoints in RUN/checkpoints, a folder that all processes see.
 
-    def __init__(self, folder: Path):
-        self.folder = folder
+    attempt: a new word, the same in all processes, for the names of their parts. A host may remember a name that was used
+      before as taken, or as missing.
+    """
+
+    def __init__(self, folder: Path, attempt: str = ""):
+        self.folder, self._attempt = folder, attempt
 
     def finished(self) -> list[int]:
         return sorted(int(path.name) for path in self.folder.glob("*") if path.name.isdecimal())
@@ -42,7 +46,7 @@ class InFolder:
 
     def part(self, step: int, process: int) -> Path:
         """The folder into which a process writes."""
-        return self.folder / f"{_UNFINISHED}{step}-{process}"
+        return self.folder / f"{_UNFINISHED}{step}-{self._attempt}-{process}"
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
         """Puts these files of a process's part where the first process finds them."""
@@ -143,9 +147,9 @@ class InBucket:
             self._scratch.cleanup()
 
 
-def store_at(folder: Place) -> InFolder | InBucket:
+def store_at(folder: Place, attempt: str = "") -> InFolder | InBucket:
     """The checkpoints in RUN/checkpoints."""
-    return InBucket(folder) if isinstance(folder, BucketPath) else InFolder(folder)
+    return InBucket(folder) if isinstance(folder, BucketPath) else InFolder(folder, attempt)
 
 
 def _finish(folder: Place, parts: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:

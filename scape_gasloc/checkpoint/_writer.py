@@ -13,6 +13,7 @@ import errno
 import json
 import logging
 import math
+import secrets
 import sys
 import tempfile
 import threading
@@ -32,7 +33,7 @@ from scape_gasloc.checkpoint._arrays import PART
 from scape_gasloc.checkpoint._holding import Held, TakenOver
 from scape_gasloc.checkpoint._stores import store_at
 from scape_gasloc.distributed._lost import LostPeer, lost_peer
-from scape_gasloc.distributed._processes import is_first
+from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.distributed._texts import to_all, to_first
 
 _LOOK_SECS = 0.05
@@ -139,7 +140,7 @@ class Writer:
             folder = dataclasses.replace(folder, patience=self._patience)
         elif (folder.parent / "config.json").is_file():
             self._marker = folder.parent / "config.json"
-        self._store = store_at(folder)
+        self._store = store_at(folder, from_first(lambda: secrets.token_hex(4)))
         self._thread: threading.Thread | None = None
         self._unfinished: int | None = None
         self._is_awaited = False

@@ -85,7 +85,7 @@ class Settings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints the plan; returns the exit code."""
     print_anywhere()
-    arguments, console = sys.argv[1:] if arguments is None else list(arguments), Console()
+    arguments, console = sys.argv[1:] if arguments is None else list(arguments), Console(emoji=False)
     try:
         options, config = parse(arguments)
         if options.measured is not None:
@@ -136,7 +136,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             with_paper=options.paper,
         )  # fmt: skip
         console.print(
-            f"scaling.md, scaling.json, scaling.png: {options.out}", highlight=False, soft_wrap=True
+            f"scaling.md, scaling.json, scaling.png: {options.out}",
+            markup=False,
+            highlight=False,
+            soft_wrap=True,
         )
     return 0
 

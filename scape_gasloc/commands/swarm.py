@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import time
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import jax
 import tyro
@@ -35,6 +35,8 @@ from scape_gasloc.report import members
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
     """The swarm, and what to do with it."""
+
+    in_buckets: ClassVar[tuple[str, ...]] = ("export",)
 
     address: Annotated[str, tyro.conf.Positional]
     """HOST:PORT of any member that listens."""

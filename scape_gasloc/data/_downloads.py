@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import place, replace_atomically, write_whole
+from scape_gasloc._files import on_disk, place, replace_atomically, write_whole
 from scape_gasloc.data.token_file import TOKENS_OFFSET, bytes_of_file
 
 _VERSIONS = ".versions.json"
@@ -45,7 +45,7 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
     """A folder in the cache with the wanted files of `folder` itself. Downloads those that are missing or have changed."""
     digest = hashlib.sha256(str(folder).encode()).hexdigest()[:8]
     name = re.sub(r"[^\w.-]", "_", folder.name)[:40]
-    copy = Path(cache or default_cache_folder()) / "buckets" / f"{name}-{digest}"
+    copy = on_disk(cache or default_cache_folder(), "data.cache") / "buckets" / f"{name}-{digest}"
     names = [name for name in folder.names() if "/" not in name and name[0] != "." and is_wanted(name)]
     copy.mkdir(parents=True, exist_ok=True)
     with _alone_in(copy):

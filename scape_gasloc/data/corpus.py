@@ -22,7 +22,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc._files import replace_atomically
+from scape_gasloc._files import on_disk, replace_atomically
 from scape_gasloc.data._downloads import default_cache_folder
 from scape_gasloc.data.token_file import TokenFile, open_tokens, write_tokens
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
@@ -158,7 +158,7 @@ def prepare_stdlib(
     """
     tokenizer = ByteTokenizer() if tokenizer is None else tokenizer
     source = pathlib.Path(sysconfig.get_path("stdlib") if folder is None else folder)
-    cache = pathlib.Path(default_cache_folder() if cache_folder is None else cache_folder) / _key(
+    cache = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache") / _key(
         source, tokenizer
     )
     try:

@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+from scape_gasloc._files import on_disk
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
@@ -247,7 +248,7 @@ def _version(name: str) -> str | None:
 
 def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
     """Opens the source. A data set on the hub is read at the commit that an earlier call recorded."""
-    path = pathlib.Path(settings.source)
+    path = on_disk(settings.source, "--source")
     if settings.source == "stdlib":
         return _sources.stdlib(settings.limit_bytes)
     if path.exists():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -87,7 +88,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     anything_sent = False
     for number, run in enumerate(runs):
         color = f"C{number % 10}"
-        by_step.plot(*metrics.series(run.records, "loss_mean"), color=color, label=run.label)
+        by_step.plot(*metrics.series(run.records, "loss_mean"), color=color)
         validation.plot(
             *metrics.series(run.records, "validation_loss"), color=color, marker="o", markersize=3
         )
@@ -107,7 +108,11 @@ def figure(runs: Sequence[RunResults]) -> Figure:
         axes.set(title=f"validation loss over {_CLOCKS[key]}", xlabel="seconds")
     for axes in (by_step, validation, by_bytes, *by_time):
         axes.grid(alpha=0.3)
-    drawing.legend(loc="outside lower center", ncols=min(4, len(runs)))
+    # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
+    names = [run.label.encode(errors="replace").decode() for run in runs]
+    legend = drawing.legend(by_step.lines, names, loc="outside lower center", ncols=min(4, len(runs)))
+    for text in legend.get_texts():
+        text.set_parse_math(False)
     return drawing
 
 
@@ -116,11 +121,16 @@ def write(runs: Sequence[RunResults], picture: str | Path) -> tuple[Path, Path]:
     picture = Path(picture)
     picture.parent.mkdir(parents=True, exist_ok=True)
     drawing = figure(runs)
-    drawing.savefig(picture, format="png", dpi=110)
+    with warnings.catch_warnings():
+        warnings.filterwarnings(
+            "ignore", "Glyph .* missing from font"
+        )  # the table has the names in any script
+        drawing.savefig(picture, format="png", dpi=110)
+        image = svg(drawing)
     head = "".join(f"<th>{html.escape(column)}</th>" for column in COLUMNS)
     cells = ("".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in table(runs))
     body = "".join(f"<tr>{row}</tr>" for row in cells)
     page = picture.with_suffix(".html")
-    content = f"{svg(drawing)}<table><tr>{head}</tr>{body}</table>"
+    content = f"{image}<table><tr>{head}</tr>{body}</table>"
     write_page(page, html_page(f"Comparison of {len(runs)} runs", _STYLE, content))
     return picture, page

@@ -1,7 +1,7 @@
 """Trains a configuration as two hosts, kills one, resumes on new hosts, and compares the losses with an undisturbed run.
 
-    python scripts/bench/hosts.py --out runs/hosts --source data/notes --arguments "--config tiny --mesh.data 2"
-    python scripts/bench/hosts.py --out runs/hosts --source data/notes --bucket s3://BUCKET/hosts --arguments "..."
+    python scripts/bench/hosts.py --out runs/hosts --source data/notes -- --config tiny --mesh.data 2
+    python scripts/bench/hosts.py --out runs/hosts --source data/notes --bucket s3://BUCKET/hosts -- --config ...
 
 The hosts are on this machine, each with its own boot id, name, home and temporary folder. They first share their working
 folder. With --bucket the run is repeated by hosts that share nothing but that: the token files are copied there, and the
@@ -16,11 +16,12 @@ import json
 import pathlib
 import re
 import resource
-import shlex
 import shutil
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
+
+import tyro
 
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, names_below, place
@@ -43,8 +44,8 @@ class Settings:
     """Folder for hosts.json. The hosts use a folder below it, which is removed at the end."""
     source: pathlib.Path
     """Folder of the token files."""
-    arguments: str
-    """For scripts/pretrain.py, as one word."""
+    arguments: Annotated[tuple[str, ...], tyro.conf.Positional]
+    """For scripts/pretrain.py, after --."""
     bucket: str = ""
     """An empty folder in a bucket, which is emptied again at the end."""
 
@@ -59,10 +60,9 @@ def main(settings: Settings) -> dict[str, Any]:
     work, source = settings.out.absolute() / "work", settings.source.absolute()
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True)
-    arguments = shlex.split(settings.arguments)
 
     def new(run: Place, tokens: Place) -> list[str]:
-        return [*arguments, "--run.folder", str(run), "--data.source", str(tokens)]
+        return [*settings.arguments, "--run.folder", str(run), "--data.source", str(tokens)]
 
     with _started(work, "undisturbed", new(work / "undisturbed", source), shares=True) as group:
         _finish(group)

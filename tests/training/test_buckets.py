@@ -246,10 +246,10 @@ def test_errors_name_the_cause(bucket, monkeypatch):
 @long
 @pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
 def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(bucket, corpus, tmp_path):
-    changes = {"mesh.data": 2, "model.vocab_size": 257, "run.steps": 1500, "checkpoint.every": 100}
-    arguments = " ".join(options(update(tiny(corpus), changes)))
+    changes = {"mesh.data": 2, "model.vocab_size": 257, "run.steps": 400, "checkpoint.every": 50}
+    arguments = tuple(options(update(tiny(corpus), changes)))
     result = hosts.main(hosts.Settings(out=tmp_path, source=corpus, arguments=arguments, bucket=str(bucket)))
     assert list(result["runs"]) == ["shared folder", "bucket"]
     for run in result["runs"].values():
-        assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 1500
+        assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 400
         assert not run["steps_with_another_loss"] and run["validation_loss"] == result["validation_loss"]

@@ -1,5 +1,8 @@
 """Checkpoints: every bit back, refused where the run at hand is another one (cases 15 and 17)."""
 
+import re
+import threading
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,8 +14,11 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from scape_gasloc import config as settings
+from scape_gasloc._files import names_below, write_whole
 from scape_gasloc.checkpoint import Checkpoints
+from scape_gasloc.checkpoint._integrity import sums_of
 from scape_gasloc.checkpoint._leaves import by_path, like
+from scape_gasloc.checkpoint._stores import InFolder
 from scripts.bench import checkpoint as bench_checkpoint
 from tests import helpers
 from tests.helpers import long
@@ -239,3 +245,29 @@ def test_paths_are_readable_and_reversible():
         Buffers(10, {"a": {"b": 20}}, 30),
         [40],
     )
+
+
+def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
+    """Its files appear one by one. Without them the checkpoint would count, and could never be loaded."""
+    state = {"a": jnp.arange(3000.0)}, {"b": jnp.ones(3)}
+    save(tmp_path / "written", 1, *state)
+    written, store = tmp_path / "written" / "checkpoints" / "1", InFolder(tmp_path / "checkpoints")
+    names = [name for name in names_below(written) if not re.match(r"checksums|\w+/(d/|manifest)", name)]
+    parts = [
+        [name for name in names if name.startswith("params/ocdbt") == bool(process)] for process in range(2)
+    ]
+
+    def show(process, pause_secs):
+        for name in parts[process]:
+            time.sleep(pause_secs)
+            write_whole(store.part(1, process) / name, (written / name).read_bytes())
+
+    show(0, 0)
+    late = threading.Thread(target=show, args=(1, 0.2))
+    late.start()
+    store.commit(1, [sums_of(written, part) for part in parts])
+    late.join()
+    with Checkpoints(tmp_path) as checkpoints:
+        found = checkpoints.resume(*state, CONFIG, note=pytest.fail)
+    helpers.assert_bit_equal((found.params, found.opt_state), state)
+    assert [path.name for path in store.folder.iterdir()] == ["1"]

@@ -58,6 +58,13 @@ def trained(folder, arguments, hosts, **more):
     return told
 
 
+def at_start(folder, code):
+    """Variables with which Python first runs this code."""
+    (folder / "site").mkdir()
+    (folder / "site" / "sitecustomize.py").write_text(code)
+    return {"PYTHONPATH": f"{folder / 'site'}{os.pathsep}{ROOT}"}
+
+
 def arguments_of(corpus, changes):
     return options(update(tiny(corpus), changes))
 
@@ -124,11 +131,19 @@ def test_scripts_of_the_docs(name, tmp_path):
 
 
 @long
-@needs("faketime")
-def test_a_host_without_a_compiler_and_with_another_clock(corpus, tmp_path):
+def test_a_host_without_a_compiler_and_with_other_clocks(corpus, tmp_path):
+    """A kernel has one calendar, so only Python's is set back, by 400 days. The time since boot is the kernel's own."""
+    site = at_start(tmp_path, "import time\nnow = time.time\ntime.time = lambda: now() - 400 * 86400\n")
     other = {
-        "variables": {"CC": "no-such-compiler"},
-        "inside": ["faketime", "--exclude-monotonic", "-f", "-400d"],
+        "variables": {"CC": "no-such-compiler", **site},
+        "inside": [
+            "unshare",
+            "--time",
+            "--monotonic=1000000",
+            "--boottime=1000000",
+            "--fork",
+            "--kill-child",
+        ],
     }
     onebit = STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0}
     told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other))
@@ -157,16 +172,15 @@ def test_an_older_processor(corpus, tmp_path):
 @long
 def test_another_patch_release_of_python(corpus, tmp_path):
     """It trains on token files. The built-in text, which is its library, is refused by name."""
-    site = tmp_path / "site"
-    site.mkdir()
-    (site / "sitecustomize.py").write_text(
+    site = at_start(
+        tmp_path,
         "import os, platform, sysconfig\n"
         "major, minor, _ = platform.python_version_tuple()\n"
         "platform.python_version = lambda: f'{major}.{minor}.99'\n"
         "path = sysconfig.get_path\n"
-        "sysconfig.get_path = lambda name, *a, **k: os.path.join(path(name, *a, **k), *['email'] * (name == 'stdlib'))\n"
+        "sysconfig.get_path = lambda name, *a, **k: os.path.join(path(name, *a, **k), *['email'] * (name == 'stdlib'))\n",
     )
-    hosts = two(tmp_path, second={"variables": {"PYTHONPATH": f"{site}{os.pathsep}{ROOT}"}})
+    hosts = two(tmp_path, second={"variables": site})
     codes, told = ended(tmp_path, ["--config", "tiny", "--mesh.data", "2"], hosts)
     assert codes == [2, 2]
     assert all(
@@ -215,11 +229,7 @@ def test_a_shared_folder_that_shows_new_files_late(corpus, tmp_path):
     arguments = arguments_of(corpus, ROUNDS | {"outer.name": "gasloc"})
     with seen_late(server, tmp_path / "a", 5) as first, seen_late(server, tmp_path / "b", 5) as second:
         # Each host looks for what the other one is about to write, all the time.
-        names = [
-            "run",
-            "run/checkpoints",
-            *(f"run/checkpoints/{x}" for n in (2, 4, 6) for x in (n, f"unfinished-{n}-1")),
-        ]
+        names = ["run", "run/checkpoints", *(f"run/checkpoints/{step}" for step in (2, 4, 6))]
         look = f"while sleep 0.05; do ls -d {' '.join(names)}; done"
         with contextlib.ExitStack() as stack:
             for view in (first, second):

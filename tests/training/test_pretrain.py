@@ -216,3 +216,21 @@ def test_memory_estimate_follows_the_settings():
     assert total(optimizer__name="adamw").optimizer_bytes > 1.8 * base.optimizer_bytes
     assert total(mesh__data=16, data__accumulate=16) == base
     assert 15e9 < base.total_bytes < 40e9
+
+
+@pytest.mark.parametrize(("backend", "is_kept"), [("gpu", True), pytest.param("cpu", False, marks=long)])
+def test_what_is_printed_below_python_is_kept_on_gpus(backend, is_kept, tmp_path):
+    """NCCL writes its warnings to C's standard output; gloo, on CPUs, only chatter."""
+    program = (
+        "import os, jax\n"
+        "from scape_gasloc.commands import pretrain\n"
+        f"jax.default_backend = lambda: {backend!r}\n"
+        "pretrain.join = lambda **unused: 2\n"
+        "pretrain.prepare_for = lambda *unused: None\n"
+        "pretrain.build = lambda config: (os.write(1, b'NCCL WARN'), os._exit(0))\n"
+        "pretrain.main(['--config', 'tiny'])\n"
+    )
+    ended = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, env=environment(), capture_output=True, check=True
+    )
+    assert (b"NCCL WARN" in ended.stdout) == is_kept
