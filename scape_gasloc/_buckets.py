@@ -48,12 +48,14 @@ class BucketPath:
     Attributes:
       key: the name in the bucket, without a slash at either end.
       patience: returns the seconds to wait for a service that is away, in place of `PATIENCE_SECS`; asked after each try.
+      guard: is called with this path before each try to change an object, and forbids that by raising OSError.
     """
 
     scheme: str
     bucket: str
     key: str = ""
     patience: Callable[[], float] | None = dataclasses.field(default=None, compare=False, repr=False)
+    guard: Callable[[BucketPath], None] | None = dataclasses.field(default=None, compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.bucket}/{self.key}".rstrip("/")
@@ -117,11 +119,19 @@ class BucketPath:
         return self.read_bytes().decode()
 
     def write_bytes(self, data: bytes) -> None:
-        self.tried(lambda: self._store().write(self.key, data).result())
+        self._change(data)
 
     def unlink(self, missing_ok: bool = True) -> None:
         """Removes the object. The services do not tell whether there was one."""
-        self.tried(lambda: self._store().write(self.key, None).result())
+        self._change(None)
+
+    def _change(self, data: bytes | None) -> None:
+        def once() -> None:
+            if self.guard is not None:
+                self.guard(self)
+            self._store().write(self.key, data).result()
+
+        self.tried(once)
 
     def remove_all(self) -> None:
         """Removes all objects below this folder."""

@@ -23,6 +23,11 @@ import hypothesis
 import jax
 import pytest
 
+from tests import s3_server
+
+# No test may reach a cloud, or use the keys of whoever runs it. Nothing listens at this port.
+os.environ.update(s3_server.variables(9))
+
 jax.config.update("jax_num_cpu_devices", 8)
 # (3,) + (4, 3) is almost always a forgotten axis; code under test writes its broadcasts out.
 jax.config.update("jax_numpy_rank_promotion", "raise")

@@ -47,7 +47,7 @@ def variables(port):
         "TENSORSTORE_GCS_HTTP_URL": endpoint,
         "GOOGLE_AUTH_TOKEN_FOR_TESTING": SECRET,
         "GCE_METADATA_ROOT": f"127.0.0.1:{port}",
-        "no_proxy": "127.0.0.1",
+        **({"no_proxy": "127.0.0.1"} if "http_proxy" in os.environ else {}),
     }
 
 

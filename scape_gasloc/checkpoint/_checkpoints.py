@@ -72,6 +72,8 @@ class Checkpoints:
         held: Held | None = None,
     ):
         self.folder = place(folder).absolute() / CHECKPOINT_FOLDER
+        if held is not None:
+            self.folder = held.guarded(self.folder)
         self._store = store_at(self.folder)
         from_first(lambda: self._prepare(own))
         if isinstance(self.folder, Path) and not is_first():

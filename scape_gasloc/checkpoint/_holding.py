@@ -27,11 +27,19 @@ from scape_gasloc._buckets import BucketPath, no_patience
 from scape_gasloc._files import Place, names_below
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._processes import from_first
+from scape_gasloc.report import CONFIG_FILE, SUMMARY_FILE
+from scape_gasloc.report.metrics import METRICS_FILE
 
 LOCK_FILE = ".lock"
 _BEAT_SECS = 4.0
 _STALE_SECS = 15.0  # without a beat, after which a run counts as ended; no two clocks are compared
 _UPLOAD_SECS = 30.0
+_GO_ON = (
+    CONFIG_FILE,
+    METRICS_FILE,
+    SUMMARY_FILE,
+    "wandb/id",
+)  # what a resumed run reads, beside its tokenizer
 
 
 class Held:
@@ -39,6 +47,10 @@ class Held:
 
     def __init__(self, files: Path):
         self.files = files
+
+    def guarded(self, path: Place) -> Place:
+        """This path in the run's folder, such that nothing is changed through it once another run has taken the folder."""
+        return path
 
     def check(self) -> None:
         """Raises OSError if another run has taken the folder. Does not wait."""
@@ -60,14 +72,14 @@ def held(folder: Place) -> Iterator[Held]:
             yield Held(folder)
             return
         lease = _Lease(folder)
-        from_first(lambda: lease.take(stack))
+        lease.holder = from_first(lambda: lease.take(stack))
         for left in Path(tempfile.gettempdir()).glob(f"{_scratch_name(folder)}*"):  # by a run that was killed
             shutil.rmtree(left, ignore_errors=True)
         files = Path(stack.enter_context(scratch(folder))) / folder.name
         files.mkdir()
         copy = _WorkingCopy(files, folder, lease)
         from_first(lambda: copy.begin(stack))
-        yield copy if lease.is_taken else Held(files)
+        yield copy
 
 
 def scratch(folder: BucketPath) -> tempfile.TemporaryDirectory[str]:
@@ -111,13 +123,14 @@ def _taken(folder: Place, holder: str) -> ValueError:
 
 
 class _Lease:
-    """The lock of a folder in a bucket: an object that its holder changes every few seconds."""
+    """The lock of a folder in a bucket: an object that the run's first process changes every few seconds."""
 
     def __init__(self, folder: BucketPath):
         self._folder, self._lock = folder, folder / LOCK_FILE
-        self._own, self._beats = f"{_this_process()}\n{secrets.token_hex(8)}\n", itertools.count()
-        self.is_taken = False
-        self.lost_to = ""
+        self.holder = (
+            f"{_this_process()}\n{secrets.token_hex(8)}\n"  # how the lock begins while it is this run's
+        )
+        self._lost_to = ""
 
     def take(self, stack: contextlib.ExitStack) -> str:
         before, until = _text(self._lock), time.monotonic() + _STALE_SECS
@@ -127,30 +140,35 @@ class _Lease:
             if now and now != before:
                 raise _taken(self._folder, now.partition("\n")[0])
             before = now
-        self._lock.write_bytes(self._own.encode())
-        self.is_taken = True
-        stack.callback(self._release)
-        stack.enter_context(_every(_BEAT_SECS, lambda: self.renew(no_patience)))
-        return ""
+        self._lock.write_bytes(self.holder.encode())
+        own, beats = (
+            dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm),
+            itertools.count(),
+        )
+        stack.callback(_release, own)
+        stack.enter_context(
+            _every(_BEAT_SECS, lambda: own.write_bytes(f"{self.holder}{next(beats)}\n".encode()))
+        )
+        return self.holder
 
-    def renew(self, patience: Callable[[], float] | None) -> None:
-        """Raises OSError if another run has the lock, which it can take while the bucket is away for this one."""
-        lock = dataclasses.replace(self._lock, patience=patience)
-        found = _text(lock)
-        if found and not found.startswith(self._own):
-            self.lost_to = found.partition("\n")[0]
+    def confirm(self, changed: BucketPath) -> None:
+        """Raises TakenOver unless the lock is this run's. Another run takes it while this one is cut off or suspended.
+
+        That run may have ended since, and removed it.
+        """
+        found = _text(dataclasses.replace(self._lock, patience=changed.patience))
+        if not found.startswith(self.holder):
+            self._lost_to = found.partition("\n")[0] or f"whoever removed its {LOCK_FILE}"
         self.check()
-        lock.write_bytes(f"{self._own}{next(self._beats)}\n".encode())
 
     def check(self) -> None:
-        if self.lost_to:
-            raise TakenOver(f"{self.lost_to} has taken the run over")
+        if self._lost_to:
+            raise TakenOver(f"{self._lost_to} has taken the run over")
 
-    def _release(self) -> None:
-        lock = dataclasses.replace(self._lock, patience=no_patience)
-        with contextlib.suppress(OSError):  # the next run then waits a moment
-            if _text(lock).startswith(self._own):
-                lock.unlink()
+
+def _release(lock: BucketPath) -> None:
+    with contextlib.suppress(OSError):  # the next run then waits a moment
+        lock.unlink()
 
 
 class TakenOver(OSError):
@@ -169,15 +187,15 @@ class _WorkingCopy(Held):
 
     def __init__(self, files: Path, folder: BucketPath, lease: _Lease):
         super().__init__(files)
-        self._folder, self._lease = folder, lease
+        self._folder, self._lease = dataclasses.replace(folder, guard=lease.confirm), lease
         self._uploaded: dict[str, tuple[int, int]] = {}
         self._one_at_a_time = threading.Lock()
 
     def begin(self, stack: contextlib.ExitStack) -> str:
         for name in self._folder.names():
-            parts = name.split("/")
-            is_needed = len(parts) == 1 or (len(parts) == 2 and parts[0] == KEPT_FOLDER) or name == "wandb/id"
-            if is_needed and not any(part.startswith(".") or not part for part in parts):
+            if (
+                name in _GO_ON or name.rpartition("/")[0] == KEPT_FOLDER
+            ):  # the folder may hold anything else, too
                 (self.files / name).parent.mkdir(exist_ok=True)
                 (self.files / name).write_bytes((self._folder / name).read_bytes())
                 self._uploaded[name] = self._stamp(name)
@@ -188,13 +206,15 @@ class _WorkingCopy(Held):
         found = (self.files / name).stat()
         return found.st_size, found.st_mtime_ns
 
+    def guarded(self, path: Place) -> Place:
+        return dataclasses.replace(path, guard=self._lease.confirm) if isinstance(path, BucketPath) else path
+
     def check(self) -> None:
         self._lease.check()
 
     def publish(self, patience: Callable[[], float] | None = None) -> None:
         folder = dataclasses.replace(self._folder, patience=patience)
         with self._one_at_a_time:
-            self._lease.renew(patience)
             for name in names_below(self.files):
                 if name.startswith(".") or "/." in name or (self.files / name).is_symlink():
                     continue  # what is being written, and wandb's links

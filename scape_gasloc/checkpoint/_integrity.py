@@ -15,6 +15,7 @@ from scape_gasloc._files import Place, names_below, write_whole
 from scape_gasloc._here import here, quoted
 
 FILE = "checksums.json"
+ORBAX_DONE = "commit_success.txt"
 META = "meta/metadata"
 _CHUNK_BYTES = 1 << 22
 
@@ -59,6 +60,8 @@ def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], s
     for step in reversed(steps):
         saved = folder / str(step)
         problem = check(saved) if (saved / "meta").is_dir() else f"{saved / 'meta'} is missing"
+        if not problem and not any((saved / mark).is_file() for mark in (FILE, ORBAX_DONE)):
+            problem = f"{saved} was not finished"  # in the bucket from which the run was copied
         if not problem:
             return [str(step), *problems]
         problems.append(f"the checkpoint of step {step} is damaged: {problem}")

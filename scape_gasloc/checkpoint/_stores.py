@@ -19,10 +19,9 @@ from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, write_whole
 from scape_gasloc.checkpoint import _arrays, _integrity, _sight
 from scape_gasloc.checkpoint._holding import scratch
-from scape_gasloc.checkpoint._integrity import Sums
+from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
 
 _UNFINISHED = "unfinished-"
-_ORBAX_DONE = "commit_success.txt"
 _AT_ONCE = 4  # uploads; one connection does not fill a link in a data centre
 
 
@@ -104,7 +103,7 @@ class InBucket:
     def remove_unfinished(self) -> None:
         # With Orbax's mark alone it was copied here from a run that ended before it could write the checksums.
         for step, names in self._listed().items():
-            if not names & {_integrity.FILE, _ORBAX_DONE}:
+            if not names & {_integrity.FILE, ORBAX_DONE}:
                 self.remove(step)
 
     def part(self, step: int, process: int) -> Path:
@@ -113,7 +112,7 @@ class InBucket:
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
         part, whole = self.part(step, process), self.folder / str(step)
-        names = [name for name in sums if name != _ORBAX_DONE]
+        names = [name for name in sums if name != ORBAX_DONE]
         with ThreadPoolExecutor(_AT_ONCE) as pool:
             list(pool.map(lambda name: (whole / name).write_bytes((part / name).read_bytes()), names))
         if process:
@@ -121,7 +120,7 @@ class InBucket:
 
     def commit(self, step: int, parts: Sequence[Sums]) -> None:
         part = self.part(step, 0)
-        last = {name: (part / name).read_bytes() for name in parts[0] if name == _ORBAX_DONE}
+        last = {name: (part / name).read_bytes() for name in parts[0] if name == ORBAX_DONE}
         shutil.rmtree(part)
         whole = self.folder / str(step)
         missing = {name for sums in parts for name in sums} - {*whole.names(), *last}
@@ -131,7 +130,7 @@ class InBucket:
 
     def remove(self, step: int) -> None:
         folder = self.folder / str(step)
-        for mark in (_integrity.FILE, _ORBAX_DONE):
+        for mark in (_integrity.FILE, ORBAX_DONE):
             (folder / mark).unlink()
         folder.remove_all()
 

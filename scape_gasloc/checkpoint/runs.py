@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import ABOUT, Place, place, write_whole
+from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
 from scape_gasloc._here import here, quoted
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import _run_data
@@ -41,6 +41,11 @@ def new_folder(config: Config) -> Place:
         if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
             raise ValueError(
                 f"run.folder must be a folder, got {folder}, which is {_kind(folder)}. Name another, or remove it."
+            )
+        if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
+            raise ValueError(
+                f"run.folder must have no {CHECKPOINT_FOLDER} yet, got {folder} with some. The run keeps its own there: "
+                "name another folder."
             )
         if (folder / KEPT_FOLDER).exists():
             raise ValueError(

@@ -53,7 +53,13 @@ def with_paths(settings: Any) -> Any:
     The settings' `in_buckets` names the fields that may be in one. These stay of the type Path, and go through `place`.
     """
 
-    def checked(path: Path, name: str) -> Path:
+    # A Path has one slash where two were typed, so that an address looks like a folder.
+    addresses = [
+        word.split("=", 1)[-1] if word.startswith("--") else word for word in sys.argv if "://" in word
+    ]
+
+    def checked(given: Path, name: str) -> Path:
+        path = next((word for word in addresses if Path(word) == given), str(given))
         if name in getattr(settings, "in_buckets", ()):
             return Path(str(place(path)))
         return on_disk(path, f"--{name.replace('_', '-')}")

@@ -99,8 +99,10 @@ def main(arguments: list[str] | None = None) -> int:
             if resumed or processes > 1:
                 raise
             raise ValueError(f"{error}\n{_instead.commands(config, rest)}".rstrip()) from None
+        preflight.require_same_tokens(
+            config, setup.data
+        )  # first, since it waits for hosts that still download them
         connect(setup, peers())
-        preflight.require_same_tokens(config, setup.data)
         preflight.agree_on_kernels(config)
         folder = resumed or place(from_first(lambda: str(runs.new_folder(config))))
         outcome = train(setup, folder, resume=resumed is not None)

@@ -181,7 +181,9 @@ def memory_problem(config: Config) -> str | None:
             f"memory: {local_workers} workers on one CPU need about {amount(_needed_bytes(config, devices))}, {have}."
         ]
     else:
-        lines = [f"memory: each GPU needs about {amount(estimate.total_bytes)}, {have} on one."]
+        lines = [
+            f"memory: each {jax.default_backend().upper()} needs about {amount(estimate.total_bytes)}, {have} on one."
+        ]
     lines.append(f"Estimated: {estimate}.")
     fitting = what_fits(config, _TRUSTED * available)
     if fitting is None:

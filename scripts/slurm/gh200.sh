@@ -24,6 +24,12 @@ xla=(
 )
 export XLA_FLAGS="${XLA_FLAGS:-} ${xla[*]}"
 
+# has_run FOLDER: whether a run has begun there. The folder may be in a bucket.
+has_run() {
+    PYTHONPATH=$CODE "$PYTHON" -c 'import sys; from scape_gasloc._files import place
+sys.exit(not (place(sys.argv[1]) / "config.json").is_file())' "$1"
+}
+
 # train FLAGS: starts a new run, or after a requeue with the same job id resumes the run of this job; one log for each task.
 train() {
     local code=0 folder="" before="" word
@@ -39,7 +45,7 @@ train() {
     cd "$OUT/$SLURM_JOB_ID"
     # Name the platform, because JAX itself uses the CPU if it cannot start the GPUs.
     local platform=(--mesh.platform "${PLATFORM:-gpu}")
-    if [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 && ($folder == *://* || -f $folder/config.json) ]]; then
+    if [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 ]] && has_run "$folder"; then
         set -- --resume "$folder" "${platform[@]}"
     elif compgen -G "runs/*/checkpoints/[0-9]*" > /dev/null; then
         set -- --resume "${platform[@]}"

@@ -33,3 +33,13 @@ def test_paths_in_the_home_folder(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["command", "--out=~/here", "--folders", "~/a", "b", "--name", "~"])
     found = _command.run(lambda settings: settings, Settings, None)
     assert found == Settings(out=tmp_path / "here", folders=(tmp_path / "a", Path("b")), name="~")
+
+
+@pytest.mark.parametrize(
+    "words", [["--out=wasbs://c/model"], ["--folders", "a", "b2://c"], ["--out", "s3://b/c"]]
+)
+def test_an_address_is_no_local_folder(words, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["command", "--name", "any://text", *words])
+    with pytest.raises(SystemExit, match="2"):
+        _command.run(lambda settings: settings, Settings, None)
+    assert words[-1].removeprefix("--out=") in capsys.readouterr().err

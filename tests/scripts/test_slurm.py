@@ -6,7 +6,10 @@ import sys
 import pytest
 
 from scape_gasloc import config as settings
+from scape_gasloc._files import place, write_whole
 from scape_gasloc.commands import pretrain
+from tests import s3_server
+from tests.helpers import long
 from tests.training.runs_for_tests import ROOT, environment
 
 JOBS = sorted((ROOT / "scripts" / "slurm").glob("*.sbatch"))
@@ -68,10 +71,26 @@ def test_a_job_that_ran_out_of_time_is_queued_again_and_goes_on(tmp_path):
     )  # another job does not take this run up
 
 
-@pytest.mark.parametrize("flag", [["--run.folder", "s3://b/my run"], ["--run.folder=s3://b/my run"]])
-def test_a_job_goes_on_in_the_folder_that_it_was_given(tmp_path, flag):
-    assert told(JOBS[0], tmp_path, *flag)[1][0] == "--config"
-    assert told(JOBS[0], tmp_path, *flag, SLURM_RESTART_COUNT="1")[1][:2] == ["--resume", "s3://b/my run"]
+def goes_on_once_it_has_begun(folder, tmp_path):
+    again = {"SLURM_RESTART_COUNT": "1"}
+    assert told(JOBS[0], tmp_path, "--run.folder", str(folder), **again)[1][0] == "--config"
+    write_whole(folder / "config.json", b"{}")
+    assert told(JOBS[0], tmp_path, "--run.folder", str(folder))[1][0] == "--config"
+    for flag in (["--run.folder", str(folder)], [f"--run.folder={folder}"]):
+        assert told(JOBS[0], tmp_path, *flag, **again)[1][:2] == ["--resume", str(folder)]
+
+
+def test_a_job_goes_on_in_the_folder_that_it_was_given(tmp_path):
+    goes_on_once_it_has_begun(tmp_path / "my run", tmp_path)
+
+
+@long
+@pytest.mark.skipif(s3_server.PROGRAM is None, reason=s3_server.MISSING)
+def test_a_job_goes_on_in_a_bucket(tmp_path, tmp_path_factory, monkeypatch):
+    with s3_server.Server(tmp_path_factory.mktemp("s3")) as server:
+        for name, value in server.environment.items():
+            monkeypatch.setenv(name, value)
+        goes_on_once_it_has_begun(place(f"s3://{s3_server.BUCKET}/my run"), tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Runs, token files and models in the bucket of a real S3 server."""
 
+import contextlib
 import io
 import shutil
 import time
@@ -9,7 +10,7 @@ import pytest
 
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import names_below, place
+from scape_gasloc._files import names_below, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, NotWritten, _holding, finished, runs
 from scape_gasloc.commands import compare, export_hf, generate, pretrain
 from scape_gasloc.config import Config, update
@@ -201,19 +202,43 @@ def test_one_run_at_a_time(bucket, monkeypatch):
     monkeypatch.setattr(_holding, "_BEAT_SECS", 0.2)
     monkeypatch.setattr(_holding, "_STALE_SECS", 2.0)
     (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")
+    refusal = r"must be its own, but process \d+ on .* is training in s3"
+    with runs.held(bucket), pytest.raises(ValueError, match=refusal), runs.held(bucket):
+        pass
+    assert bucket.names() == []
+
+
+@long
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkeypatch):
+    """It was cut off or suspended, and another one went on from its last checkpoint."""
+    monkeypatch.setattr(_holding, "_BEAT_SECS", 1000.0)
+    monkeypatch.setattr(_holding, "_STALE_SECS", 0.0)
+    with runs.held(bucket) as old, contextlib.ExitStack() as stack:
+        earlier = Checkpoints(bucket, own=True, held=old)
+        with Checkpoints(bucket, own=True, held=stack.enter_context(runs.held(bucket))) as later:
+            save(later, 2)
+        if has_ended:
+            stack.close()
+        before = {name: (bucket / name).read_bytes() for name in bucket.names()}
+        write_whole(old.files / "metrics.jsonl", b"of the old run")
+        save(earlier, 2)
+        with pytest.raises(NotWritten, match=r"no longer trains in .* has taken the run over"):
+            earlier.wait()
+        earlier.close()
+        with pytest.raises(OSError, match="has taken the run over"):
+            old.publish()
+        assert {name: (bucket / name).read_bytes() for name in bucket.names()} == before
+
+
+def test_what_else_lies_in_the_folder_is_left_alone(bucket):
+    (bucket / "big.tar").write_bytes(b"mine")
     with runs.held(bucket) as held:
-        with (
-            pytest.raises(ValueError, match=r"must be its own, but process \d+ on .* is training in s3"),
-            runs.held(bucket),
-        ):
-            pass
-        (held.files / "metrics.jsonl").write_text("mine")
-        with pytest.raises(OSError, match="process 7 on another has taken the run over"):
-            for _ in range(20):  # its own beat may overwrite this
-                (bucket / ".lock").write_bytes(b"process 7 on another\n")
-                held.publish()
-                (bucket / "metrics.jsonl").unlink()
-    assert bucket.names() == [".lock"]
+        assert not list(held.files.iterdir())
+    (bucket / "checkpoints/5000/model.pt").write_bytes(b"of another trainer")
+    with pytest.raises(ValueError, match="must have no checkpoints yet"):
+        runs.new_folder(update(Config(), {"run.folder": str(bucket)}))
+    assert bucket.names() == ["big.tar", "checkpoints/5000/model.pt"]
 
 
 def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(

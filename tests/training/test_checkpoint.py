@@ -271,3 +271,20 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
         found = checkpoints.resume(*state, CONFIG, note=pytest.fail)
     helpers.assert_bit_equal((found.params, found.opt_state), state)
     assert [path.name for path in store.folder.iterdir()] == ["1"]
+
+
+def test_keys_come_back(tmp_path):
+    save(tmp_path, 1, {"a": jnp.ones(3)}, {"key": jax.random.key(7)})
+    with Checkpoints(tmp_path) as checkpoints:
+        found = checkpoints.restore({"a": jnp.ones(3)}, {"key": jax.random.key(0)}, CONFIG)
+    assert found.opt_state["key"] == jax.random.key(7)
+
+
+def test_a_copy_of_an_unfinished_upload_does_not_count(tmp_path):
+    for step in (1, 2):
+        save(tmp_path, step, {"a": jnp.ones(3)}, {"b": jnp.ones(3)})
+    for mark in ("checksums.json", "commit_success.txt"):
+        (tmp_path / "checkpoints" / "2" / mark).unlink()
+    notes = []
+    with Checkpoints(tmp_path) as checkpoints:
+        assert checkpoints.newest_whole(notes.append) == 1 and "was not finished" in notes[0]
