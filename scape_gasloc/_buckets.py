@@ -99,9 +99,8 @@ class BucketPath:
         import tensorstore
 
         prefix = self._prefix
-        below = tensorstore.KvStore.KeyRange(
-            prefix, f"{self.key}0" if self.key else ""
-        )  # "0" comes after "/"
+        # "0" comes after "/".
+        below = tensorstore.KvStore.KeyRange(prefix, f"{self.key}0" if self.key else "")
         found = (name.decode() for name in self.tried(lambda: self._store().list(below).result()))
         # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
         return sorted(

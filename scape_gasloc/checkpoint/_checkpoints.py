@@ -351,9 +351,8 @@ def _damaged_in_bucket(folder: Place, parameters_only: bool) -> str | None:
     """`_integrity.damaged` by all processes together."""
 
     def share(names: list[str]) -> list[str]:
-        with contextlib.suppress(
-            FileNotFoundError, ValueError, KeyError, TypeError
-        ):  # its checksum will tell
+        # If it cannot be read, its checksum will tell.
+        with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
             if parameters_only and not _masters.are_sharded(json.loads((folder / META).read_bytes())):
                 names = [name for name in names if not name.startswith("opt_state/")]
         return names[jax.process_index() :: jax.process_count()]

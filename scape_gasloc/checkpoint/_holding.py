@@ -193,9 +193,8 @@ class _WorkingCopy(Held):
 
     def begin(self, stack: contextlib.ExitStack) -> str:
         for name in self._folder.names():
-            if (
-                name in _GO_ON or name.rpartition("/")[0] == KEPT_FOLDER
-            ):  # the folder may hold anything else, too
+            # The folder may hold anything else, too.
+            if name in _GO_ON or name.rpartition("/")[0] == KEPT_FOLDER:
                 (self.files / name).parent.mkdir(exist_ok=True)
                 (self.files / name).write_bytes((self._folder / name).read_bytes())
                 self._uploaded[name] = self._stamp(name)

@@ -58,9 +58,8 @@ def _array_handler(
     types = ocp.type_handlers
     handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
     handlers[jax.Array] = types.ArrayHandler(primary_host=alone.primary_host, use_replica_parallel=False)
-    standard = ocp.StandardCheckpointHandler(
-        **options
-    )  # which takes no registry, but is named in the checkpoint
+    # It takes no registry, but is named in the checkpoint.
+    standard = ocp.StandardCheckpointHandler(**options)
     registry = types.create_type_handler_registry(*handlers.items())
     standard._impl = _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
     return standard

@@ -72,8 +72,8 @@ def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> No
 class _Errors(logging.Filter):
     """Catches the errors that orbax logs in its own threads.
 
-    Orbax raises them only once all writes of that save have ended, which on a full disk may be never. Writes
-    that are still under way then outlive their event loop, for which Python would print a traceback each.
+    Orbax raises them only once all writes of that save have ended, which on a full disk may be never. Writes that are still
+    under way then outlive their event loop, for which Python would print a traceback each.
     """
 
     def __init__(self) -> None:

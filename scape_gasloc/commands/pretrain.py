@@ -99,9 +99,8 @@ def main(arguments: list[str] | None = None) -> int:
             if resumed or processes > 1:
                 raise
             raise ValueError(f"{error}\n{_instead.commands(config, rest)}".rstrip()) from None
-        preflight.require_same_tokens(
-            config, setup.data
-        )  # first, since it waits for hosts that still download them
+        # First, since it waits for hosts that still download them.
+        preflight.require_same_tokens(config, setup.data)
         connect(setup, peers())
         preflight.agree_on_kernels(config)
         folder = resumed or place(from_first(lambda: str(runs.new_folder(config))))

@@ -131,9 +131,8 @@ def run_config(folder: Place) -> Config:
         raise ValueError(
             f"a model's folder is needed, got {folder}, which is not a folder. Name a run such as runs/demo-1."
         )
-    is_run = (
-        isinstance(folder, BucketPath) and (folder / "config.json").is_file()
-    )  # a bucket has no empty folders
+    # A bucket has no empty folders.
+    is_run = isinstance(folder, BucketPath) and (folder / "config.json").is_file()
     if not is_run and not (folder / CHECKPOINT_FOLDER).is_dir():
         raise ValueError(
             f"a model's folder must hold checkpoints/ (a run) or *.safetensors (Hugging Face), got {folder} without either. "

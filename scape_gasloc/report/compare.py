@@ -122,9 +122,8 @@ def write(runs: Sequence[RunResults], picture: str | Path) -> tuple[Path, Path]:
     picture.parent.mkdir(parents=True, exist_ok=True)
     drawing = figure(runs)
     with warnings.catch_warnings():
-        warnings.filterwarnings(
-            "ignore", "Glyph .* missing from font"
-        )  # the table has the names in any script
+        # The table has the names in any script.
+        warnings.filterwarnings("ignore", "Glyph .* missing from font")
         drawing.savefig(picture, format="png", dpi=110)
         image = svg(drawing)
     head = "".join(f"<th>{html.escape(column)}</th>" for column in COLUMNS)

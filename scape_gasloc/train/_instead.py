@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 import shlex
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from scape_gasloc._here import here, install
+from scape_gasloc._here import here, install, quoted
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config.presets import _TEXTS
 from scape_gasloc.train._memory import fits_with_checkpoint
@@ -25,7 +26,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
             f"python scripts/prepare_data.py --source {text} --tokenizer {tokenizer} --out {source}"
         )
         if not all(map(importlib.util.find_spec, ("datasets", "tokenizers"))):
-            command = f"{install('data')} && {command}"
+            command = f"{quoted(sys.executable)} -m {install('data')} && {command}"
         lines += [
             "To prepare the data, which downloads the text and takes an hour or more:",
             f"    {command}",
@@ -51,9 +52,8 @@ def _trials(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
     in_rounds, layers = config.outer.name != "none", config.model.build().n_layers
     short: dict[str, Any] = {} if has_data else {"data.source": "stdlib", "data.weights": ()}
     short |= {"run.steps": _STEPS, "log.every": 1, "eval.final_batches": 1}
-    if (
-        config.schedule.end_learning_rate
-    ):  # so few steps have no warm-up, and the peak would make the loss jump
+    # So few steps have no warm-up, and the peak would make the loss jump.
+    if config.schedule.end_learning_rate:
         short["schedule.learning_rate"] = config.schedule.end_learning_rate
     short |= {"run.folder": ""}  # the real run still needs its own
     short |= {"data.length": min(_LENGTH, config.data.length), "data.accumulate": 1, "data.global_batch": 2}
