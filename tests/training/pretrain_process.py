@@ -11,5 +11,5 @@ from tests.training.runs_for_tests import PRETRAIN
 
 if __name__ == "__main__":
     plain = outer.local_step
-    outer.local_step = lambda *arguments: slowed(plain(*arguments))
+    outer.local_step = lambda *arguments, **named: slowed(plain(*arguments, **named))
     runpy.run_path(str(PRETRAIN), run_name="__main__")
