@@ -122,6 +122,8 @@ def test_every_method(changes, corpus, tmp_path):
 def test_scripts_of_the_docs(name, tmp_path):
     code = test_readme.SCRIPTS.get(name, test_readme.CHECKPOINTS)
     start = "import os, jax\njax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+    if "README" in name:  # it asks for 8 workers, which cannot share the devices of several hosts
+        start += "jax.config.update('jax_num_cpu_devices', 4)\n"
     (tmp_path / "pasted.py").write_text(start + code)
     for _ in range(2 if name == "checkpoints" else 1):
         told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
