@@ -36,18 +36,20 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/training/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest lint format ecosystem gpu-compile s3-server clean
+.PHONY: help demo test test-all test-next test-newest test-oldest lint format ecosystem gpu-compile s3-server tunix example-tunix clean
 
 help:
 	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
+	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
 	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
+	@echo "make example-tunix  train with Tunix's trainer and SCAPE, in an environment of its own (2 GB, Python >= 3.12)"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
 demo: $(VENV)/.installed-test
@@ -58,9 +60,9 @@ demo: $(VENV)/.installed-test
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
-test-all: ecosystem gpu-compile s3-server
+test-all: ecosystem gpu-compile s3-server tunix
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
-	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-newest CHOICE=)
+	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-oldest test-newest CHOICE=)
 
 test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
@@ -75,6 +77,24 @@ test-newest:
 		bin/scape-gasloc train --config tiny --run.steps 2 --data.cache data && \
 		bin/scape-gasloc train --resume --run.steps 4
 	rm -rf .venv-newest
+
+# The lower bounds in pyproject.toml that let us be installed beside other trainers. First the libraries with only JAX and that
+# optax, by a script so that the installed package is imported; then, with the other dependencies, what calls these two.
+oldest = $(shell sed -n 's/^ *"$(1)>=\([0-9.]*\)[,"].*/$(1)==\1/p' pyproject.toml)
+OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
+	-c .venv-oldest/constraints.txt
+OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
+	tests/training/test_embedding_factor.py tests/training/test_outer.py tests/training/test_schedules.py \
+	tests/models/test_hf.py
+test-oldest:
+	"$(PYTHON)" -m venv --clear .venv-oldest
+	sed -E '/^(optax|safetensors)==/d' constraints.txt > .venv-oldest/constraints.txt
+	$(OLDEST_INSTALL) jax "$(call oldest,optax)"
+	$(OLDEST_INSTALL) --no-deps .
+	.venv-oldest/bin/python tests/alone.py
+	$(OLDEST_INSTALL) ".[test]" "$(call oldest,optax)" "$(call oldest,safetensors)"
+	$(subst $(PY),.venv-oldest/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(OLDEST_TESTS)
+	rm -rf .venv-oldest
 
 lint: $(VENV)/.installed-dev
 	$(PY) -m ruff check .
@@ -120,6 +140,23 @@ s3-server:
 		"$(CONDA)" create --yes --quiet --prefix "$$PWD/.s3-server" --override-channels -c conda-forge seaweedfs=4.18
 	@[ -x .s3-server/bin/weed ] || command -v weed >/dev/null || echo "Buckets are not tested: that needs micromamba, mamba or conda."
 
+# Tunix and this package in an environment of their own, since Tunix needs other versions than constraints.txt has.
+TUNIX_PYTHON = $(or $(NEXT_PYTHON),$(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 12))' && echo "$(PYTHON)"))
+TUNIX_INSTALL = .venv-tunix/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
+	-c examples/tunix-constraints.txt
+tunix: .venv-tunix/.complete
+.venv-tunix/.complete: pyproject.toml examples/tunix-constraints.txt
+	@python="$(TUNIX_PYTHON)"; [ -n "$$python" ] || { echo "Tunix is not installed: no Python >= 3.12 was found."; exit 0; }; \
+	echo "Installing google-tunix and scape-gasloc into .venv-tunix" && \
+	{ [ -x .venv-tunix/bin/pip ] || "$$python" -m venv --clear .venv-tunix; } && \
+	$(TUNIX_INSTALL) pip setuptools wheel && \
+	$(TUNIX_INSTALL) --no-build-isolation google-tunix -e . && \
+	touch "$@"
+
+example-tunix: tunix
+	@test -e .venv-tunix/.complete
+	.venv-tunix/bin/python examples/tunix_trainer.py
+
 # The stamp is younger than what it was made from, so the install runs again only when a dependency changes.
 # Without build isolation the pinned setuptools builds the package; an isolated build would fetch any version.
 $(VENV)/.installed-%: pyproject.toml constraints.txt
@@ -135,5 +172,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-next .venv-newest .gpu-compile .s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-next .venv-newest .venv-oldest .venv-tunix .gpu-compile .s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

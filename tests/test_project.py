@@ -26,15 +26,15 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 
 
-def constraints() -> list[Requirement]:
-    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+def constraints(file: str = "constraints.txt") -> list[Requirement]:
+    lines = (ROOT / file).read_text(encoding="utf-8").splitlines()
     return [Requirement(line) for line in lines if line.strip() and not line.startswith("#")]
 
 
-def pins(python_version: str) -> dict[str, list[str]]:
-    """Canonical name -> the versions that constraints.txt pins it to on this Python."""
+def pins(python_version: str, file: str = "constraints.txt") -> dict[str, list[str]]:
+    """Canonical name -> the versions that the file pins it to on this Python."""
     found: dict[str, list[str]] = {}
-    for pin in constraints():
+    for pin in constraints(file):
         if pin.marker is None or pin.marker.evaluate({"python_version": python_version}):
             found.setdefault(canonicalize_name(pin.name), []).append(str(pin.specifier))
     return found
@@ -128,6 +128,17 @@ def test_pins_meet_the_declared_ranges(line):
             assert name in pinned, f"{text} has no pin for Python {line}"
             assert requirement.specifier.contains(pinned[name][0].removeprefix("==")), (
                 f"{text}: pin is {pinned[name][0]}"
+            )
+
+
+def test_we_can_be_installed_beside_tunix():
+    """A new dependency or a raised bound would otherwise show only in `make test-all`."""
+    pinned = pins(LINES[1], "examples/tunix-constraints.txt")
+    for requirement in map(Requirement, PYPROJECT["project"]["dependencies"]):
+        if requirement.marker is None or requirement.marker.evaluate({"python_version": LINES[1]}):
+            (version,) = pinned[canonicalize_name(requirement.name)]
+            assert requirement.specifier.contains(version.removeprefix("==")), (
+                f"{requirement}: pin is {version}"
             )
 
 

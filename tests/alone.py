@@ -1,0 +1,83 @@
+"""Imports and uses the two libraries where there is nothing but JAX, optax and what these two bring.
+
+    python tests/alone.py [--hide] [OPTIMIZER ...]
+
+`make test-oldest` runs it in such an environment. With --hide it makes any environment look like one.
+"""
+
+import importlib.util
+import pkgutil
+import sys
+
+LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels")
+OF_JAX = ("jax", "jaxlib", "numpy", "scipy", "ml_dtypes", "opt_einsum")
+# optax before 0.2.7 brings chex, and chex the last two.
+OF_OPTAX = ("optax", "absl", "chex", "toolz", "typing_extensions")
+STEPS = ("scape", "adams", "adamw", "onebit", "distributed_lion", "topk", "demo", "sparseloco")
+ROUNDS = ("gasloc", "diloco")
+
+
+class OnlyThese:
+    """Stands in for all of Python's finders, so that other packages are not found, as if they were not installed."""
+
+    def __init__(self, finders):
+        self.finders, self.visible = finders, {*sys.stdlib_module_names, *LIBRARIES, *OF_JAX, *OF_OPTAX}
+
+    def find_spec(self, name, path=None, target=None):
+        if name.partition(".")[0] not in self.visible and not name.startswith("_sysconfigdata"):
+            return None
+        return next(filter(None, (finder.find_spec(name, path, target) for finder in self.finders)), None)
+
+
+def import_everything():
+    for library in map(importlib.import_module, LIBRARIES):
+        for module in pkgutil.walk_packages(library.__path__, f"{library.__name__}."):
+            if "triton" not in module.name:  # these are imported only where Triton is
+                importlib.import_module(module.name)
+
+
+def losses_of(name):
+    import jax
+    import jax.numpy as jnp
+    import numpy as np
+    import optax
+
+    import gasloc_jax
+    import scape_jax
+
+    def loss_fn(params, x):
+        return jnp.mean((x @ params["w"] - 1) ** 2)
+
+    mesh = jax.sharding.Mesh(np.array(jax.devices()), ("data",))
+    params, x = {"w": jnp.zeros((64, 128))}, np.random.default_rng(0).random((8, 64), np.float32)
+    if name in ROUNDS:
+        local_step = gasloc_jax.make_local_step(loss_fn, optax.adamw(1e-3))
+        one_round = gasloc_jax.make_round(
+            local_step, getattr(gasloc_jax, name)(axis_name="data"), mesh, "data"
+        )
+        state = one_round.init(params)
+        for _ in range(4):
+            state, metrics = one_round(state, x.reshape(2, 2, 2, 64), 2)
+            yield float(np.mean(metrics["loss"]))
+    else:
+        step = scape_jax.make_train_step(loss_fn, getattr(scape_jax, name)(1e-3, axis_name="data"), mesh)
+        state = step.init(params)
+        for _ in range(4):
+            params, state, metrics = step(params, state, x)
+            yield float(metrics["loss"])
+
+
+def main(arguments):
+    if "--hide" in arguments:
+        sys.meta_path[:] = [OnlyThese(list(sys.meta_path))]
+    assert importlib.util.find_spec("flax") is None, "flax is installed here: pass --hide"
+    importlib.import_module("jax").config.update("jax_num_cpu_devices", 2)
+    import_everything()
+    for name in [word for word in arguments if word != "--hide"] or (*STEPS, *ROUNDS):
+        first, *_, last = losses_of(name)
+        assert last < first, (name, first, last)
+        print(f"{name} trains: loss {first:.3f} -> {last:.3f}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
