@@ -3,6 +3,7 @@
 from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.replica import make_replica
 from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
+from pallas_kernels.workers.traffic import traffic
 from scape_jax._adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
 from scape_jax._chain import Optimizer
@@ -23,6 +24,7 @@ from scape_jax._step_layout import state_specs
 from scape_jax._telemetry import telemetry
 from scape_jax._topk import TopKState, topk, topk_gradients
 from scape_jax._train_step import TrainStep
+from scape_jax._value_and_grad import value_and_grad
 from scape_jax._wire import WireBytes, wire_bytes
 from scape_jax._worker_step import loss_and_grads
 
@@ -68,5 +70,7 @@ __all__ = [
     "telemetry",
     "topk",
     "topk_gradients",
+    "traffic",
+    "value_and_grad",
     "wire_bytes",
 ]

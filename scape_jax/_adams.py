@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from pallas_kernels.apply_pass import BIAS_CORRECTIONS, adams, coefficients
-from scape_jax._checks import check_hyperparameters, check_one_of
+from scape_jax._checks import check_hyperparameters, check_one_of, usable_decay
 
 BiasCorrection = Literal["both", "none", "momentum"]
 
@@ -89,6 +89,7 @@ def scale_by_adams(
       AdamS, arXiv 2505.16363.
     """
     check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
     check_one_of("bias_correction", bias_correction, BIAS_CORRECTIONS)
 
     def init(params):

@@ -12,8 +12,9 @@ import optax
 from pallas_kernels.apply_pass import usable_eps
 from scape_jax._adams import BiasCorrection, scale_by_adams
 from scape_jax._chain import Optimizer, make_optimizer, widening_float16
-from scape_jax._checks import check_hyperparameters, check_payload_dtype
+from scape_jax._checks import check_hyperparameters, check_payload_dtype, usable_decay
 from scape_jax._dense_step import DenseStep
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._layout import check_real, path_name
 from scape_jax._worker_types import AxisName
@@ -64,7 +65,7 @@ def all_reduce_gradients(
         means, stats, _ = exchange.clip_average(means, control, state.stats, gradients.parts)
         return gradients.updates(means, params), AllReduceState(stats)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return entering(optax.GradientTransformationExtraArgs(init, update), axis_name, compresses=False)
 
 
 def adams(
@@ -98,6 +99,7 @@ def adams(
     References:
       AdamS, arXiv 2505.16363.
     """
+    b1, b2 = usable_decay(b1), usable_decay(b2)
     moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     return _dense(
@@ -139,6 +141,7 @@ def adamw(
       >>> state = tx.init({"w": jnp.ones((2, 2))})
     """
     check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
     moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     return _dense(
@@ -166,4 +169,5 @@ def _dense(
         {"method": "all_reduce", "payload_dtype": payload_dtype},
     )
     chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
-    return DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
+    tx = DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
+    return entering(tx, exchange.axis_name, rates[0], compresses=False)

@@ -34,6 +34,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       final_level: index of the density level that holds for good after `final_count` steps.
       final_count: see final_level.
       mask_every: steps for which one mask is used.
+      learning_rate: as it was given; None for a bare rule.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
     """
 
@@ -42,6 +43,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     final_level: int = 0
     final_count: int = 0
     mask_every: int = 1
+    learning_rate: Any = None
     sharded: Sharded | None = None
 
 
@@ -82,6 +84,8 @@ def applied(params: Any, updates: Any, old_state: Any, new_state: Any) -> tuple[
     ok = step_was_taken(old_state, new_state)
     # An update of 0 is none: added to it, the -0.0 of a frozen parameter would become 0.0.
     moved = optax.apply_updates(params, jax.tree.map(lambda u: jnp.where(u == 0, -0.0, u), updates))
+    # Whole numbers are not trained, and large ones would not survive the way through float32.
+    moved = jax.tree.map(lambda new, p: new if jnp.issubdtype(p.dtype, jnp.inexact) else p, moved, params)
     new_params = jax.tree.map(functools.partial(jnp.where, ok), moved, params)
     return new_params, keep_if(after(new_params, ok), new_state, old_state)
 

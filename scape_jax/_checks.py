@@ -73,6 +73,13 @@ def check_hyperparameters(b1: Any, b2: Any, eps: Any) -> None:
     check_number("eps", eps, "a finite number >= 0", lambda e: 0 <= e < math.inf, "Typical: 1e-8.")
 
 
+def usable_decay(rate: Any) -> Any:
+    """A decay below 1, in float32. optax.inject_hyperparams rounds it to the parameters' type: 0.999 is 1 in bfloat16."""
+    if not isinstance(rate, jax.Array) or rate.dtype not in (jnp.bfloat16, jnp.float16):
+        return rate
+    return jnp.minimum(rate.astype(jnp.float32), 1 - float(jnp.finfo(rate.dtype).eps) / 8)
+
+
 def check_rates(learning_rate: Any, weight_decay: Any) -> None:
     """Raises ValueError if one is a plain number that is not finite or below 0; schedules pass."""
     for name, value in (("learning_rate", learning_rate), ("weight_decay", weight_decay)):

@@ -19,8 +19,9 @@ import optax
 from jax import lax
 
 from scape_jax._chain import make_optimizer
-from scape_jax._checks import check_number, check_payload_dtype, check_rates
+from scape_jax._checks import check_number, check_payload_dtype, check_rates, usable_decay
 from scape_jax._chunks import DENSITY, ChunkExchange, Codec, rule_in_chunks
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._worker_types import AxisName
@@ -126,6 +127,7 @@ def demo(
     """
     check_rates(learning_rate, weight_decay)
     check_number("momentum_decay", momentum_decay, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: 0.999.")
+    momentum_decay = usable_decay(momentum_decay)
     payload_dtype = payload_dtype or "float32"
     check_payload_dtype(payload_dtype)
     codec = _floats(jnp.dtype(payload_dtype))
@@ -145,4 +147,5 @@ def demo(
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = rule_in_chunks(DemoState, step, exchange, **size)
     wire = {"method": "demo", "payload_dtype": payload_dtype, **size}
-    return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    return entering(tx, axis_name, learning_rate)

@@ -16,7 +16,8 @@ import jax
 import optax
 
 from scape_jax._chain import Optimizer, make_optimizer
-from scape_jax._checks import check_number
+from scape_jax._checks import check_number, usable_decay
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._own_buffers import rule_with_buffers
 from scape_jax._vote import majority
@@ -85,6 +86,7 @@ def distributed_lion(
     """
     for name, value in (("b1", b1), ("b2", b2)):
         check_number(name, value, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: b1=0.9, b2=0.99.")
+    b1, b2 = usable_decay(b1), usable_decay(b2)
 
     def step(grads, own, params, count):
         del params
@@ -94,4 +96,5 @@ def distributed_lion(
 
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = rule_with_buffers(DistributedLionState, step, exchange)
-    return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="distributed_lion")
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="distributed_lion")
+    return entering(tx, axis_name, learning_rate)

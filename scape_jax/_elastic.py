@@ -20,6 +20,7 @@ import numpy as np
 from pallas_kernels.bits import unpack
 from pallas_kernels.workers.resized import resized
 from pallas_kernels.workers.trees import named_leaves
+from scape_jax._boxes import unboxed
 from scape_jax._checks import check_one_of, check_whole_number
 from scape_jax._demo import DemoState
 from scape_jax._distributed_lion import DistributedLionState
@@ -81,7 +82,8 @@ def resize_workers(
             node = node._replace(m=_moments(node.m, num_workers), v=_moments(node.v, num_workers))
         return node._replace(residual=jax.tree.map(lambda x: resized(x, num_workers), node.residual))
 
-    return jax.tree.map(resize, opt_state, is_leaf=lambda x: isinstance(x, kinds))
+    resized_state = jax.tree.map(resize, unboxed(opt_state), is_leaf=lambda x: isinstance(x, kinds))
+    return jax.tree.structure(opt_state).unflatten(jax.tree.leaves(resized_state))
 
 
 def _check_global(node: Any) -> None:

@@ -5,6 +5,7 @@ decision from their sums, so that all take a step or none does.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -103,9 +104,11 @@ class Exchange:
 
     def init_stats(self) -> StepStats:
         """Statistics before the first step."""
-        zero = jnp.zeros((), jnp.float32)
-        usual_loss = None if self.skip_spike is None else zero
-        return StepStats(zero, zero, jnp.ones((), jnp.float32), jnp.zeros((), jnp.int32), usual_loss)
+        zero = functools.partial(
+            jnp.zeros, (), jnp.float32
+        )  # each an array of its own, so that a state can be donated
+        usual_loss = None if self.skip_spike is None else zero()
+        return StepStats(zero(), zero(), jnp.ones((), jnp.float32), jnp.zeros((), jnp.int32), usual_loss)
 
     def check(self, updates: Any, state: Any, init: Callable[[Any], Any], parts: Parts | None) -> None:
         """Raises ValueError unless the gradients are this worker's own, and `state` is what `init` makes for them."""

@@ -82,7 +82,17 @@ def check_real(name: str, leaf: Any) -> None:
     if not jnp.issubdtype(dtype, jnp.floating):
         raise TypeError(
             f"every parameter must be a real floating-point array, got {name!r} of dtype {dtype}. "
-            "Leave it out with optax.masked or optax.partition."
+            "Keep it beside the trained part, which wrt= of make_train_step names, or give it to optax.set_to_zero by "
+            "optax.partition."
+        )
+
+
+def check_countable(name: str, entries: int) -> None:
+    """Raises ValueError if positions in a leaf, which has so many entries with its filling, do not fit into int32."""
+    if entries >= 1 << 31:
+        raise ValueError(
+            f"a leaf must have fewer than 2**31 entries on each device, with the filling of its rows, got {entries} for "
+            f"{name!r}. Shard it over an axis inside the workers, or split it into several arrays."
         )
 
 
@@ -117,6 +127,8 @@ def leaf_layouts(
             and not _DENSE_NAME.search(name)
             and not (dense is not None and dense(name))
         )
+        if sparse:
+            check_countable(name, size + block_size * num_workers)
         row = block_size
         if selection == "leaf":
             row = (-(-size // num_workers) + 31) // 32 * 32

@@ -42,13 +42,15 @@ from pallas_kernels.workers.finite import any_nonfinite
 from pallas_kernels.workers.shared_map import is_shared
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
-from scape_jax._checks import check_hyperparameters, check_number, check_whole_number
+from scape_jax._checks import check_hyperparameters, check_number, check_whole_number, usable_decay
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._onebit_exchange import BitExchange
 from scape_jax._onebit_layout import REVISION, layouts_in_bits, rows_of_owner, turn_levels
 from scape_jax._onebit_passes import check_implementation, passes_of
 from scape_jax._options import Implementation
+from scape_jax._wire import wire_bytes
 from scape_jax._worker_types import AxisName, equal_on_workers, own_on_workers
 
 MOMENTUM = 0.3
@@ -102,7 +104,7 @@ LingeringOneBitState.per_device = (*OneBitState.per_device, "steps_left")  # typ
 
 
 def scale_by_onebit(
-    density: float = 1.0,
+    density: float | None = None,
     *,
     b1: float = 0.9,
     b2: float = 0.95,
@@ -112,17 +114,22 @@ def scale_by_onebit(
     axis_name: AxisName = None,
     block_size: int | None = None,
     dense: Callable[[str], bool] | None = None,
-    density_warmup_steps: int = 0,
+    density_warmup_steps: int | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
-    revision: int = REVISION,
+    revision: int | None = None,
     implementation: Implementation = None,
-    linger: int = 0,
+    linger: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """The bare rule of `onebit`: no learning rate, no decay."""
+    # None stands for the default of each number that fixes shapes, since inject_hyperparams traces any that it finds there.
     row = BLOCK_SIZE if block_size is None else block_size
+    density = 1.0 if density is None else density
+    density_warmup_steps = 0 if density_warmup_steps is None else density_warmup_steps
     levels = turn_levels(density, row, density_warmup_steps)
     check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
+    revision, linger = REVISION if revision is None else revision, 0 if linger is None else linger
     hint = f"{MOMENTUM} is usual, 0 disables it."
     check_number("momentum", momentum, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
     if revision not in (1, 2):
@@ -253,12 +260,25 @@ def scale_by_onebit(
             stats=stats,
         )
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    shape = dict(
+        density=density,
+        block_size=row,
+        dense=dense,
+        density_warmup_steps=density_warmup_steps,
+        revision=revision,
+    )
+    return entering(
+        optax.GradientTransformationExtraArgs(init, update),
+        axis_name,
+        wire=functools.partial(wire_bytes, method="onebit", **shape),
+        final_level=levels.last,
+        final_count=levels.final_count,
+    )
 
 
 def onebit(
     learning_rate: optax.ScalarOrSchedule,
-    density: float = 1.0,
+    density: float | None = None,
     *,
     b1: float = 0.9,
     b2: float = 0.95,
@@ -270,12 +290,12 @@ def onebit(
     axis_name: AxisName = None,
     block_size: int | None = None,
     dense: Callable[[str], bool] | None = None,
-    density_warmup_steps: int = 0,
+    density_warmup_steps: int | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
-    revision: int = REVISION,
+    revision: int | None = None,
     implementation: Implementation = None,
-    linger: int = 0,
+    linger: int | None = None,
 ) -> Optimizer:
     """Steps of one size from one bit an entry: 32 times fewer bytes than dense float32 at density 1, 124 at 0.25.
 
@@ -286,7 +306,8 @@ def onebit(
 
     Args:
       learning_rate: size of every step, about that of AdamW.
-      density: d, fraction of the rotated entries sent in a step, in turns: 1, a half, a quarter, ... Step 1 sends all.
+      density: d, fraction of the rotated entries sent in a step, in turns: 1 (the default), a half, a quarter, ...
+        Step 1 sends all.
       b1: decay of what is not yet sent, of the momentum, and of the first moment of the leaves that travel whole.
       b2, eps: of these leaves.
       momentum: mu, at least 0.
@@ -298,8 +319,8 @@ def onebit(
       dense: returns True for the path of each further leaf that is to travel whole.
       density_warmup_steps: steps in which d falls from 1 to its value.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
-      revision: 2; 1 continues a run of the first release exactly as it began, in which parameters without a gradient move,
-        and those with nearly equal gradients do not learn.
+      revision: 2 by default; 1 continues a run of the first release exactly as it began, in which parameters without a
+        gradient move, and those with nearly equal gradients do not learn.
       implementation: None takes kernels where they fit, on GPUs with a block_size from 256 to 8192. "xla" is plain JAX;
         "pallas" and "triton" name the GPU kernels.
       linger: rows and columns go on moving for this many steps after their last gradient. Without it a rare token or expert
@@ -322,15 +343,12 @@ def onebit(
       directions (docs/research.md): signSGD with majority vote, arXiv 1810.05291; 1-bit Adam, arXiv 2102.02888;
       `distributed_lion`, arXiv 2404.00438; flattened one-bit SGD, arXiv 2405.11095.
     """
-    shape: dict[str, Any] = dict(
-        density=density,
+    rule: Any = scale_by_onebit(
+        density,
         block_size=block_size,
         dense=dense,
         density_warmup_steps=density_warmup_steps,
         revision=revision,
-    )
-    rule = scale_by_onebit(
-        **shape,
         b1=b1,
         b2=b2,
         eps=eps,
@@ -342,15 +360,12 @@ def onebit(
         implementation=implementation,
         linger=linger,
     )
-    tx = make_optimizer(
-        rule,
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=True)
+    return entering(
+        tx,
+        axis_name,
         learning_rate,
-        weight_decay,
-        weight_decay_mask,
-        norm_finds_nonfinite=True,
-        method="onebit",
-        **shape,
+        wire=rule.wire,
+        final_level=rule.final_level,
+        final_count=rule.final_count,
     )
-    levels = turn_levels(density, block_size or BLOCK_SIZE, density_warmup_steps)
-    tx.final_level, tx.final_count = levels.last, levels.final_count
-    return tx

@@ -67,6 +67,7 @@ class ScapeOptions(Exchange):
     def _translate(self) -> None:
         defaults = {field.name: field.default for field in dataclasses.fields(self)}
         changed = {name: defaults[name] for name in _STATIC_NUMBERS if getattr(self, name) is None}
+        changed |= {"b1": check.usable_decay(self.b1), "b2": check.usable_decay(self.b2)}
         if self.payload_dtype is None:
             changed["payload_dtype"] = defaults["payload_dtype"]
         if isinstance(self.block_size, str) and self.block_size == "leaf":

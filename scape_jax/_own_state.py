@@ -3,14 +3,17 @@
 It looks at structure and shapes, before anything is compiled.
 """
 
+import math
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers.replica import axes_in, is_spec
+from pallas_kernels.workers.replica import Replica, axes_in, is_spec, state_specs
 from pallas_kernels.workers.trees import difference, kind_of
+from scape_jax._worker_types import AxisName, axes_of
 
 _OWN = "Use what init(params) or the step before returned."
 
@@ -66,6 +69,27 @@ class OwnState:
                 "converts it without losing what waits to be sent."
             )
         raise ValueError(f"{rule}, got one of another model or of other settings: {differs}. {_OWN}")
+
+
+def own_state(
+    init: Callable[[Any], Any],
+    mapped: Callable[..., Any],
+    params: Any,
+    param_specs: Any,
+    mesh: Any,
+    axis_name: AxisName,
+    replica: Replica | None,
+) -> OwnState:
+    """The state that `init` makes on all devices of the mesh; nothing is run.
+
+    mapped: (function, in_specs, out_specs) -> that function on each device.
+    """
+    workers = axes_of(axis_name)
+    # A first trace for the structure of the state, from which its specs follow; a second one for its global shapes.
+    local = jax.eval_shape(mapped(init, (param_specs,), PartitionSpec()), params)
+    specs = state_specs(local, (), (axis_name,), replica)
+    like = jax.eval_shape(mapped(init, (param_specs,), specs), params)
+    return OwnState(like, specs, workers, math.prod(mesh.shape[a] for a in workers))
 
 
 def _is_of_a_round(state: Any) -> bool:

@@ -44,6 +44,14 @@ _LOCAL_WRAPPERS: dict[type, str] = {
 }
 
 
+def check_wrappers(state: Any, mesh: Any, axis_name: AxisName) -> None:
+    """Raises ValueError if the state is that of a wrapper with which several workers would each go their own way."""
+    if any(mesh.shape[a] > 1 for a in axes_of(axis_name)):
+        for wrapper, trouble in _LOCAL_WRAPPERS.items():
+            if _holds(state, wrapper):
+                raise ValueError(f"tx must do the same on all workers, got {trouble}")
+
+
 def check_exchange(
     update: Callable[..., Any],
     params: Any,
@@ -72,9 +80,6 @@ def check_exchange(
     axes = set(axes_of(axis_name))
     if all(mesh.shape[a] == 1 for a in axes):
         return
-    for wrapper, trouble in _LOCAL_WRAPPERS.items():
-        if _holds(state, wrapper):
-            raise ValueError(f"tx must do the same on all workers, got {trouble}")
     differing: dict[str, list[str]] = {"updates": [], "state": []}
 
     def probe(params: Any, state: Any) -> jax.Array:

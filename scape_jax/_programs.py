@@ -66,13 +66,15 @@ class Programs:
             return None
         count = _count(opt_state)
         if not (self._steady and count is self._last_count):
-            self.steps_taken = int(count)
+            self.steps_taken = min(map(int, _counts(opt_state)))
             self._steady = self.steps_taken >= self._final_count
         return self._final if self._steady else None
 
 
+def _counts(opt_state: Any) -> list[Any]:
+    """The steps taken by each optimizer in the state."""
+    return [state.count for state in communicating_states(opt_state) if "count" in state._fields]
+
+
 def _count(opt_state: Any) -> Any:
-    for state in communicating_states(opt_state):
-        if hasattr(state, "count"):
-            return state.count
-    return None
+    return next(iter(_counts(opt_state)), None)

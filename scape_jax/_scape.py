@@ -31,6 +31,7 @@ from scape_jax import _sharded as sharded_parameters
 from scape_jax._adams import BiasCorrection, output_dtypes
 from scape_jax._chain import Optimizer, decay_of_leaves
 from scape_jax._checks import check_rates
+from scape_jax._entry import entering
 from scape_jax._options import ClipOrder, Codec, Implementation, Rule, ScapeOptions
 from scape_jax._scape_state import init
 from scape_jax._scape_step import take_step
@@ -57,7 +58,20 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
         emit = Emit(leaf, update=True, dtypes=dtypes, eta=-1.0, lam=None, theta=[])
         return take_step(opts, emit, updates, state, extra_args)
 
-    return optax.GradientTransformationExtraArgs(functools.partial(init, opts), update)
+    rule = optax.GradientTransformationExtraArgs(functools.partial(init, opts), update)
+    return _entering(rule, opts, None)
+
+
+def _entering(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
+    return entering(
+        tx,
+        opts.axis_name,
+        learning_rate,
+        wire=functools.partial(scape_bytes, opts),
+        final_level=opts.densities.last,
+        final_count=opts.densities.final_count,
+        mask_every=opts.mask_every,
+    )
 
 
 def _with_rates(
@@ -111,11 +125,7 @@ def _with_rates(
     else:
         optimizer = Optimizer(functools.partial(init, opts), update)
         optimizer.apply = apply
-    optimizer.wire = functools.partial(scape_bytes, opts)
-    optimizer.final_level = opts.densities.last
-    optimizer.final_count = opts.densities.final_count
-    optimizer.mask_every = opts.mask_every
-    return optimizer
+    return _entering(optimizer, opts, learning_rate)
 
 
 def scape(
@@ -198,16 +208,15 @@ def scape(
         update() needs the `value` for that, as make_train_step gives it. None disables this.
       implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
         elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
-        both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them call it inside
-        shard_map, as make_train_step does.
+        both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them give axis_name.
       sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32: float32 parameters and first moments lie with their
         owners, 8/W bytes a parameter on each worker, and the step takes and returns a copy of the parameters in this type
         (Algorithm 2). Use it through make_train_step; step.weights(params, opt_state) gives the parameters. Plain JAX only.
 
     Returns:
-      An ordinary optax transformation. `init` and `update` run inside shard_map when axis_name is given
-      (`make_train_step` does that); for optax.inject_hyperparams pass static_args=scape_jax.STATIC_ARGS when you set a
-      static number such as density.
+      An ordinary optax transformation. With an axis_name it takes each worker's own gradients: under `jax.set_mesh` those of
+      `scape_jax.value_and_grad`, inside shard_map or pmap the local ones. For optax.inject_hyperparams pass
+      static_args=scape_jax.STATIC_ARGS when you set a static number such as density.
 
     Raises:
       ValueError: a setting is outside its range. TypeError: a leaf is not floating-point. NotImplementedError: the named

@@ -19,8 +19,9 @@ from jax import lax
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
 from scape_jax._chain import make_optimizer
-from scape_jax._checks import check_hyperparameters, check_number, check_rates, decays
+from scape_jax._checks import check_hyperparameters, check_number, check_rates, decays, usable_decay
 from scape_jax._chunks import DENSITY, ChunkExchange, Codec, rule_in_chunks
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._worker_types import AxisName
@@ -132,6 +133,7 @@ def sparseloco(
       SparseLoCo, arXiv 2508.15706. The constants are those of Covenant-72B, arXiv 2603.08163.
     """
     check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
     check_rates(learning_rate, weight_decay)
     check_number("error_decay", error_decay, "in [0, 1]", lambda b: 0 <= b <= 1, "Typical: 0.95.")
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
@@ -163,4 +165,5 @@ def sparseloco(
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = rule_in_chunks(SparseLoCoState, step, exchange, **size)
-    return make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
+    tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
+    return entering(tx, axis_name, learning_rate)

@@ -13,6 +13,7 @@ from scape_jax._wire import (
     of_all_devices,
     ring_all_gather_bytes,
     ring_all_reduce_bytes,
+    ring_reduce_scatter_bytes,
     wire_bytes,
 )
 
@@ -35,18 +36,23 @@ def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:
 
 
 def counted(layout: StepLayout, num_workers: int) -> WireBytes:
-    """Bytes of a step of an optimizer that optax has wrapped."""
+    """Bytes of a step of an optimizer without a closed form."""
     operands = operand_bytes(layout, None)
     dense = wire_bytes(layout.params_like, num_workers=num_workers, method="all_reduce")
-    return WireBytes(
+    of_device = WireBytes(
         all_reduce_operand=operands["all_reduce"],
         all_gather_operand=operands["all_gather"],
-        values_bytes=ring_all_reduce_bytes(operands["all_reduce"], num_workers),
+        reduce_scatter_operand=operands["reduce_scatter"],
+        values_bytes=ring_all_reduce_bytes(operands["all_reduce"], num_workers)
+        + ring_reduce_scatter_bytes(operands["reduce_scatter"], num_workers),
         mask_bytes=ring_all_gather_bytes(operands["all_gather"], num_workers),
         dense_bytes=0,
         dense_total_bytes=dense.dense_total_bytes,
         density=float("nan"),
     )
+    if layout.replica is None:
+        return of_device
+    return of_all_devices(of_device, layout.replica.devices, layout.params_like, num_workers)
 
 
 def collective_operand_bytes(

@@ -1,7 +1,6 @@
 """Where the parameters and the optimizer state of a step lie on its mesh, for one model."""
 
 import functools
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -19,10 +18,11 @@ from pallas_kernels.workers.start import placed
 from pallas_kernels.workers.trees import kind_of
 from scape_jax._exchange import communicating_states
 from scape_jax._frozen import frozen_leaves
-from scape_jax._own_state import OwnState
-from scape_jax._preflight import check_exchange
+from scape_jax._own_state import OwnState, own_state
+from scape_jax._preflight import check_exchange, check_wrappers
 from scape_jax._telemetry import telemetry
 from scape_jax._worker_types import AxisName, axes_of
+from scape_jax._wrapped import unwrapped
 
 
 def state_specs(opt_state: Any, axis_name: AxisName = "data", replica: Replica | None = None) -> Any:
@@ -106,40 +106,72 @@ class StepLayout:
     # The optimizer state -------------------------------------------------------------------------------------------
 
     @functools.cached_property
+    def _unchecked(self) -> OwnState:
+        state = own_state(
+            self._tx.init,
+            self.traceable,
+            self._given,
+            self.param_specs,
+            self.workers,
+            self.axis_name,
+            self.replica,
+        )
+        if not communicating_states(state.like):
+            raise ValueError(
+                "tx must exchange gradients between workers, got a transformation that does not. Use scape_jax.scape "
+                "or another of its optimizers, or chain scape_jax.all_reduce_gradients(axis_name) before it."
+            )
+        check_wrappers(state.like, self.workers, self.axis_name)
+        return state
+
+    @functools.cached_property
+    def tx(self) -> Any:
+        """The optimizer with what it knows of its exchange, also if optax has wrapped it."""
+        if hasattr(self._tx, "wire") or getattr(self._tx, "apply", None):
+            return self._tx
+        state, specs = self._unchecked, self.param_specs
+
+        def trace(fn: Callable[..., None]) -> None:
+            jax.eval_shape(
+                self.traceable(fn, (specs, state.specs, specs), PartitionSpec()),
+                self._given,
+                state.like,
+                self._given,
+            )
+
+        return unwrapped(self._tx, self.axis_name, self.replica, trace)
+
+    @property
+    def has_other_transformations(self) -> bool:
+        """Whether `tx` does more than one of our optimizers."""
+        return self.tx is not self._tx and self.tx.apply is None
+
+    @functools.cached_property
     def state(self) -> OwnState:
         """Structure, shapes and specs of the optimizer state, and the check of states against them.
 
         Raises:
           ValueError: `tx` does not exchange gradients, or leaves workers with different parameters.
         """
-        tx, given, param_specs = self._tx, self._given, self.param_specs
-        # A first trace for the structure of the state, from which its specs follow; a second one for its global shapes.
-        local = jax.eval_shape(self.traceable(tx.init, (param_specs,), PartitionSpec()), given)
-        if not communicating_states(local):
-            raise ValueError(
-                "tx must exchange gradients between workers, got a transformation that does not. Use scape_jax.scape "
-                "or another of its optimizers, or chain scape_jax.all_reduce_gradients(axis_name) before it."
-            )
-        specs = state_specs(local, self.axis_name, self.replica)
-        like = jax.eval_shape(self.traceable(tx.init, (param_specs,), specs), given)
-        extra = {"level": getattr(tx, "final_level", 0) or None, "parts": self.parts}
+        state, param_specs = self._unchecked, self.param_specs
+        extra = {"level": getattr(self.tx, "final_level", 0) or None, "parts": self.parts}
         update = functools.partial(
             self.update, **{name: value for name, value in extra.items() if value is not None}
         )
-        if not hasattr(tx, "wire"):  # those of scape_jax freeze nothing by themselves
-            both = self.traceable(update, (param_specs, specs, param_specs), (param_specs, specs))
-            self.frozen = frozen_leaves(both, self.params_like, like)
+        if self.has_other_transformations:  # those of scape_jax freeze nothing by themselves
+            both = self.traceable(update, (param_specs, state.specs, param_specs), (param_specs, state.specs))
+            self.frozen = frozen_leaves(both, self.params_like, state.like)
         check_exchange(
             update,
             self.params_like,
-            like,
+            state.like,
             param_specs,
-            specs,
+            state.specs,
             for_tracing(self.workers),
             self.axis_name,
             self.frozen,
         )
-        return OwnState(like, specs, self._axes, math.prod(self.workers.shape[a] for a in self._axes))
+        return state
 
     @functools.cached_property
     def params_like(self) -> Any:
@@ -149,7 +181,7 @@ class StepLayout:
     @property
     def update(self) -> Callable:
         """(gradients, state, parameters) -> (updates, new state); with sharded parameters (new parameters, new state)."""
-        return optax.with_extra_args_support(self._tx).update if self._sharded is None else self._tx.apply
+        return optax.with_extra_args_support(self.tx).update if self._sharded is None else self.tx.apply
 
     @functools.cached_property
     def on_host(self) -> Any:

@@ -10,13 +10,13 @@ from jax.sharding import PartitionSpec
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import only
 from scape_jax._step_layout import StepLayout
+from scape_jax._telemetry import telemetry
 from scape_jax._worker_step import optimizer_step, worker_step
 from scape_jax._worker_types import axes_of
 
 
 def step_program(
     loss_fn: Callable[..., Any],
-    tx: Any,
     layout: StepLayout,
     *,
     level: int | None,
@@ -30,15 +30,8 @@ def step_program(
 
     level: density level of all its steps; None for a program that chooses it by the step count.
     """
-    update = functools.partial(
-        optimizer_step,
-        tx,
-        level=level,
-        telemetry_over=layout.axis_name if with_telemetry else None,
-        parts=layout.parts,
-        accumulate=accumulate,
-    )
-    step = _on_workers(loss_fn, tx, layout, update, accumulate=accumulate, has_aux=has_aux)
+    update = _update(layout, level, accumulate, with_telemetry)
+    step = _on_workers(loss_fn, layout, update, accumulate=accumulate, has_aux=has_aux)
     if not layout.offload:
         return jax.jit(step, donate_argnums=(0, 1))
 
@@ -50,22 +43,41 @@ def step_program(
     return jax.jit(on_host_between, donate_argnums=(0, 1))
 
 
-def _on_workers(
-    loss_fn: Callable[..., Any], tx: Any, layout: StepLayout, update: Callable[..., Any], **options: Any
+def _update(
+    layout: StepLayout, level: int | None, accumulate: int, with_telemetry: bool
 ) -> Callable[..., Any]:
-    """`worker_step` on all workers.
+    """`optimizer_step` of one worker. If that has several devices, the optimizer runs on every device's own part."""
+    whole, state, replica = PartitionSpec(), layout.state.specs, layout.replica
+    step = functools.partial(
+        optimizer_step, layout.tx, level=level, parts=layout.parts, accumulate=accumulate
+    )
+    figures: Callable[..., Any] = functools.partial(telemetry, axis_name=layout.axis_name, parts=layout.parts)
+    if replica is not None:
+        figures = replica.on_parts(figures, (state,), whole)
+        if (
+            not layout.has_other_transformations
+        ):  # which need whole parameters; ours then go to the parts themselves
+            step = replica.on_parts(
+                step, (replica.specs, state, replica.specs, whole), (replica.specs, state, whole)
+            )
 
-    If they have several devices each, XLA divides the model over these by the parameters' specs, and the optimizer runs on
-    every device's own part.
-    """
+    def update(*args: Any) -> Any:
+        params, opt_state, metrics = step(*args)
+        return params, opt_state, metrics | (figures(opt_state) if with_telemetry else {})
+
+    return update
+
+
+def _on_workers(
+    loss_fn: Callable[..., Any], layout: StepLayout, update: Callable[..., Any], **options: Any
+) -> Callable[..., Any]:
+    """`worker_step` on all workers; if they have several devices each, XLA divides the model over these by its specs."""
     whole, batch = PartitionSpec(), PartitionSpec(layout.axis_name)
     state, replica = layout.state.specs, layout.replica
     options["frozen"] = layout.frozen
-    if replica is not None:
-        update = replica.on_parts(
-            update, (replica.specs, state, replica.specs, whole), (replica.specs, state, whole)
-        )
-    step = functools.partial(worker_step, loss_fn, tx, update, layout.axis_name, layout.on_host, **options)
+    step = functools.partial(
+        worker_step, loss_fn, layout.tx, update, layout.axis_name, layout.on_host, **options
+    )
     if replica is None:
         return layout.mapped(step, (whole, state, whole, batch), (whole, state, whole, whole))
     workers = axes_of(layout.axis_name)

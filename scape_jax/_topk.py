@@ -16,7 +16,14 @@ from pallas_kernels.select import select
 from scape_jax import _collectives as collectives
 from scape_jax._adams import BiasCorrection, scale_by_adams
 from scape_jax._chain import make_optimizer, widening_float16
-from scape_jax._checks import check_density, check_hyperparameters, check_one_of, check_whole_number
+from scape_jax._checks import (
+    check_density,
+    check_hyperparameters,
+    check_one_of,
+    check_whole_number,
+    usable_decay,
+)
+from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._layout import BLOCK_SIZE, DENSITY, keep_of, leaf_layouts
 from scape_jax._worker_types import AxisName
@@ -104,7 +111,7 @@ def topk_gradients(
         means = [g.reshape(lay.shape) for g, lay in zip(means, layouts, strict=True)]
         return gradients.updates(means, params), TopKState(treedef.unflatten(new_residual), stats)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return entering(optax.GradientTransformationExtraArgs(init, update), axis_name)
 
 
 def _gather_sum(
@@ -163,6 +170,7 @@ def topk(
     """
     check_one_of("optimizer", optimizer, ("adamw", "adams"))
     check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
     if optimizer == "adamw":
         moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     else:
@@ -170,4 +178,5 @@ def topk(
     exchange = topk_gradients(density, axis_name, clip_norm, skip_nonfinite, block_size, skip_spike)
     rule = widening_float16(optax.chain(exchange, moments))
     wire: dict[str, Any] = {"method": "topk", "density": density, "block_size": block_size}
-    return make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    return entering(tx, axis_name, learning_rate)

@@ -3,6 +3,7 @@
 Gradients stay local to each worker; the optimizer owns the exchange.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -13,9 +14,10 @@ from jax.sharding import NamedSharding, PartitionSpec
 from pallas_kernels.workers.host_memory import has_host_memory
 from pallas_kernels.workers.model import Rest, divided, replaced
 from pallas_kernels.workers.shared_mesh import Workers, as_workers, check_unshared, devices_of
-from pallas_kernels.workers.start import placed
+from pallas_kernels.workers.start import placed, unshared
 from pallas_kernels.workers.state import numbers_of
 from pallas_kernels.workers.trees import difference
+from scape_jax import _slips as slips
 from scape_jax import _step_bytes as step_bytes
 from scape_jax._checks import check_whole_number
 from scape_jax._preflight import check_equal_on_workers
@@ -62,12 +64,6 @@ class TrainStep:
         check_unshared(mesh, "a second axis of the mesh", len(mesh.axis_names) > 1)
         self.workers, self.mesh, self.axis_name = mesh, devices_of(mesh), axis_name
         self.num_workers = int(np.prod([mesh.shape[n] for n in names]))
-        if param_specs is not None and not hasattr(tx, "wire"):
-            raise ValueError(
-                "with param_specs the optimizer must be one of scape_jax as it is, got one that "
-                "optax has wrapped: it sees one device's part of the gradients only, so a transformation that needs all, "
-                "such as optax.clip_by_global_norm, would act differently on each device. Use scape_jax's arguments instead."
-            )
         self._param_specs = param_specs
         self.accumulate = accumulate
         self.tx = tx
@@ -80,8 +76,13 @@ class TrainStep:
     def _begin(self, layout: StepLayout | None) -> None:
         """Starts with another model, or with none yet."""
         self._layout = layout
-        self._programs = Programs(self.tx, self._program)
+        self.__dict__.pop("_programs", None)
+        self._returned: list[int] = []  # ids of the arrays that the last step gave back
         self._wire: dict[int | None, WireBytes] = {}
+
+    @functools.cached_property
+    def _programs(self) -> Programs:
+        return Programs(self._known("the step").tx, self._program)
 
     # Public methods ------------------------------------------------------------------------------------------------
 
@@ -101,7 +102,11 @@ class TrainStep:
         layout = self._layout_of(params)
         if layout is not self._layout:
             self._begin(layout)
-        params, specs = layout.place(params), layout.state.specs
+        specs = layout.state.specs
+        slips.check_gathered(params, layout.param_specs)
+        if self._sharded is None:
+            slips.check_resolution(params, getattr(layout.tx, "learning_rate", None))
+        params = layout.place(params)
         check_equal_on_workers(params, self.mesh, self.axis_name, layout.param_specs)
         if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
             check_equal_on_workers(numbers_of(self._placed(rest)), self.mesh, self.axis_name)
@@ -172,7 +177,10 @@ class TrainStep:
             compiled.
         """
         trained, opt_state, rest, batch = self._ready(params, opt_state, batch)
+        if list(map(id, jax.tree.leaves((trained, opt_state)))) != self._returned:
+            trained, opt_state = unshared((trained, opt_state), (rest, batch))
         trained, opt_state, changes, metrics = self._programs.run(trained, opt_state, rest, batch)
+        self._returned = list(map(id, jax.tree.leaves((trained, opt_state))))
         if self._with_telemetry:
             metrics["wire_bytes"] = self.wire_bytes(self._programs.steps_taken).total_bytes
         return replaced(rest, changes).write(params, trained), opt_state, metrics
@@ -202,7 +210,8 @@ class TrainStep:
         Raises:
           The errors of a step. What goes wrong in the background is raised by the step that needs the program.
         """
-        return self._programs.compile_ahead(self._ready(params, opt_state, batch), steps, on_wait)
+        arguments = self._ready(params, opt_state, batch)
+        return self._programs.compile_ahead(arguments, steps, on_wait)
 
     def lower(
         self,
@@ -235,8 +244,8 @@ class TrainStep:
         """
         check_batch(batch, self.num_workers, self.accumulate)
         params, rest = divided(params, self._wrt)
-        self._checked(params, opt_state)
-        level = getattr(self.tx, "final_level", 0) if final else 0
+        layout = self._checked(params, opt_state)
+        level = getattr(layout.tx, "final_level", 0) if final else 0
         traced = self._program(level or None).trace(params, opt_state, rest, batch)
         return traced.lower(lowering_platforms=platforms)
 
@@ -249,18 +258,19 @@ class TrainStep:
     def wire_bytes(self, step: int | None = None) -> WireBytes:
         """Bytes that one worker, with all its devices, sends in step number `step` (from 1; None for one after the warm-up).
 
-        Needs `init`, `abstract_state` or one step before. Uses the closed form if `tx` is one of scape_jax's optimizers,
-        else counts from the update's jaxpr.
+        Needs `init`, `abstract_state` or one step before. Uses the closed forms of the optimizers in `tx`; if one has none,
+        it counts from the update's jaxpr.
         """
         layout = self._known("wire_bytes")
-        if not hasattr(self.tx, "wire"):
+        tx = layout.tx
+        if not hasattr(tx, "wire"):
             return step_bytes.counted(layout, self.num_workers)
         # Past the warm-up the steps repeat with the period of the mask.
-        first = self.tx.final_count + 1
+        first = tx.final_count + 1
         if step is not None and step > first:
-            step = first + (step - first) % self.tx.mask_every
+            step = first + (step - first) % tx.mask_every
         if step not in self._wire:
-            self._wire[step] = step_bytes.from_closed_form(self.tx, layout, self.num_workers, step)
+            self._wire[step] = step_bytes.from_closed_form(tx, layout, self.num_workers, step)
         return self._wire[step]
 
     def collective_bytes(self, level: int | None = None) -> dict[str, int]:
@@ -316,7 +326,6 @@ class TrainStep:
         """The jitted step, which compiles at its first call."""
         return step_program(
             self._loss_fn,
-            self.tx,
             self._known("the step"),
             level=level,
             accumulate=self.accumulate,

@@ -19,7 +19,6 @@ from scape_jax import _collectives as collectives
 from scape_jax._chain import applied, step_was_taken
 from scape_jax._exchange import communicating_states
 from scape_jax._layout import path_name
-from scape_jax._telemetry import telemetry
 from scape_jax._worker_types import AxisName, axes_of
 
 
@@ -100,10 +99,20 @@ def _shares(
     None if batches have no weights.
     """
     weight_of = getattr(loss_fn, "batch_weight", None)
+    return shares(weight_of, mean_weight(weight_of, batch, axis_name))
+
+
+def mean_weight(weight_of: Any, batch: Any, axis_name: AxisName) -> jax.Array | None:
+    """The mean weight of a worker's batch by `weight_of`, a `batch_weight` or None; None if batches have no weights."""
     if weight_of is None or (weight := weight_of(batch)) is None:
         return None
-    total = collectives.all_sum(jnp.asarray(weight, jnp.float32), axis_name)
-    mean = total / collectives.axis_size(axis_name)
+    return collectives.all_sum(jnp.asarray(weight, jnp.float32), axis_name) / collectives.axis_size(axis_name)
+
+
+def shares(weight_of: Any, mean: jax.Array | None) -> Callable[[Any], jax.Array] | None:
+    """`_shares` from that mean."""
+    if mean is None:
+        return None
     return jax.tree_util.Partial(lambda mean, part: share_of(weight_of(part), mean), mean)
 
 
@@ -115,7 +124,6 @@ def optimizer_step(
     loss: jax.Array,
     *,
     level: int | None,
-    telemetry_over: AxisName | None,
     parts: Parts | None = None,
     accumulate: int = 1,
 ) -> tuple[Any, Any, dict[str, jax.Array]]:
@@ -123,7 +131,6 @@ def optimizer_step(
 
     Args:
       level: density level of this step; None lets the program choose it by the step count.
-      telemetry_over: the workers' axes, to add the figures of `telemetry` to the metrics; None for none.
       parts: the devices of this worker, if it spans several; all arrays are then parts.
       accumulate: number of micro-batches that the gradients come from.
     """
@@ -138,10 +145,7 @@ def optimizer_step(
         updates, new_state = update(grads, opt_state, params, **extra)
         new_params, new_state = applied(params, updates, opt_state, new_state)
     stats = communicating_states(new_state)[0].stats._asdict()
-    metrics = {name: value for name, value in stats.items() if value is not None}
-    if telemetry_over is not None:
-        metrics |= telemetry(new_state, telemetry_over, parts)
-    return new_params, new_state, metrics
+    return new_params, new_state, {name: value for name, value in stats.items() if value is not None}
 
 
 def worker_step(

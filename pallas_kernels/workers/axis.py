@@ -22,9 +22,8 @@ def axis_size(axis_name: str | tuple[str, ...] | None, make: str) -> int:
         return lax.axis_size(axis_name)
     except NameError as error:
         raise ValueError(
-            f"axis_name must name an axis of the surrounding shard_map, got {axis_name!r}, which is not bound here. "
-            f"Use {make} (its init() makes the state), call init and update inside shard_map, or pass axis_name=None for "
-            "one worker."
+            f"axis_name must name an axis of the surrounding shard_map or pmap, got {axis_name!r}, which is not bound here. "
+            f"Use {make} (its init() makes the state), or call init and update inside a map over that axis."
         ) from error
 
 

@@ -12,6 +12,9 @@ from pallas_kernels.workers.model import Changes, Rest, replaced
 from pallas_kernels.workers.shared_map import one_by_one
 from pallas_kernels.workers.weights import weighted
 
+# The name of auxiliary values that are no means, such as counts and predictions.
+UNWEIGHTED = "(unweighted)"
+
 
 class Evaluated(NamedTuple):
     """What the loss function gave for a batch.
@@ -19,12 +22,14 @@ class Evaluated(NamedTuple):
     Attributes:
       loss, grads, aux: means over the micro-batches; float32 where there are several.
       changes: of the model's rest, see `model.py`. Each micro-batch goes on with what the last one left.
+      unweighted: the auxiliary values under UNWEIGHTED, with an axis of the micro-batches; None without any.
     """
 
     loss: jax.Array
     grads: Any
     aux: dict[str, jax.Array]
     changes: Changes
+    unweighted: Any = None
 
 
 def evaluate(
@@ -70,18 +75,29 @@ def _over_parts(
     share: Callable[[Any], jax.Array] | None,
 ) -> Evaluated:
     """`evaluate` of one worker; run: (params, rest, micro-batch) -> (loss, (aux, changes))."""
-    value_and_grad = jax.value_and_grad(run, has_aux=True)
+
+    def value_and_grad(params: Any, rest: Rest, part: Any) -> Evaluated:
+        (loss, (aux, changes)), grads = jax.value_and_grad(run, has_aux=True, allow_int=True)(
+            params, rest, part
+        )
+        # Whole numbers among the parameters, which only a frozen part may hold, have no gradient.
+        grads = jax.tree.map(
+            lambda g, p: jnp.zeros_like(p) if g.dtype == jax.dtypes.float0 else g, grads, params
+        )
+        unweighted = aux.pop(UNWEIGHTED, None)
+        return Evaluated(loss, grads, aux, changes, unweighted)
+
     if accumulate == 1:
-        (loss, (aux, changes)), grads = value_and_grad(params, rest, batch)
+        loss, grads, aux, changes, unweighted = value_and_grad(params, rest, batch)
         if share is not None:
             loss, grads, aux = weighted((loss, grads, aux), share(batch))
-        return Evaluated(loss, grads, aux, changes)
+        return Evaluated(loss, grads, aux, changes, jax.tree.map(lambda x: x[None], unweighted))
     micro = jax.tree.map(lambda x: x.reshape(accumulate, -1, *x.shape[1:]), batch)
 
     # Shares of the mean are added up: dividing the sums after the loop would be one more pass over all gradients.
     def add(carry: Any, part: Any) -> Any:
         total, held = carry
-        (loss, (aux, changes)), grads = value_and_grad(params, replaced(rest, held), part)
+        loss, grads, aux, changes, unweighted = value_and_grad(params, replaced(rest, held), part)
         new = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
         if share is None:
             total = jax.tree.map(lambda a, b: a + b / accumulate, total, new)
@@ -89,12 +105,15 @@ def _over_parts(
         else:
             new, aux = weighted((new, aux), share(part))
             total = jax.tree.map(jnp.add, total, new)
-        return (total, [old if x is None else x for old, x in zip(held, changes, strict=True)]), aux
+        return (total, [old if x is None else x for old, x in zip(held, changes, strict=True)]), (
+            aux,
+            unweighted,
+        )
 
-    zeros = jax.tree.map(lambda p: jnp.zeros(p.shape, jnp.float32), params)
+    zeros = jax.tree.map(lambda p: jnp.zeros_like(p, jnp.float32), params)
     start = (jnp.zeros((), jnp.float32), zeros), _that_change(run, params, rest, micro)
-    ((loss, grads), changes), aux = lax.scan(add, start, micro)
-    return Evaluated(loss, grads, jax.tree.map(jnp.sum, aux), changes)
+    ((loss, grads), changes), (aux, unweighted) = lax.scan(add, start, micro)
+    return Evaluated(loss, grads, jax.tree.map(lambda x: jnp.sum(x, axis=0), aux), changes, unweighted)
 
 
 def _that_change(run: Callable[..., Any], params: Any, rest: Rest, micro: Any) -> Changes:

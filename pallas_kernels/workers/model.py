@@ -73,6 +73,11 @@ def divided(model: Any, wrt: Any = None) -> tuple[Any, Any]:
     return model[wrt], _OfTree({name: x for name, x in model.items() if name != wrt}, wrt)
 
 
+def held(objects: list[Any]) -> Rest:
+    """Objects of flax.nnx of which nothing is trained, such as an nnx.Rngs; their trained part is {}."""
+    return _OfModule(*sys.modules["flax.nnx"].split(objects))
+
+
 def replaced(rest: Any, changes: Changes) -> Any:
     """The rest after such changes."""
     leaves, treedef = jax.tree.flatten(rest)

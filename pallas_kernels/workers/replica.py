@@ -159,7 +159,7 @@ def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica:
     def walk(node: Any, lead: tuple[Any, ...]) -> Any:
         if node is None:
             return None
-        if replica is not None and jax.tree.structure(node, is_leaf=lambda x: x is None) == params:
+        if replica is not None and replica.axes not in lead and _is_like(node, params):
             return jax.tree.map(
                 lambda spec, x: _with_parameter(x, spec, lead), replica.specs, node, is_leaf=is_spec
             )
@@ -176,10 +176,19 @@ def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica:
     return walk(tree, lead)
 
 
-def _with_parameter(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> PartitionSpec | None:
+def _is_like(node: Any, params: Any) -> bool:
+    """Whether it has an array or nothing (None, or optax's MaskedNode) for each leaf of that tree structure."""
+    try:
+        found = params.flatten_up_to(node)
+    except (ValueError, TypeError):
+        return False
+    return all(jax.tree.structure(x).num_nodes == 1 for x in found)
+
+
+def _with_parameter(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> Any:
     """Spec of what a state holds for a parameter: an array of its shape, a flat one (a packed mask), a number, or None."""
-    if x is None:
-        return None
+    if not jax.tree.leaves(x):
+        return x
     rank = len(x.shape) - len(lead)
     rest = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
     entries = [*lead, *rest]

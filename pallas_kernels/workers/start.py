@@ -43,6 +43,35 @@ def placed(x: Any, sharding: NamedSharding) -> jax.Array:
     return jax.device_put(jnp.asarray(x, jnp.result_type(x)), sharding)
 
 
+def unshared(donated: Any, kept: Any) -> Any:
+    """The tree that is to be donated, with a copy of each array whose memory stands in it twice, or also in `kept`.
+
+    XLA refuses such a call on one device, and on several it crashes.
+    """
+
+    def memory(x: Any) -> set[int]:
+        if (
+            not isinstance(x, jax.Array)
+            or isinstance(x, jax.core.Tracer)
+            or is_key(x)
+            or x.is_deleted()
+            or not x.size
+        ):
+            return set()
+        return {shard.data.unsafe_buffer_pointer() for shard in x.addressable_shards}
+
+    taken = set().union(*map(memory, jax.tree.leaves(kept)))
+
+    def own(x: Any) -> Any:
+        its = memory(x)
+        if its & taken:
+            return jax.device_put(x, x.sharding, may_alias=False)
+        taken.update(its)
+        return x
+
+    return jax.tree.map(own, donated)
+
+
 def _lies_by(x: jax.Array, sharding: NamedSharding) -> bool:
     # The mesh is part of an array's type: a step on one device would compile again for the arrays that it returns.
     if not isinstance(x.sharding, NamedSharding):

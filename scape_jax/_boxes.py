@@ -1,0 +1,54 @@
+"""The boxes in which Flax keeps an array with the names of its sharding: nnx.Variable and linen.Partitioned.
+
+An optimizer's state copies the boxes of the parameters, and trainers shard it by their names. Ours has arrays of other
+shapes, and a residual that is taken for the same on all workers would be gathered in every step.
+"""
+
+import sys
+from typing import Any
+
+import jax
+from jax.sharding import NamedSharding
+
+from pallas_kernels.workers.replica import axes_in
+
+
+def _is_variable(x: Any) -> bool:
+    nnx = sys.modules.get("flax.nnx")  # whoever has a box has imported it
+    return nnx is not None and isinstance(x, nnx.Variable)
+
+
+def is_box(x: Any) -> bool:
+    meta = sys.modules.get("flax.core.meta")
+    return _is_variable(x) or (meta is not None and isinstance(x, meta.Partitioned))
+
+
+def annotation(x: Any) -> Any:
+    """The names of the sharding, if `x` is a box that has them; else None."""
+    found = x.get_metadata().get("out_sharding") if _is_variable(x) else x.names if is_box(x) else None
+    return found.spec if isinstance(found, NamedSharding) else found
+
+
+def unboxed(tree: Any) -> Any:
+    return jax.tree.map(lambda x: next(iter(jax.tree.leaves(x)), None), tree, is_leaf=is_box)
+
+
+def annotated(state: Any, specs: Any, params: Any) -> Any:
+    """The state with each sharded array in a box that names its spec, if the parameters have boxes."""
+    model = next(filter(is_box, jax.tree.leaves(params, is_leaf=is_box)), None)
+    if model is None:
+        return state
+    waiting = iter(jax.tree.leaves(specs))
+
+    def annotate(x: Any) -> Any:
+        value = unboxed(x)
+        spec = jax.sharding.PartitionSpec() if value is None else next(waiting)
+        if annotation(x) is None and not axes_in(spec):
+            return x
+        if _is_variable(model):
+            kind = type(x) if is_box(x) else sys.modules["flax.nnx"].Variable
+            # It lies there already, and Flax could not move it without a mesh in the context.
+            return kind(value, out_sharding=tuple(spec), eager_sharding=False)
+        return model.replace(value=value, names=tuple(spec))
+
+    return jax.tree.map(annotate, state, is_leaf=is_box)
