@@ -20,6 +20,7 @@ from gasloc_jax._topology import (
     random_ring,
     ring,
 )
+from gasloc_jax._with_gossip import with_gossip
 from gasloc_jax._worker_round import RoundState
 from gasloc_jax.swarm._onlooker import Onlooker
 from gasloc_jax.swarm._round import SwarmRound
@@ -27,6 +28,7 @@ from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
 from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
+from pallas_kernels.workers.traffic import traffic
 
 __all__ = [
     "STATIC_ARGS",
@@ -68,4 +70,6 @@ __all__ = [
     "random_ring",
     "ring",
     "shared_mesh",
+    "traffic",
+    "with_gossip",
 ]

@@ -3,12 +3,18 @@
 import inspect
 import math
 import numbers
+import warnings
 from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 
-from pallas_kernels.workers.trees import path_name
+from pallas_kernels.workers.trees import named_leaves, path_name
+
+# Names that optax and both libraries give to what must stay below 1.
+_DECAYS = ("momentum", "gamma", "decay", "payload_decay", "b1", "b2", "b3")
 
 
 def check_number(name: str, value: Any, must: str, holds: Callable[[Any], bool], hint: str) -> None:
@@ -40,6 +46,8 @@ def check_transformation(name: str, value: Any, example: str) -> None:
 
 def check_momentum(name: str, value: Any) -> None:
     """Raises ValueError unless `value` is in [0, 1)."""
+    if isinstance(value, jax.Array) and not isinstance(value, jax.core.Tracer):
+        _check_not_rounded(name, value.addressable_data(0))
     check_number(name, value, "in [0, 1)", lambda x: 0 <= x < 1, "Use 0 for none; typical: 0.9.")
 
 
@@ -49,11 +57,52 @@ def check_one_of(name: str, value: Any, allowed: tuple[str, ...]) -> None:
         raise ValueError(f"{name} must be one of {allowed}, got {value!r}. Use {allowed[0]!r} if in doubt.")
 
 
+def check_hyperparams(state: Any) -> None:
+    """Raises ValueError if optax.inject_hyperparams has rounded a decay to 1, such as 0.999 for bfloat16 parameters."""
+    for path, x in named_leaves(state):
+        *_, holder, name = ("", *path.split("/"))
+        if holder == "hyperparams" and name in _DECAYS:
+            _check_not_rounded(name, x.addressable_data(0) if isinstance(x, jax.Array) else x)
+
+
+def _check_not_rounded(name: str, x: Any) -> None:
+    if _is_narrow(x) and (np.asarray(x) == 1).any():
+        raise ValueError(
+            f"{name} must be below 1, got 1 in {x.dtype}: optax.inject_hyperparams rounds it to the type of the parameters. "
+            f"Add {name!r} to its static_args, or keep the parameters in float32."
+        )
+
+
+def _is_narrow(x: Any) -> bool:
+    dtype = getattr(x, "dtype", np.dtype(np.float32))
+    return jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
+
+
+def reads_loss(state: Any) -> bool:
+    """Whether it is the state of a transformation that decides by the loss: one with optax's reduce_on_plateau in it."""
+    is_it = lambda x: type(x).__name__ == "ReduceLROnPlateauState"  # noqa: E731
+    return any(map(is_it, jax.tree.leaves(state, is_leaf=is_it)))
+
+
+def warn_if_narrow(params: Any) -> None:
+    """Warns of the first parameter whose type has too few digits to take small steps."""
+    for name, x in named_leaves(params):
+        if _is_narrow(x):
+            warnings.warn(
+                f"parameter {name!r} is {x.dtype}, in which a step below {float(jnp.finfo(x.dtype).eps) / 4:.2%} of an "
+                "entry is rounded away, in local steps and exchanges alike. Keep the parameters in float32 and cast them in "
+                "the loss function; payload_dtype narrows what is sent.",
+                stacklevel=3,
+            )
+            return
+
+
 def check_floating(params: Any) -> None:
     """Raises TypeError for the first leaf that is not floating-point."""
     for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
         dtype = jax.dtypes.canonicalize_dtype(jax.numpy.result_type(leaf))
         if not jax.numpy.issubdtype(dtype, jax.numpy.floating):
             raise TypeError(
-                f"parameters must be floating-point, got {dtype} in {path_name(path)!r}. Leave it out of the parameters."
+                f"parameters must be floating-point, got {dtype} in {path_name(path)!r}. Leave it out of the parameters: "
+                'in a round the model may be {"params": ..., "fixed": ...}, with wrt="params" for make_local_step.'
             )

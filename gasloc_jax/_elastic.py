@@ -29,9 +29,10 @@ def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "
     Raises:
       ValueError: the state stands between the halves of a round.
     """
-    if state.arrival is not None:
+    if state.arrival is not None or (state.anchor is not None and like.anchor is None):
         raise ValueError(
-            "a state must be between two rounds, got one between their halves. Finish the round."
+            "a state must be between two rounds, got one between their halves. Finish the round with the workers that began "
+            "it, by its second half."
         )
     num_workers = like.round.shape[0]
     if drift == "drop" and num_workers < state.round.shape[0]:

@@ -45,6 +45,16 @@ def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | N
     return Mesh(np.array(devices).reshape(shape), names, axis_types=(AxisType.Auto,) * len(names))
 
 
+def runs_one_at_a_time(mesh: Mesh) -> bool:
+    """Whether a program may begin only when the last one has ended.
+
+    With several virtual CPU devices in a process, rounds that are dispatched ahead have been seen to wait forever for each
+    other's threads in a collective.
+    """
+    local = [d for d in mesh.devices.flat if d.process_index == jax.process_index()]
+    return len(local) > 1 and local[0].platform == "cpu"
+
+
 def check_batches(batches: Any, num_workers: int, island_size: int) -> int:
     """The number of steps that the batches are for.
 

@@ -2,16 +2,22 @@
 
 import functools
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import jax
 import optax
 from jax.tree_util import Partial
 
-from gasloc_jax._checks import check_whole_number
+from gasloc_jax._checks import check_whole_number, reads_loss
+from gasloc_jax._preflight import NO_GRADIENTS
 from pallas_kernels.workers.gradients import Evaluated, evaluate
 from pallas_kernels.workers.model import WHOLE, Rest, replaced
 from pallas_kernels.workers.weights import share_of, weighted
+
+_island: ContextVar[tuple[str, ...]] = ContextVar(
+    "island", default=()
+)  # its axes, while a round traces a step
 
 
 class LocalStep(NamedTuple):
@@ -119,10 +125,14 @@ def make_local_step(
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
         found = evaluated(params, rest, batch, share)
+        value = found.loss
+        if _island.get() and reads_loss(opt_state):  # its devices must all decide alike
+            with jax.named_scope(NO_GRADIENTS):
+                value = jax.lax.pmean(value, _island.get())
         if apply is not None:
-            params, opt_state = apply(found.grads, opt_state, params, value=found.loss)
+            params, opt_state = apply(found.grads, opt_state, params, value=value)
         else:
-            updates, opt_state = update(found.grads, opt_state, params, value=found.loss)
+            updates, opt_state = update(found.grads, opt_state, params, value=value)
             params = optax.apply_updates(params, updates)
         if isinstance(state, InnerState):
             state = InnerState(opt_state, jax.tree.map(lambda x: x[None], replaced(rest, found.changes)))
@@ -134,6 +144,20 @@ def make_local_step(
         if hasattr(loss_fn, name):
             setattr(step, name, getattr(loss_fn, name))
     return LocalStep(tx.init, step, wrt)
+
+
+def on_island(step: Callable[..., Any], axes: tuple[str, ...]) -> Callable[..., Any]:
+    """The step for an island along these axes, which one of `make_local_step` learns through whatever wraps it."""
+
+    @functools.wraps(step)
+    def placed(*args: Any) -> Any:
+        token = _island.set(axes)
+        try:
+            return step(*args)
+        finally:
+            _island.reset(token)
+
+    return placed if axes else step
 
 
 def _shares(

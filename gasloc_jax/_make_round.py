@@ -9,7 +9,7 @@ from jax.sharding import Mesh
 
 from gasloc_jax._checks import check_one_of, check_transformation, check_whole_number
 from gasloc_jax._fragments import Fragments, layers_are_stacked
-from gasloc_jax._local_step import LocalStep
+from gasloc_jax._local_step import LocalStep, on_island
 from gasloc_jax._outer import OuterOptimizer
 from gasloc_jax._round import Round
 from gasloc_jax._worker_round import WorkerRound
@@ -152,7 +152,7 @@ def make_round(
                 "there. Use 'uniform', or fragments=1 and delay=0."
             )
     # jit traces the step once for all its uses. Inlined, it leaves the program as it is without jit.
-    local_step = local_step._replace(step=jax.jit(local_step.step, inline=True))
+    local_step = local_step._replace(step=jax.jit(on_island(local_step.step, inner_axes), inline=True))
     worker = WorkerRound(
         local_step,
         optax.with_extra_args_support(outer),

@@ -18,23 +18,15 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from gasloc_jax._chained import num_workers_of
 from gasloc_jax._graphs import Graph, Pool
 from gasloc_jax._payload import Payload, make_payload
 from gasloc_jax._pieces import Pieces, piece_sizes
 from gasloc_jax._spice import Sparse, sparse
 from gasloc_jax._topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
-from pallas_kernels.workers import axis, gloo
+from pallas_kernels.workers import gloo
 from pallas_kernels.workers.axis import is_simulated
-
-
-def num_workers_of(axis_name: str | None) -> int:
-    """Workers on the axis; 1 without an axis.
-
-    Raises:
-      ValueError: the axis is not bound here.
-    """
-    return axis.axis_size(axis_name, "gasloc_jax.make_round")
 
 
 def is_typed(tree: Any, axis_name: str | None) -> bool:
@@ -99,7 +91,7 @@ class Mixer:
         pool = self.pool()
         if self.payload.lossless or pool.num_workers == 1:
             return None
-        pieces = self._pieces(pool)
+        pieces = self.pieces(pool)
         return tuple(jnp.zeros((1, pieces.own_size(size)), jnp.float32) for size in piece_sizes(tree))
 
     def mix(
@@ -116,7 +108,7 @@ class Mixer:
         pool = self.pool()
         if pool.num_workers == 1:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
-        pieces = self._pieces(pool)
+        pieces = self.pieces(pool)
         parts = pieces.cut(tree)
         index = pool.index(turn if pool.in_turn and turn is not None else round)
         if pool.all_reduce and residual is None:
@@ -138,7 +130,7 @@ class Mixer:
         workers = pool.num_workers
         if workers == 1:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
-        pieces = self._pieces(pool)
+        pieces = self.pieces(pool)
         if residual is None and pieces.num_devices == 1:
             # Leaf by leaf: XLA makes one all-reduce of them.
             total = lax.psum(jax.tree.map(lambda x: x.astype(jnp.float32), tree), self.axis_name)
@@ -159,7 +151,8 @@ class Mixer:
             return 0
         return 2 * (workers - 1) * 4 * touched.num_words([x.shape for x in jax.tree.leaves(tree)], workers)
 
-    def _pieces(self, pool: Pool) -> Pieces:
+    def pieces(self, pool: Pool) -> Pieces:
+        """How trees are cut for these graphs."""
         # In a compressed mean a piece is cut into whole blocks for each worker, which averages its own.
         owners = pool.num_workers if self.averages and pool.all_reduce and not self.payload.lossless else 1
         devices = num_workers_of(self.island_axis)

@@ -9,11 +9,12 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from gasloc_jax._chained import warn_if_chained
 from gasloc_jax._checks import check_floating
 from gasloc_jax._graphs import Pool
 from gasloc_jax._mix import Mixer
 from gasloc_jax._pieces import piece_sizes
-from gasloc_jax._spice import CHUNK, Sparse
+from gasloc_jax._spice import CHUNK, Sparse, check_positions
 from pallas_kernels.compact.reference import materialize
 from pallas_kernels.workers import finite
 from pallas_kernels.workers.trees import difference
@@ -51,6 +52,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
                     f"the state must be this worker's, as init makes it for these parameters, got another one: {differs}. "
                     "Inside shard_map give each worker its own part, as gasloc_jax.make_round does."
                 )
+            warn_if_chained(mixer.axis_name)
             return update(updates, state, params, **extra)
 
         optimizer = cls(init, checked)
@@ -169,6 +171,8 @@ def make_outer(
 
     def init(params):
         check_floating(params)
+        if isinstance(mixer.payload, Sparse) and mixer.pool().num_workers > 1:
+            check_positions(params, mixer.pieces(mixer.pool()).own_size)
         zero = jnp.zeros((), jnp.int32)
         return state_type(zero, begin(params), mixer.init((params,) * trees_sent), zero.copy())
 

@@ -2,6 +2,9 @@
 
 from typing import Any
 
+# The scope of collectives that do not count as those of an inner optimizer.
+NO_GRADIENTS = "loss_of_island"
+
 
 def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], exchanges: bool) -> None:
     """Checks that local steps communicate within their island and not between workers, and that the exchange does.
@@ -21,7 +24,8 @@ def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], e
     if axis_name in inside:
         raise ValueError(
             f"a local step must not communicate over the workers' axis {axis_name!r}: workers take different numbers of "
-            "steps and would wait for each other forever. Give the inner optimizer axis_name=None, or an island's axis."
+            "steps and would wait for each other forever. Give the inner optimizer axis_name=None, or an island's axis. "
+            "An outer optimizer, such as gasloc, is no part of it: give that to make_round alone."
         )
     missing = [name for name in inner_axes if name not in inside]
     if missing:
@@ -37,9 +41,18 @@ def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], e
         )
 
 
+def axes_of_collectives(jaxpr: Any) -> set[str]:
+    """The axes over which a program communicates, anywhere."""
+    axes: set[str] = set()
+    _walk(jaxpr, axes, axes, in_loop=False)
+    return axes
+
+
 def _walk(jaxpr: Any, inside: set[str], outside: set[str], in_loop: bool) -> None:
     for eqn in jaxpr.eqns:
         name = eqn.primitive.name
+        if NO_GRADIENTS in str(eqn.source_info.name_stack):
+            continue
         if name.startswith(
             ("psum", "pmax", "pmin", "ppermute", "all_gather", "all_to_all", "reduce_scatter")
         ):

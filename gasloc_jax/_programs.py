@@ -11,6 +11,7 @@ import jax
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from gasloc_jax._checks import reads_loss
 from gasloc_jax._layout import Layout
 from gasloc_jax._outer import OuterOptimizer
 from gasloc_jax._preflight import check_collectives
@@ -96,7 +97,13 @@ class Programs:
             return self._worker.init(params, own_keys(rest, device))
 
         init = lambda out_specs: layout.shard_map(of_one_worker, (layout.model, PartitionSpec()), out_specs)  # noqa: E731
-        specs = layout.state(jax.eval_shape(init(PartitionSpec()), params, rest))
+        like = jax.eval_shape(init(PartitionSpec()), params, rest)
+        if reads_loss(like.outer):
+            raise ValueError(
+                "the outer optimizer must not need the loss, which an exchange does not have, got one with "
+                "reduce_on_plateau. Chain that to the inner optimizer."
+            )
+        specs = layout.state(like)
         return init(specs), specs
 
     def _local(self, specs: RoundState) -> Callable:

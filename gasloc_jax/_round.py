@@ -12,9 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from gasloc_jax._checks import check_floating, check_one_of
+from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_narrow
 from gasloc_jax._elastic import resized_state
-from gasloc_jax._inputs import check_batches, steps_of_workers
+from gasloc_jax._inputs import check_batches, runs_one_at_a_time, steps_of_workers
 from gasloc_jax._layout import Layout
 from gasloc_jax._outer import OuterOptimizer
 from gasloc_jax._own_state import OwnState, one_worker
@@ -24,7 +24,7 @@ from gasloc_jax._worker_round import RoundState, WorkerRound
 from pallas_kernels.workers.model import Rest, divided
 from pallas_kernels.workers.replica import Replica, is_spec
 from pallas_kernels.workers.shared_mesh import Workers, devices_of
-from pallas_kernels.workers.start import check_start, place, placed
+from pallas_kernels.workers.start import check_start, place, placed, unshared
 from pallas_kernels.workers.state import numbers_of
 
 
@@ -43,10 +43,7 @@ class Round:
         self.num_workers, self.island_size = self._layout.num_workers, self._layout.island_size
         self._build = Programs(worker, self._layout)
         self._own_state = OwnState(self.num_workers, self._abstract_state)
-        # With several virtual CPU devices in a process, rounds that are dispatched ahead have been seen to wait forever for
-        # each other's threads in a collective. There a round begins when the last one has ended.
-        local = [d for d in self.mesh.devices.flat if d.process_index == jax.process_index()]
-        self._one_at_a_time = len(local) > 1 and local[0].platform == "cpu"
+        self._one_at_a_time = runs_one_at_a_time(self.mesh)
         self._bytes: int | None = None
         self._programs: dict[str, Any] = {}
         self._readers = Readers(self._layout, self._one_at_a_time)
@@ -77,7 +74,10 @@ class Round:
         rest = jax.tree.map(lambda x: placed(x, self._layout.sharding(PartitionSpec())), rest)
         if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
             check_start(numbers_of(rest), self.mesh, (self.axis_name,))
-        return self._build.init(params, rest)
+        state = self._build.init(params, rest)
+        check_hyperparams(state)
+        warn_if_narrow(params)
+        return state
 
     def __call__(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
@@ -102,7 +102,7 @@ class Round:
         """
         self._check_half(state, after_first=False)
         batches, steps = self._checked(batches, local_steps)
-        return self._with_bytes(self._program("round", state)(state, batches, steps))
+        return self._with_bytes(self._program("round", state)(unshared(state, batches), batches, steps))
 
     def local(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
@@ -113,7 +113,7 @@ class Round:
         """
         self._check_half(state, after_first=self.worker.delay > 0)
         batches, steps = self._checked(batches, local_steps)
-        state, arrival = state._replace(arrival=None), state.arrival
+        state, arrival = unshared(state._replace(arrival=None), (batches, state.arrival)), state.arrival
         return self._with_bytes(self._program("local", state)(state, batches, steps, arrival))
 
     def exchange(self, state: RoundState) -> RoundState:
@@ -122,7 +122,7 @@ class Round:
         anchor = None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
-        return self._program("exchange", state)(state, anchor)
+        return self._program("exchange", state)(unshared(state, anchor), anchor)
 
     def resize(self, state: RoundState, *, drift: Literal["merge", "drop"] = "merge") -> RoundState:
         """A state of another number of workers, converted for those of this round; between two rounds, as at a restart.

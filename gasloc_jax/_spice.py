@@ -11,8 +11,9 @@ keep the mean over the workers. `plain.spice_mix` is the same in a few lines.
 """
 
 import dataclasses
+import math
 import numbers
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -26,6 +27,7 @@ from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
 from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers.trees import named_leaves
 
 CHUNK = 4096  # entries, which 12 bits number
 
@@ -109,6 +111,11 @@ def sparse(values: Payload, density: float | None, decay: float | None) -> Paylo
       ValueError: a setting is outside its range, or the values have too few bits for parameters.
     """
     density, decay = 1.0 if density is None else density, 0.95 if decay is None else decay
+    if isinstance(density, jax.Array):
+        raise ValueError(
+            "payload_density must be a plain number, since it decides the size of the messages, got an array. With "
+            'optax.inject_hyperparams write static_args=(*gasloc_jax.STATIC_ARGS, "payload_density").'
+        )
     if isinstance(density, bool) or not isinstance(density, numbers.Real) or not 0 < float(density) <= 1:
         raise ValueError(f"payload_density must be in (0, 1], got {density!r}. Use 1.0 for dense messages.")
     check_momentum("payload_decay", decay)
@@ -120,6 +127,16 @@ def sparse(values: Payload, density: float | None, decay: float | None) -> Paylo
             "its error is too large a part. Use jnp.bfloat16 or jnp.int8."
         )
     return Sparse(values.dtype, CHUNK, values=values, keep=max(1, round(float(density) * CHUNK)), decay=decay)
+
+
+def check_positions(params: Any, sent_by_one: Callable[[int], int]) -> None:
+    """Raises ValueError for a leaf of which a device sends a part, by its number of entries, that int32 cannot number."""
+    for name, x in named_leaves(params):
+        if (entries := sent_by_one(math.prod(jnp.shape(x)))) >= 1 << 31:
+            raise ValueError(
+                f"with a payload_density a leaf must have fewer than 2**31 entries on each device, got {entries} in "
+                f"{name!r}. Split it into several leaves, or leave payload_density out."
+            )
 
 
 def _largest(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:

@@ -135,11 +135,7 @@ class WorkerRound:
             anchor, params = lax.optimization_barrier((anchor, params))
             anchor = jax.device_put(anchor, jax.memory.Space.Device)
 
-        # Steps that ended in NaN are dropped: the drift is then zero and nothing spreads. A loop of 0 or 1 turns leaves
-        # big buffers where they are, which a conditional does not promise.
-        bad = any_nonfinite(params)
-        drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
-        params, inner = lax.fori_loop(0, bad, drop, (params, inner))
+        params, inner, bad = dropped_if_nonfinite(params, inner, anchor)
 
         if self.drift_weight == "steps":
             weight = steps.astype(jnp.float32) / self.reference_steps
@@ -229,8 +225,8 @@ class WorkerRound:
         """A zero for each metric. Checks what the local step returns, which JAX's own error for a loop would not name."""
         batch = jax.tree.map(lambda x: x[0], batches)
         params, inner, metrics = jax.eval_shape(self.local_step.step, state.params, state.inner, batch)
-        _check_same_types("parameters", state.params, params)
-        _check_same_types("inner state", state.inner, inner)
+        check_same_types("parameters", state.params, params)
+        check_same_types("inner state", state.inner, inner)
         for name, x in named_leaves(metrics):
             if x.shape != ():
                 raise ValueError(
@@ -256,6 +252,14 @@ class WorkerRound:
         return jax.tree.map(lambda x, n: lax.dynamic_update_index_in_dim(x, n, number, 0), outer, new)
 
 
+def dropped_if_nonfinite(params: Any, inner: Any, anchor: Any) -> tuple[Any, Any, jax.Array]:
+    """(parameters, inner state, 1 if dropped): steps that ended in NaN leave no drift, so that nothing spreads."""
+    bad = any_nonfinite(params)
+    # A loop of 0 or 1 turns leaves big buffers where they are, which a conditional does not promise.
+    drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
+    return *lax.fori_loop(0, bad, drop, (params, inner)), bad
+
+
 def _by_target(metrics: dict[str, Any]) -> dict[str, Any]:
     """Those that count by the weights of the targets."""
     return {name: x for name, x in metrics.items() if name in ("loss", "aux")}
@@ -273,7 +277,7 @@ def _zero_where_nonfinite(x: jax.Array) -> jax.Array:
     return jnp.where(jnp.isfinite(x), x, 0) if jnp.issubdtype(x.dtype, jnp.floating) else x
 
 
-def _check_same_types(kind: str, before: Any, after: Any) -> None:
+def check_same_types(kind: str, before: Any, after: Any) -> None:
     if jax.tree.structure(before) != jax.tree.structure(after):
         raise TypeError(
             f"a local step must keep the structure of its {kind}, which it changed. Return the same tree."

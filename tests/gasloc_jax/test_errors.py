@@ -74,7 +74,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
         lambda: gj.gasloc(payload_dtype="int2"),
     "payload_dtype must not be int2 where workers send .. with complete":
         lambda: gj.noloco(payload_dtype="int2", topology=gj.complete()),
-    "axis_name must name an axis .. got 'worker', which is not bound here. Use gasloc_jax.make_round":
+    "axis_name must name an axis .. got 'worker', which is not bound here. .. gasloc_jax.make_round":
         lambda: gj.gasloc(axis_name="worker").init(make_params()),
     "the outer step needs the round's anchor: call update(anchor - local, state, anchor)":
         lambda: gj.gasloc().update({"w": jnp.ones(3)}, gj.gasloc().init({"w": jnp.ones(3)})),

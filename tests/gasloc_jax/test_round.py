@@ -232,7 +232,8 @@ def test_nnx_state_none_and_empty_leaves():
 def test_bfloat16_parameters():
     params = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), make_params())
     round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02))
-    state = round.init(params)
+    with pytest.warns(UserWarning, match="'embedding' is bfloat16, .* rounded away.* in float32"):
+        state = round.init(params)
     for t in range(2):
         state, _ = round(state, make_batches(2, 2, seed=t), 2)
     assert all(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(state.params))

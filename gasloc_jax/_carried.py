@@ -1,0 +1,195 @@
+"""The arguments that a user's step carries from call to call, as one list of arrays, and the gossip's state among them.
+
+Trees go through a step by being returned. Objects of flax.nnx are changed in place, and may be returned too.
+"""
+
+import dataclasses
+import sys
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels.workers.trees import path_name
+
+_ATTRIBUTE = "gossip"
+
+
+class GossipState(NamedTuple):
+    """What gossip adds to the state of a step. Every array has a leading axis W.
+
+    It takes the place of the argument that holds the optimizer's state, or is the attribute `gossip` of an nnx.Optimizer, so
+    that whatever saves the optimizer saves it too.
+
+    Attributes:
+      inner: that argument; None in an nnx.Optimizer.
+      anchor, outer, round, steps, skipped: as in `RoundState`.
+    """
+
+    inner: Any
+    anchor: Any
+    outer: Any
+    round: jax.Array
+    steps: jax.Array
+    skipped: jax.Array
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"the state of all workers has no attribute {name!r}. step.mean(state) returns their mean, in the type that "
+            "was given to step.init."
+        )
+
+
+def nnx() -> Any:
+    """flax.nnx, which whoever has one of its objects has imported; else None."""
+    return sys.modules.get("flax.nnx")
+
+
+def is_object(x: Any) -> bool:
+    """Whether it is a module, an optimizer, or another object of flax.nnx."""
+    return nnx() is not None and isinstance(x, getattr(nnx(), "Pytree", None) or nnx().Object)
+
+
+def nodes_of(tree: Any, is_wanted: Any) -> list[Any]:
+    """The outermost parts of a tree that are wanted."""
+    return [x for x in jax.tree.leaves(tree, is_leaf=is_wanted) if is_wanted(x)]
+
+
+def holds_optimizer(x: Any) -> bool:
+    """Whether the state of an optax transformation is in it."""
+    if is_object(x):
+        return hasattr(x, "opt_state")
+    return bool(nodes_of(x, lambda node: type(node).__module__.startswith("optax.")))
+
+
+def children_of(node: Any) -> tuple[list[tuple[Any, Any]], Any]:
+    """One level of a tree: ([(path, child)], structure)."""
+    return jax.tree.flatten_with_path(node, is_leaf=lambda x: x is not node)
+
+
+@dataclasses.dataclass(frozen=True)
+class Form:
+    """All of the arguments but their arrays; hashable.
+
+    Attributes:
+      treedef: of (the structure of the objects, a tree for each argument).
+      objects: positions of the arguments that are objects of flax.nnx.
+    """
+
+    treedef: Any
+    objects: tuple[int, ...]
+
+    def trees(self, leaves: Sequence[Any]) -> list[Any]:
+        """A tree for each argument: itself, or the nnx.State of an object."""
+        return self.treedef.unflatten(leaves)[1]
+
+    def names(self) -> list[str]:
+        """The path of each array, after the position of its argument."""
+        trees = self.trees(range(self.treedef.num_leaves))
+        return [path_name(path) for path, _ in jax.tree.leaves_with_path(trees)]
+
+    def join(self, leaves: Sequence[Any]) -> list[Any]:
+        """The arguments; objects are new ones."""
+        graphdef, args = self.treedef.unflatten(leaves)
+        if self.objects:
+            for i, made in zip(self.objects, nnx().merge(graphdef, self._state(args)), strict=True):
+                args[i] = made
+        return args
+
+    def write(self, args: Sequence[Any], leaves: Sequence[Any]) -> list[Any]:
+        """The arguments; objects are those of `args`, changed in place."""
+        trees = self.trees(leaves)
+        if self.objects:
+            nnx().update([args[i] for i in self.objects], self._state(trees))
+        return [args[i] if i in self.objects else tree for i, tree in enumerate(trees)]
+
+    def _state(self, trees: list[Any]) -> Any:
+        return nnx().State({n: trees[i] for n, i in enumerate(self.objects) if trees[i]})
+
+
+def split(args: Sequence[Any]) -> tuple[Form, list[Any]]:
+    """(form, arrays) of the arguments, without the gossip's state."""
+    trees = [x.inner if isinstance(x, GossipState) else x for x in args]
+    objects, graphdef = tuple(i for i, x in enumerate(trees) if is_object(x)), None
+    if objects:
+        # The user's step must see its objects as they were.
+        held = [(x, getattr(x, _ATTRIBUTE)) for x in (trees[i] for i in objects) if _has_gossip(x)]
+        for x, _ in held:
+            delattr(x, _ATTRIBUTE)
+        try:
+            graphdef, state = nnx().split([trees[i] for i in objects])  # together: they may share variables
+        finally:
+            for x, gossip in held:
+                setattr(x, _ATTRIBUTE, nnx().data(gossip))
+        for n, i in enumerate(objects):
+            trees[i] = state.get(n, nnx().State({}))
+    leaves, treedef = jax.tree.flatten((graphdef, trees))
+    return Form(treedef, objects), leaves
+
+
+def gossip_of(arg: Any) -> GossipState | None:
+    """The gossip's state that an argument holds, without `inner`."""
+    if isinstance(arg, GossipState):
+        return arg._replace(inner=None)
+    if not _has_gossip(arg):
+        return None
+    is_variable = lambda x: isinstance(x, nnx().Variable)  # noqa: E731
+    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_variable)
+
+
+def holding(arg: Any, gossip: GossipState) -> Any:
+    """The argument with the gossip's state."""
+    if not is_object(arg):
+        return gossip._replace(inner=arg)
+    if _has_gossip(arg) and jax.tree.structure(gossip_of(arg)) == jax.tree.structure(gossip):
+        # Into the same variables, of which the user may hold an nnx.State.
+        variables = nodes_of(getattr(arg, _ATTRIBUTE), lambda x: isinstance(x, nnx().Variable))
+        for variable, x in zip(variables, jax.tree.leaves(gossip), strict=True):
+            variable.set_value(x)
+    else:
+        setattr(arg, _ATTRIBUTE, nnx().data(jax.tree.map(nnx().OptState, gossip)))
+    return arg
+
+
+def _has_gossip(x: Any) -> bool:
+    return is_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
+
+
+def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) -> Any:
+    """The tree of the parameters that gossip exchanges, with their positions among `leaves` in place of the arrays.
+
+    Raises:
+      ValueError: `wrt` selects nothing, or the optimizer's state as well.
+    """
+    first = form.trees(range(len(leaves)))[0]
+    if is_object(args[0]):
+        own = (x.wrt for x in args if is_object(x) and holds_optimizer(x) and hasattr(x, "wrt"))
+        wrt = next(own, nnx().Param) if wrt is None else wrt
+        part = nnx().to_pure_dict(nnx().filter_state(first, wrt))
+    else:
+        entries = {path_name(path): child for path, child in children_of(first)[0]}
+        if wrt is not None and str(wrt) not in entries:
+            raise ValueError(
+                f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
+                f"{list(entries)}. Use one of these."
+            )
+        part = entries.get("params", first) if wrt is None else entries[str(wrt)]
+        if holds_optimizer(part):
+            raise ValueError(
+                "gossip must exchange parameters alone, but the step's first argument holds an optimizer's state too. Name "
+                f"the part with the parameters by wrt=, one of {list(entries)}, or make them the first argument."
+            )
+    found = jax.tree.leaves_with_path(part, is_leaf=lambda x: x is None)
+    floats = {
+        path_name(path): i
+        for path, i in found
+        if i is not None and jnp.issubdtype(leaves[i].dtype, jnp.floating)
+    }
+    if not floats:
+        raise ValueError(
+            f"the step's first argument must hold floating-point parameters, got a {type(args[0]).__name__} without any"
+            f"{'' if wrt is None else f' in wrt={wrt!r}'}. Make the model the first argument, and select them by wrt=."
+        )
+    # Outer optimizers take floats alone. Where nothing is left out they get the user's own tree, which a mask may follow.
+    return part if len(floats) == len(found) else floats

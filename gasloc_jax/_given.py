@@ -1,0 +1,129 @@
+"""What a user's step is given anew in every call: the batch, whose rows go to the workers, and keys, numbers and flags."""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from gasloc_jax._carried import is_object, nodes_of
+from pallas_kernels.workers.replica import axes_in
+from pallas_kernels.workers.start import place, placed
+from pallas_kernels.workers.state import is_key, own_keys
+from pallas_kernels.workers.trees import path_name
+
+
+def is_array(x: Any) -> bool:
+    return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
+
+
+def is_raw_key(x: Any) -> bool:
+    """Whether it is like a key of jax.random.PRNGKey, which no type tells from other numbers."""
+    return not is_key(x) and x.shape == (2,) and x.dtype == np.uint32
+
+
+def with_own_keys(x: Any, worker: jax.Array) -> Any:
+    """An array as a worker gets it: a key of either kind becomes one of its own."""
+    if is_raw_key(x):
+        return jax.random.key_data(own_keys(jax.random.wrap_key_data(x, impl="threefry2x32"), worker))
+    return own_keys(x, worker)
+
+
+def spec_of(x: Any) -> PartitionSpec:
+    """How an array lies on a mesh; whole if it is on none."""
+    sharding = getattr(x, "sharding", None)
+    return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()
+
+
+@dataclasses.dataclass(frozen=True)
+class Given:
+    """All of these arguments but their arrays and numbers; hashable.
+
+    Attributes:
+      treedef: of (positional arguments, keyword arguments).
+      static: (position among the leaves, value) of flags, strings and other objects.
+    """
+
+    treedef: Any
+    static: tuple[tuple[int, Any], ...]
+
+    def join(self, values: Sequence[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        static, rest = dict(self.static), iter(values)
+        return self.treedef.unflatten(
+            [static[i] if i in static else next(rest) for i in range(self.treedef.num_leaves)]
+        )
+
+    def names(self, first: int) -> list[str]:
+        """The path of each array or number, after its keyword or its argument's position, counted from `first`."""
+        args, kwargs = self.treedef.unflatten(range(self.treedef.num_leaves))
+        found = jax.tree.leaves_with_path([None] * first + list(args)) + jax.tree.leaves_with_path(kwargs)
+        return [path_name(path) for path, i in found if i not in dict(self.static)]
+
+
+def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Given, list[Any]]:
+    """(form, arrays and numbers) of the arguments after the state.
+
+    Raises:
+      TypeError: one is an object of flax.nnx.
+    """
+    if objects := nodes_of((args, kwargs), is_object):
+        raise TypeError(
+            f"objects of flax.nnx must be state of the step, got a {type(objects[0]).__name__} among its other arguments. "
+            "Put it before the batch, and pass it to step.init too."
+        )
+    leaves, treedef = jax.tree.flatten((args, kwargs))
+    is_value = lambda x: is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))  # noqa: E731
+    static = tuple((i, x) for i, x in enumerate(leaves) if not is_value(x))
+    return Given(treedef, static), [x for x in leaves if is_value(x)]
+
+
+def batch_specs(
+    values: Sequence[Any], names: Sequence[str], own: Sequence[PartitionSpec], mesh: Mesh, axes: Sequence[str]
+) -> list[PartitionSpec]:
+    """Where each value goes: numbers and keys to all workers, the rows of other arrays to one each.
+
+    Args:
+      own: where the user has put each. A dimension that is split over the workers there is the one of the rows.
+      axes: the workers' axis, and an island's, over which rows that the user has not placed are split too.
+
+    Raises:
+      ValueError: the rows differ between arrays, or do not divide.
+    """
+    specs, rows, axis = [], {}, axes[0]
+    for x, name, spec in zip(values, names, own, strict=True):
+        if not is_array(x) or not x.shape or is_raw_key(x):
+            specs.append(PartitionSpec())
+            continue
+        entries = [axes_in(PartitionSpec(entry)) for entry in spec] or [()]
+        at = next((d for d, entry in enumerate(entries) if axis in entry), 0)
+        # The workers' axis comes first, so that the rows of a worker are consecutive.
+        entries[at] = (axis, *[a for a in entries[at] if a != axis]) if axes_in(spec) else tuple(axes)
+        parts = math.prod(mesh.shape[a] for a in entries[at])
+        if x.shape[at] % parts:
+            raise ValueError(
+                f"the rows of a batch must be divisible by the {parts} devices along {entries[at]}, got {x.shape[at]} in "
+                f"argument {name!r}. Use a multiple of {parts}, or bind an array without rows by functools.partial."
+            )
+        if axis not in axes_in(spec):
+            rows[name] = x.shape[0]
+        specs.append(PartitionSpec(*[entry or None for entry in entries]))
+    if len(set(rows.values())) > 1:
+        raise ValueError(
+            f"all arrays of a batch must have equally many rows, got {rows} in the step's arguments. Bind an array that "
+            "every worker needs whole by functools.partial."
+        )
+    return specs
+
+
+def put(x: Any, sharding: NamedSharding) -> Any:
+    """A value on the devices. Python's numbers are left to jit, which keeps their weak types."""
+    if not is_array(x):
+        return x
+    if isinstance(x, jax.ShapeDtypeStruct):
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+    if isinstance(x, jax.Array):
+        return placed(x, sharding)
+    return place(np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)), sharding)

@@ -1,0 +1,154 @@
+"""Slips around `with_gossip`. Each gets its error before the step is compiled, and the advice of the error is followed."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import PartitionSpec as P
+
+import gasloc_jax as gj
+from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.test_errors import raises, rows
+from tests.helpers import long
+from tests.quick_compile import quickest_compile  # noqa: F401
+
+X = np.arange(4, dtype=np.float32)  # worker 0 has the mean 0.5, and worker 1 the mean 2.5
+W = np.zeros(2, np.float32)
+MEAN = gj.local_sgd("data")
+
+
+@pytest.fixture(autouse=True)
+def two_workers():
+    with jax.set_mesh(mesh_of(data=2)):
+        yield
+
+
+def add(w, x):
+    return w + x.mean()
+
+
+def wrapped(step=add, outer=MEAN, **options):
+    return gj.with_gossip(step, outer, 1, **options)
+
+
+def call(step, *rest, state=W):
+    step = wrapped(step)
+    return step(step.init(state), *rest)
+
+
+@functools.cache
+def started():
+    """An error leaves the state as it is, so that one serves many tests."""
+    step = wrapped()
+    return step, step.init(W)
+
+
+@rows({
+    "local_steps must be a whole number >= 1, got 0. It is the number of calls": lambda: gj.with_gossip(add, MEAN, 0),
+    "local_steps must be 1 for this outer optimizer, got 2": lambda: gj.with_gossip(add, gj.dadam(axis_name="data"), 2),
+    "outer must exchange over the workers' axis, got an optimizer without an axis_name. Write":
+        lambda: wrapped(outer=gj.gasloc()).init(W),
+    "without an axis_name": lambda: wrapped(outer=optax.chain(gj.gasloc())).init(W),
+    "must name axes of the mesh, got 'worker'; the mesh has ('data',)":
+        lambda: wrapped(outer=gj.gasloc(axis_name="worker")).init(W),
+    "no state yet. Call state = step.init(state) first": lambda: wrapped()(W, X),
+    "first 1 argument(s) must be what step.init or the last call returned": lambda: started()[0](W, X),
+    "init must get the state of one worker, got that of all": lambda: wrapped().init(started()[1]),
+    "mean must get a state of the 2 workers, got shape (3,) in argument '0/w'": lambda: started()[0].mean({"w": np.ones(3)}),
+    "got another one: '0' has shape (2,) and not (2, 2)": lambda: started()[0](started()[1]._replace(inner=W), X),
+    "got another one: it lacks '0'": lambda: started()[0](started()[1]._replace(inner={"v": W}), X),
+    "divisible by the 2 devices along ('data',), got 3 in argument '1'": lambda: started()[0](started()[1], X[:3]),
+    "must be called outside of jit and scan": lambda: jax.jit(started()[0])(started()[1], X),
+    "wrt must name the part .. got 'weights'; it has ['w']": lambda: wrapped(wrt="weights").init({"w": W}),
+    "must hold floating-point parameters, got a dict without any": lambda: wrapped().init({"count": 0}),
+    "must be finite at the start": lambda: wrapped().init(W + np.nan),
+    "inner one alone, got one with an outer optimizer of gasloc_jax in it. Take that out":
+        lambda: wrapped().init(W, optax.chain(optax.sgd(0.1), gj.gasloc()).init(W)),
+})  # fmt: skip
+def test_values(text, call):
+    with raises(ValueError, text):
+        call()
+
+
+@rows({
+    "step must be your training step, .. got a GradientTransformationExtraArgs": lambda: wrapped(optax.sgd(0.1)),
+    "outer must be an optax transformation, got gasloc, uncalled": lambda: wrapped(outer=gj.gasloc),
+    "init must get the step's arguments before the batch, got none": lambda: wrapped().init(),
+    "must consist of arrays, got 'relu' in argument '0/kind'": lambda: wrapped().init({"w": W, "kind": "relu"}),
+    "got a Rngs among its other arguments. Put it before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
+})  # fmt: skip
+def test_types(text, call):
+    with raises(TypeError, text):
+        call()
+
+
+@long
+@rows({
+    "must return each argument .. argument 0, a dict": lambda: call(lambda w, x: x.mean(), X, state={"w": W}),
+    "'0' went from float32[2] to bfloat16[2]. Cast it back": lambda: call(lambda w, x: w.astype(jnp.bfloat16), X),
+})  # fmt: skip
+def test_steps_that_lose_their_state(text, call):
+    with raises(TypeError, text):
+        call()
+
+
+def test_the_state_of_all_says_where_the_model_is():
+    with raises(AttributeError, "has no attribute 'params'. step.mean(state)"):
+        _ = started()[1].params
+
+
+@pytest.mark.parametrize("wrap", [lambda step: step, pytest.param(jax.jit, marks=long)])
+def test_a_step_that_averages_by_itself(wrap):
+    with raises(ValueError, "must not communicate over the workers' axis 'data', .. Remove its pmean"):
+        call(wrap(lambda w, x: w + jax.lax.pmean(x.mean(), "data")), X)
+
+
+@long
+def test_an_array_without_rows():
+    weighted = lambda w, x, weights: w + x.mean() * weights.sum()  # noqa: E731
+    with raises(ValueError, "equally many rows, got {'1': 4, '2': 2} .. functools.partial"):
+        call(weighted, X, np.ones(2))
+    assert call(functools.partial(weighted, weights=jnp.ones(2)), X).inner.tolist() == [[3.0, 3.0]] * 2
+
+
+@long
+def test_a_state_whose_parameters_have_another_name():
+    state = {"weights": W, "moments": optax.trace(0.9).init(W)}
+    train_step = lambda state, x: state | {"weights": add(state["weights"], x)}  # noqa: E731
+    with raises(ValueError, "must exchange parameters alone, .. by wrt=, one of ['moments', 'weights']"):
+        wrapped(train_step).init(state)
+    step = wrapped(train_step, wrt="weights")
+    assert step(step.init(state), X).inner["weights"].tolist() == [[1.5, 1.5]] * 2
+
+
+@long
+def test_parameters_that_are_split_over_the_workers():
+    with jax.set_mesh(mesh_of(data=2, model=2)):
+        with raises(ValueError, "its own copy of the state, got argument '0/w' split .. over another axis"):
+            wrapped().init({"w": jax.device_put(W, P("data"))})
+        with raises(ValueError, "its own copy of the state, got argument '0' split"):
+            call(jax.jit(add, in_shardings=(P("data"), None)), X)
+        by_its_jit = jax.jit(add, in_shardings=(P("model"), P("data")))
+        with raises(
+            ValueError, "must lie as the step's jit wants it, got argument '0' .. jax.device_put before"
+        ):
+            call(by_its_jit, X)
+        w = call(by_its_jit, X, state=jax.device_put(W, P("model"))).inner
+        assert w.tolist() == [[1.5, 1.5]] * 2 and w.addressable_data(0).shape == (1, 1)
+
+
+@long
+def test_a_state_of_other_workers():
+    old = wrapped()
+    state = old(old.init(W), X)
+    saved, mean = jax.device_get((state, old.mean(state)))
+    with jax.set_mesh(mesh_of(data=4)):
+        step = wrapped()
+        step.init(W)
+        with raises(ValueError, "the 4 workers that step.init began with, .. save step.mean"):
+            step(saved, X)
+        assert step(step.init(mean), X).inner.tolist() == [[3.0, 3.0]] * 4
