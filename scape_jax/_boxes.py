@@ -42,7 +42,9 @@ def annotated(state: Any, specs: Any, params: Any) -> Any:
 
     def annotate(x: Any) -> Any:
         value = unboxed(x)
-        spec = jax.sharding.PartitionSpec() if value is None else next(waiting)
+        if value is None:  # such as the mask of a dense leaf; nnx.eval_shape fails on an empty box
+            return None
+        spec = next(waiting)
         if annotation(x) is None and not axes_in(spec):
             return x
         if _is_variable(model):

@@ -1,6 +1,7 @@
 """A call of a user's loss function with any arguments, as one worker makes it: on its rows, with its own random numbers."""
 
 import dataclasses
+import functools
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
@@ -8,6 +9,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from pallas_kernels.workers.gradients import UNWEIGHTED
@@ -99,7 +101,7 @@ def _is_node(x: Any) -> bool:
 
 def _is_raw_key(x: Any) -> bool:
     """Whether it looks like a key of jax.random.PRNGKey."""
-    return x.dtype == jnp.uint32 and x.shape == (2,)
+    return x.dtype == jnp.uint32 and x.shape == jax.eval_shape(lambda: jax.random.PRNGKey(0)).shape
 
 
 def _role(x: Any, may_be_batch: bool) -> Role:
@@ -110,10 +112,26 @@ def _role(x: Any, may_be_batch: bool) -> Role:
     return "batch" if may_be_batch and x.ndim and not _is_raw_key(x) else "shared"
 
 
-def _own_key(x: Any, number: jax.Array) -> Any:
-    if _is_raw_key(x):
+def _own_key(x: Any, number: jax.Array, jaxpr: Any, variable: Any) -> Any:
+    """A constant of the jaxpr, with other bits for each number if it is a key."""
+    if is_key(x):
+        return own_keys(x, number)
+    if getattr(x, "ndim", 0) == 1 and _is_raw_key(x) and _becomes_a_key(jaxpr, variable):
         return jax.random.key_data(own_keys(jax.random.wrap_key_data(x), number))
-    return own_keys(x, number)
+    return x
+
+
+def _becomes_a_key(jaxpr: Any, variable: Any) -> bool:
+    """Whether the numbers are used as a key, here or in a function that is called with them."""
+    for eqn in jaxpr.eqns:
+        for place in (i - len(eqn.invars) for i, x in enumerate(eqn.invars) if x is variable):
+            called = (x for x in jaxprs_in_params(eqn.params) if len(x.invars) >= -place)
+            if eqn.primitive.name == "random_wrap" or any(_becomes_a_key(x, x.invars[place]) for x in called):
+                return True
+            is_moved = eqn.primitive.name in ("reshard", "sharding_constraint", "pvary", "device_put")
+            if is_moved and _becomes_a_key(jaxpr, eqn.outvars[place]):
+                return True
+    return False
 
 
 @dataclasses.dataclass(eq=False)
@@ -178,7 +196,8 @@ class Call:
         # A trace shows the keys that the function has in its other arguments or closes over. Every micro-batch of every
         # worker would draw the same numbers from them.
         closed, like = traced(batch)
-        consts = [_own_key(x, self.number) if isinstance(x, jax.Array) else x for x in closed.consts]
+        constants = zip(closed.consts, closed.jaxpr.constvars, strict=True)
+        consts = [_own_key(x, self.number, closed.jaxpr, variable) for x, variable in constants]
         given = jax.tree.leaves((trained, self.model, self.nodes, batch))
         aux, loss, changes = jax.tree.structure(like).unflatten(
             jax.core.eval_jaxpr(closed.jaxpr, consts, *given)
@@ -189,7 +208,7 @@ class Call:
         if any(x.ndim for x in aux):
             doubled = traced([jnp.concatenate([x, x]) for x in batch])[1][0]
         for number, (i, x, twice) in enumerate(zip(arrays, aux, doubled, strict=True)):
-            kinds[i] = _kind(x, twice, lambda number=number: _reads_last(closed.jaxpr, number, len(batch)))
+            kinds[i] = _kind(x, twice, functools.partial(_reads_last, closed.jaxpr, number, len(batch)))
         self.plan.kinds = kinds
         means = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] == "mean"]
         others = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] != "mean"]

@@ -46,6 +46,10 @@ def entering(
     return made
 
 
+def _is_traced(tree: Any) -> bool:
+    return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
+
+
 @dataclasses.dataclass(eq=False)
 class _Entry:
     tx: Any
@@ -63,6 +67,9 @@ class _Entry:
     def init(self, params: Any) -> Any:
         placement = self._placement(params, jax.tree.leaves(params))
         if placement is None:
+            # Inside a step or a round these are parts or copies, whose step has looked at the parameters.
+            if self.learning_rate is not None and not self.made.sharded and not _is_traced(params):
+                slips.check_resolution(params, self.learning_rate)
             return self.tx.init(params)
         if self.workers:
             slips.check_wrappers()
@@ -139,7 +146,7 @@ class _Entry:
 
     def _check_hosts(self, params: Any) -> None:
         """Hosts that begin from different parameters would stay apart for good."""
-        if jax.process_count() == 1 or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(params)):
+        if jax.process_count() == 1 or _is_traced(params):
             return
         try:
             mesh = jax.sharding.get_mesh()

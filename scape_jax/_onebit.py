@@ -42,7 +42,13 @@ from pallas_kernels.workers.finite import any_nonfinite
 from pallas_kernels.workers.shared_map import is_shared
 from scape_jax import _collectives as collectives
 from scape_jax._chain import Optimizer, make_optimizer
-from scape_jax._checks import check_hyperparameters, check_number, check_whole_number, usable_decay
+from scape_jax._checks import (
+    check_hyperparameters,
+    check_number,
+    check_static_number,
+    check_whole_number,
+    usable_decay,
+)
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
@@ -132,6 +138,7 @@ def scale_by_onebit(
     revision, linger = REVISION if revision is None else revision, 0 if linger is None else linger
     hint = f"{MOMENTUM} is usual, 0 disables it."
     check_number("momentum", momentum, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
+    check_static_number("revision", revision)
     if revision not in (1, 2):
         raise ValueError(
             f"revision must be 1 or 2, got {revision!r}. Leave it out unless the first release began the run."
@@ -260,7 +267,7 @@ def scale_by_onebit(
             stats=stats,
         )
 
-    shape = dict(
+    shape: dict[str, Any] = dict(
         density=density,
         block_size=row,
         dense=dense,

@@ -166,7 +166,7 @@ def _trace_chains() -> None:
     """Outside jit, arrays do not tell where they come from, so the surrounding chains are traced to find out."""
     for frame in _frames():
         found = frame.f_locals if frame.f_code.co_qualname == "chain.<locals>.update_fn" else {}
-        if not {"update_fns", "fn", "updates", "state", "params"} <= found.keys():
+        if not {"update_fns", "fn", "updates", "state", "params"} <= set(found):
             continue
 
         def before(updates: Any, found: Any = found) -> None:

@@ -149,7 +149,8 @@ class _Worker:
         found = evaluated(trained, call, batch, lax.axis_index(self.axes), weight)
         changes = [*found.changes[: -1 - len(call.shared)], *[None] * len(call.shared)]
         kinds = [kind for kind in call.plan.kinds if kind != "mean" and not isinstance(kind, list)]
-        whole, rows = {"mean": found.aux["means"], "sum": [], "same": []}, []
+        whole: dict[str, Any] = {"mean": found.aux["means"], "sum": [], "same": []}
+        rows = []
         for kind, x in zip(kinds, found.unweighted, strict=True):
             if isinstance(kind, int):
                 x = jnp.moveaxis(x, kind + 1, 1)

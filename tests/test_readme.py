@@ -1,4 +1,4 @@
-"""The scripts of README.md and of the page "In your own code" run as pasted into a file, and lower the loss."""
+"""The scripts of README.md and of the pages on your own code run as pasted into a file, and lower the loss."""
 
 import re
 import runpy
@@ -10,7 +10,7 @@ from gasloc_jax.swarm._access import free_address
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ("README.md", "docs/own-loop.md")
+PAGES = ("README.md", "docs/own-step.md", "docs/own-loop.md")
 
 
 def scripts_of(page: str) -> dict[str, str]:

@@ -83,7 +83,8 @@ def _repeat(jaxpr: Any, axes: tuple[str, ...], consts: list[Any], *args: Any) ->
 
     def read(atom: Any) -> Any:
         # As a bare array: the type of a literal may name the mesh of its trace.
-        return np.asarray(atom.val, atom.aval.dtype) if isinstance(atom, Literal) else values[atom]
+        aval = atom.aval
+        return np.asarray(atom.val, aval.dtype) if isinstance(atom, Literal) else values[atom]
 
     for eqn in jaxpr.eqns:
         names = source_info_util.current_name_stack() + eqn.source_info.name_stack
@@ -103,7 +104,7 @@ def _operation(eqn: Any, axes: tuple[str, ...], args: list[Any]) -> Any:
         body = _function(params["jaxpr"], axes)
         if not manual:
             return body(*args)
-        specs = {k: tuple(_without(s, axes) for s in params[k]) for k in ("in_specs", "out_specs")}
+        specs: Any = {k: tuple(_without(s, axes) for s in params[k]) for k in ("in_specs", "out_specs")}
         return jax.shard_map(lambda *x: tuple(body(*x)), axis_names=manual, check_vma=False, **specs)(*args)
     if name in ("pvary", "psum", "psum_invariant"):
         raise ValueError(

@@ -104,8 +104,8 @@ def apart(tree: Any) -> Any:
 def _apart_lowered(ctx: Any, x: Any) -> list[Any]:
     if not jax.config.jax_use_shardy_partitioner:
         return [x]
-    neither_way = ir.IntegerAttr.get(ir.IntegerType.get_signless(32), 0)
-    return [sdy.PropagationBarrierOp(x, neither_way).result]
+    neither_way = ir.Attribute.parse("0 : i32")  # type: ignore[attr-defined]
+    return [sdy.PropagationBarrierOp(x, neither_way).result]  # type: ignore[attr-defined]
 
 
 _apart_p = Primitive("propagation_barrier")

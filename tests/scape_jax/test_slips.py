@@ -216,6 +216,8 @@ def test_bfloat16_parameters_that_cannot_take_a_step():
         scape_jax.make_train_step(
             tree_loss, optax.chain(scape_jax.onebit(schedule, axis_name="data")), 1
         ).init(params)
+    with lost():
+        scape_jax.adamw(1e-3).init(params)
     with jax.set_mesh(mesh_of()):
         with lost():
             jax.eval_shape(scape_jax.scape(schedule, axis_name="data").init, params)

@@ -85,6 +85,23 @@ def test_each_worker_and_micro_batch_draws_its_own_numbers(kind):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("kind", ["threefry2x32", "unsafe_rbg"])
+def test_raw_keys_are_told_from_other_numbers_by_their_use(kind):
+    def step(params, batch, key, pair):
+        def loss_fn(params, batch, key):
+            rows = jnp.zeros(len(batch["x"]))
+            return tree_loss(params, batch), (rows + jax.jit(jax.random.normal)(key), rows + pair[0])
+
+        return ours(loss_fn, has_aux=True)(params, batch, key)[0][1]
+
+    with jax.default_prng_impl(kind), jax.set_mesh(mesh_of()):
+        drawn, first = jax.jit(step)(
+            tree(), batch_of(0), jax.random.PRNGKey(0), jnp.array([3, 5], jnp.uint32)
+        )
+    assert len(set(np.asarray(drawn))) == 4 and set(np.asarray(first)) == {3}
+
+
+@pytest.mark.long
 def test_nnx_objects_among_the_arguments_and_a_filter():
     @nnx.jit
     def step(model, optimizer, rngs, batch):

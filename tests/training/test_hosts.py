@@ -122,14 +122,30 @@ def test_every_method(changes, corpus, tmp_path):
 def test_scripts_of_the_docs(name, tmp_path):
     code = test_readme.SCRIPTS.get(name, test_readme.CHECKPOINTS)
     start = "import os, jax\njax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
-    if "README" in name:  # it asks for 8 workers, which cannot share the devices of several hosts
-        start += "jax.config.update('jax_num_cpu_devices', 4)\n"
+    if '"fsdp"' in code:  # each host is a worker of two devices
+        start += "jax.config.update('jax_num_cpu_devices', 2)\n"
     (tmp_path / "pasted.py").write_text(start + code)
     for _ in range(2 if name == "checkpoints" else 1):
         told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
     first, second = ([line for line in text.splitlines() if ": loss " in line] for text in told)
     assert len(first) > 1 and first == second
     assert name != "checkpoints" or first[-1].startswith("step 80")
+
+
+@long
+def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
+    (tmp_path / "pasted.py").write_text(
+        "import os, jax, numpy as np, scape_jax\n"
+        "jax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+        "params = {'w': np.random.default_rng(jax.process_index()).standard_normal((64, 64), np.float32)}\n"
+        "with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ('data',))):\n"
+        "    try:\n"
+        "        scape_jax.scape(1e-3, axis_name='data').init(params)\n"
+        "    except ValueError as error:\n"
+        "        print(error)\n"
+    )
+    told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
+    assert all("'w' of worker(s) [1] differs" in text for text in told)
 
 
 @long
