@@ -16,7 +16,7 @@ from gasloc_jax._own_step import OwnStep
 from gasloc_jax._preflight import axes_of_collectives
 from gasloc_jax._worker_round import with_axis, without_axis
 from pallas_kernels.workers.replica import axes_in, only
-from pallas_kernels.workers.retraced import constant_specs, retraced
+from pallas_kernels.workers.retraced import constant_specs, in_workers
 from pallas_kernels.workers.state import agreed, is_key
 from pallas_kernels.workers.user_mesh import on_mesh, over_workers
 
@@ -60,27 +60,25 @@ def step_program(
         return over_workers(of_one_worker, axes, in_specs, (own, own, (PartitionSpec(), own)))(consts, *args)
 
     def step_with_gossip(leaves: Any, steps: jax.Array, values: Any) -> Any:
+        def like() -> tuple[Any, ...]:
+            state = [_like(x, x.shape[1:], spec[1:]) for x, spec in zip(leaves, of_state, strict=True)]
+            return state, [_rows_of_one(*found, axis_name) for found in zip(values, of_values, strict=True)]
+
         with on_mesh(mesh.abstract_mesh):
-            try:
-                return mapped(lambda _, *args: step(*args), [], leaves, steps, values)
-            except _Communicates:
-                raise
-            except Exception as error:
-                # It may be written for the whole mesh. If it is wrong there too, the first error is the plainer one.
-                state = [_like(x, x.shape[1:], spec[1:]) for x, spec in zip(leaves, of_state, strict=True)]
-                rows = [_rows_of_one(*found, axis_name) for found in zip(values, of_values, strict=True)]
-                try:
-                    take, consts = retraced(step, axes, state, rows)
-                except Exception:
-                    raise error from None
-            return mapped(take, consts, leaves, steps, values)
+            return in_workers(
+                lambda take, consts: mapped(take, consts, leaves, steps, values),
+                step,
+                axes,
+                like,
+                (_Communicates,),
+            )
 
     results = ([NamedSharding(mesh, spec) for spec in of_state], NamedSharding(mesh, own), None)
     return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
 
 
 def _like(x: Any, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:
-    """An argument of `retraced`: `x` in another shape."""
+    """An argument of `in_workers`: `x` in another shape."""
     mesh = jax.sharding.get_abstract_mesh()
     sharding = NamedSharding(mesh, only(PartitionSpec(*spec), mesh.explicit_axes))
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding, weak_type=jax.typeof(x).weak_type)

@@ -49,8 +49,9 @@ def annotated(state: Any, specs: Any, params: Any) -> Any:
             return x
         if _is_variable(model):
             kind = type(x) if is_box(x) else sys.modules["flax.nnx"].Variable
+            # A PartitionSpec, since trainers read a tuple as logical names.
             # It lies there already, and Flax could not move it without a mesh in the context.
-            return kind(value, out_sharding=tuple(spec), eager_sharding=False)
+            return kind(value, out_sharding=spec, eager_sharding=False)
         return model.replace(value=value, names=tuple(spec))
 
     return jax.tree.map(annotate, state, is_leaf=is_box)

@@ -13,7 +13,7 @@ from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from pallas_kernels.workers.gradients import Evaluated, evaluate
 from pallas_kernels.workers.model import replaced
-from pallas_kernels.workers.retraced import constant_specs, retraced
+from pallas_kernels.workers.retraced import constant_specs, in_workers
 from pallas_kernels.workers.state import agreed
 from pallas_kernels.workers.user_mesh import (
     by_workers,
@@ -179,19 +179,10 @@ class _Worker:
             return over_workers(on_one, self.axes, in_specs, out_specs)(consts, trained, call, batch)
 
         with on_mesh(mesh):
-            try:
-                return mapped(lambda _, *args: self.evaluate(*args), [])
-            except Exception as error:
-                # It may be written for the whole mesh. If it is wrong there too, the first error is the plainer one.
-                try:
-                    inside, consts = retraced(
-                        self.evaluate, self.axes, *self._like(mesh, trained, call, batch, rows)
-                    )
-                except Exception:
-                    raise error from None
-            return mapped(inside, consts)
+            like = functools.partial(self._like, mesh, trained, call, batch)
+            return in_workers(mapped, self.evaluate, self.axes, like)
 
-    def _like(self, mesh: AbstractMesh, trained: Any, call: Call, batch: list[Any], rows: list[Any]) -> Any:
+    def _like(self, mesh: AbstractMesh, trained: Any, call: Call, batch: list[Any]) -> Any:
         """The arguments of `evaluate` in one worker, with the shardings that they have in the user's step."""
 
         def like(shape: tuple[int, ...], x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:

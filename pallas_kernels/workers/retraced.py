@@ -12,14 +12,58 @@ from typing import Any
 import jax
 import numpy as np
 from jax.extend import source_info_util
-from jax.extend.core import Literal
+from jax.extend.core import Literal, jaxprs_in_params
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from pallas_kernels.workers.replica import axes_in
 from pallas_kernels.workers.user_mesh import on_mesh, typed_spec
 
 
-def retraced(
+def in_workers(
+    mapped: Callable[[Callable[..., Any], list[Any]], Any],
+    fn: Callable[..., Any],
+    axes: tuple[str, ...],
+    like: Callable[[], tuple[Any, ...]],
+    final: tuple[type[Exception], ...] = (),
+) -> Any:
+    """`mapped` of a user's function: of the function itself if it can run inside a worker, else of its retraced form.
+
+    Args:
+      mapped: (a function of (constants, *arguments), the constants) -> its results on all workers.
+      fn, axes, like: as for `_retraced`; `like` makes the arguments.
+      final: errors that tracing it elsewhere would only hide.
+    """
+    try:
+        direct = jax.jit(lambda: mapped(lambda _, *args: fn(*args), []), inline=True)
+        _check_constraints(direct.trace().jaxpr.jaxpr, axes)
+        return direct()
+    except final:
+        raise
+    except Exception as error:
+        try:
+            inside, consts = _retraced(fn, axes, *like())
+        except Exception:  # it is wrong there too, and the first error is the plainer one
+            raise error from None
+    return mapped(inside, consts)
+
+
+def _check_constraints(jaxpr: Any, axes: tuple[str, ...]) -> None:
+    """Raises ValueError if a sharding constraint names the workers' axis. Of a NamedSharding JAX says so only later."""
+    for eqn in jaxpr.eqns:
+        spec = (
+            getattr(eqn.params.get("sharding"), "spec", ())
+            if eqn.primitive.name == "sharding_constraint"
+            else ()
+        )
+        if set(axes_in(PartitionSpec(*(x for x in spec if x is not PartitionSpec.UNCONSTRAINED)))) & set(
+            axes
+        ):
+            raise ValueError(f"a sharding constraint inside a worker names the workers' axis: {spec}.")
+        for called in jaxprs_in_params(eqn.params):
+            _check_constraints(called, axes)
+
+
+def _retraced(
     fn: Callable[..., Any], axes: tuple[str, ...], *like: Any
 ) -> tuple[Callable[..., Any], list[Any]]:
     """(a function of (constants, *arguments) for use inside a worker, the constants: the arrays that `fn` closes over).
@@ -141,7 +185,7 @@ def _moved(value: Any, axes: tuple[str, ...]) -> Any:
 
 
 def constant_specs(consts: list[Any], axes: tuple[str, ...]) -> list[PartitionSpec]:
-    """Where the constants of `retraced` lie inside a worker.
+    """Where the constants of `in_workers` lie inside a worker.
 
     Raises:
       ValueError: one is divided over the workers, as a batch is.

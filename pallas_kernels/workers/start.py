@@ -50,14 +50,10 @@ def unshared(donated: Any, kept: Any) -> Any:
     """
 
     def memory(x: Any) -> set[int]:
-        if (
-            not isinstance(x, jax.Array)
-            or isinstance(x, jax.core.Tracer)
-            or is_key(x)
-            or x.is_deleted()
-            or not x.size
-        ):
+        if not isinstance(x, jax.Array) or isinstance(x, jax.core.Tracer) or x.is_deleted() or not x.size:
             return set()
+        if is_key(x):  # whose numbers JAX does not show without a copy
+            return {id(x)}
         return {shard.data.unsafe_buffer_pointer() for shard in x.addressable_shards}
 
     taken = set().union(*map(memory, jax.tree.leaves(kept)))

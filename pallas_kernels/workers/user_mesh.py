@@ -25,12 +25,12 @@ def is_bound(axes: tuple[str, ...]) -> bool:
 
 
 def mesh_with(axes: tuple[str, ...], tree: Any) -> AbstractMesh | None:
-    """The mesh of `jax.set_mesh`, or else that of the arrays; None unless it has these axes, outside any shard_map."""
+    """The mesh of `jax.set_mesh`, or else that of the arrays; None unless it has these axes, and they are not manual."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty:
         meshes = (jax.typeof(x).sharding.mesh for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
         mesh = next((m for m in meshes if not m.empty), mesh)
-    return None if mesh.empty or mesh.manual_axes or not set(axes) <= set(mesh.axis_names) else mesh
+    return None if mesh.empty or not set(axes) <= set(mesh.axis_names) - set(mesh.manual_axes) else mesh
 
 
 def typed_spec(x: Any) -> PartitionSpec:
@@ -77,7 +77,7 @@ def over_workers(
 
     # By way of Auto axes: with Explicit ones beside manual ones, JAX 0.10 gathers every argument inside the worker.
     def call(*args: Any) -> Any:
-        with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.axis_names, AxisType.Auto))):
+        with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))):
             results = jax.shard_map(typed_again, in_specs=only(in_specs, axes), **options)(*as_auto(args))
         outer, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
         specs = [

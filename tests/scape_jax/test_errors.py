@@ -177,7 +177,7 @@ def test_axis_not_in_the_mesh(axis, given):
 def test_axis_is_not_bound(make):
     """update (and SCAPE's init) outside shard_map, or under a mesh without the axis."""
     tx, params = make(1e-3, axis_name="data"), make_params()
-    with raises(ValueError, "axis_name must name an axis of the surrounding shard_map", "got 'data'"):
+    with raises(ValueError, "axis_name must name an axis of the mesh", "got 'data'", "jax.set_mesh", "pmap"):
         tx.update(params, tx.init(params), params)
     with raises(ValueError, "axis_name must name an axis", "got 'model'", "not bound", "make_train_step"):
         step_of(make(1e-3, axis_name="model")).init(make_params())
@@ -235,7 +235,7 @@ def test_bad_accumulation():
 def test_leaf_that_is_no_real_float_names_its_path(make):
     for dtype in ("int32", "complex64"):
         params = {"layer": {"kernel": jnp.ones((4, 4)), "table": [jnp.ones(3, dtype)]}}
-        with raises(TypeError, "real floating-point array", "'layer/table/0'", dtype, "optax.masked"):
+        with raises(TypeError, "real floating-point array", "'layer/table/0'", dtype, "wrt="):
             step_of(make(1e-3, axis_name="data")).init(params)
 
 

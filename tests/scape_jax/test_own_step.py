@@ -13,6 +13,7 @@ from flax import nnx, serialization
 from flax.training import train_state
 from jax.sharding import PartitionSpec as P
 
+import gasloc_jax
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -198,6 +199,27 @@ def test_workers_on_two_axes():
     with jax.set_mesh(mesh_of("explicit", pod=2, data=2)):
         params, state, losses = trained(step, tree(), tx.init(tree()), STEPS)
     assert_close((params, state.stats.loss), (wanted, losses[-1]), terms=STEPS)
+
+
+@pytest.mark.long
+def test_on_the_islands_of_gasloc():
+    outer = gasloc_jax.gasloc(axis_name="worker")
+    run_round = gasloc_jax.make_round(
+        gasloc_jax.make_local_step(tree_loss, scape()), outer, mesh_of(worker=2, data=2)
+    )
+    batches = jax.tree.map(
+        lambda *x: np.stack(x).reshape(3, 2, 8, 64).swapaxes(0, 1), *map(batch_of, range(3))
+    )
+    wanted = run_round.mean_params(run_round(run_round.init(tree()), batches, 3)[0])
+    step = gasloc_jax.with_gossip(tree_step(scape()), outer, 3)
+    with (
+        jax.set_mesh(mesh_of(worker=2, data=2)),
+        pytest.raises(ValueError, match="make 'worker' an Explicit axis"),
+    ):
+        step.init(tree(), scape().init(tree()))
+    with jax.set_mesh(mesh_of("explicit", worker=2, data=2)):
+        params, *_ = trained(step, *step.init(tree(), scape().init(tree())), 3)
+        assert_close(step.mean(params), wanted, "params")
 
 
 @pytest.mark.long

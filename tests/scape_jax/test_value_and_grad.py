@@ -193,6 +193,14 @@ def test_a_model_whose_annotations_name_the_workers_axis(case):
         assert assert_as_jax(loss_fn, params, tokens)["data"] <= 8, "the loss alone"
 
 
+def test_a_named_sharding_that_jax_would_refuse_only_when_it_compiles():
+    def loss_fn(w, x):
+        return jnp.mean(jax.lax.with_sharding_constraint(x @ w, NamedSharding(mesh, P("data"))))
+
+    with jax.set_mesh(mesh := mesh_of(data=4, fsdp=1)):
+        assert_as_jax(loss_fn, tree()["in"], batch_of(0)["x"])
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_our_own_decoder(kind):
