@@ -36,7 +36,8 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/training/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest test-oldest lint format ecosystem gpu-compile s3-server tunix example-tunix clean
+.PHONY: help demo test test-all test-next test-newest test-oldest lint format ecosystem gpu-compile s3-server tunix \
+	example-tunix example-maxtext clean
 
 help:
 	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
@@ -49,7 +50,8 @@ help:
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
 	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
-	@echo "make example-tunix  train with Tunix's trainer and SCAPE, in an environment of its own (2 GB, Python >= 3.12)"
+	@echo "make example-tunix  train with Tunix's trainer and SCAPE, in an environment of its own (1.5 GB, Python >= 3.12)"
+	@echo "make example-maxtext  the same with MaxText, after examples/maxtext.patch"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
 demo: $(VENV)/.installed-test
@@ -84,6 +86,7 @@ oldest = $(shell sed -n 's/^ *"$(1)>=\([0-9.]*\)[,"].*/$(1)==\1/p' pyproject.tom
 OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
 	-c .venv-oldest/constraints.txt
 OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
+	tests/scape_jax/test_slips.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
 	tests/training/test_embedding_factor.py tests/training/test_outer.py tests/training/test_schedules.py \
 	tests/models/test_hf.py
 test-oldest:
@@ -140,22 +143,41 @@ s3-server:
 		"$(CONDA)" create --yes --quiet --prefix "$$PWD/.s3-server" --override-channels -c conda-forge seaweedfs=4.18
 	@[ -x .s3-server/bin/weed ] || command -v weed >/dev/null || echo "Buckets are not tested: that needs micromamba, mamba or conda."
 
-# Tunix and this package in an environment of their own, since Tunix needs other versions than constraints.txt has.
-TUNIX_PYTHON = $(or $(NEXT_PYTHON),$(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 12))' && echo "$(PYTHON)"))
-TUNIX_INSTALL = .venv-tunix/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
-	-c examples/tunix-constraints.txt
+# Other people's trainers, each beside this package in an environment of its own: they need other versions than ours.
+TRAINER_PYTHON = $(or $(NEXT_PYTHON),$(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 12))' && echo "$(PYTHON)"))
+TRAINER_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile
 tunix: .venv-tunix/.complete
 .venv-tunix/.complete: pyproject.toml examples/tunix-constraints.txt
-	@python="$(TUNIX_PYTHON)"; [ -n "$$python" ] || { echo "Tunix is not installed: no Python >= 3.12 was found."; exit 0; }; \
-	echo "Installing google-tunix and scape-gasloc into .venv-tunix" && \
-	{ [ -x .venv-tunix/bin/pip ] || "$$python" -m venv --clear .venv-tunix; } && \
-	$(TUNIX_INSTALL) pip setuptools wheel && \
-	$(TUNIX_INSTALL) --no-build-isolation google-tunix -e . && \
+	@python="$(TRAINER_PYTHON)"; [ -n "$$python" ] || { echo "Tunix is not installed: no Python >= 3.12 was found."; exit 0; }; \
+	echo "Installing google-tunix and scape-gasloc into $(@D)" && \
+	{ [ -x $(@D)/bin/pip ] || "$$python" -m venv --clear $(@D); } && \
+	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt pip setuptools wheel && \
+	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt --no-build-isolation google-tunix -e . && \
 	touch "$@"
 
 example-tunix: tunix
 	@test -e .venv-tunix/.complete
 	.venv-tunix/bin/python examples/tunix_trainer.py
+
+.venv-maxtext/.complete: examples/maxtext-requirements.txt examples/maxtext.patch
+	@test -n "$(TRAINER_PYTHON)" || { echo "MaxText needs Python >= 3.12, and none was found." >&2; exit 1; }
+	"$(TRAINER_PYTHON)" -m venv --clear $(@D)
+	$(TRAINER_INSTALL) --no-deps -r examples/maxtext-requirements.txt
+	$(TRAINER_INSTALL) --no-deps --no-build-isolation -e .
+	patch -p1 -d $(@D)/lib/python3*/site-packages < examples/maxtext.patch
+	@touch "$@"
+
+# DECOUPLE_GCLOUD and this base configuration are MaxText's way to run without Google Cloud. MAXTEXT_FSDP: devices a worker.
+MAXTEXT_FSDP ?= 1
+example-maxtext: .venv-maxtext/.complete
+	DECOUPLE_GCLOUD=TRUE HF_HUB_OFFLINE=1 JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4 \
+	.venv-maxtext/bin/python -m maxtext.trainers.pre_train.train \
+		.venv-maxtext/lib/python3*/site-packages/maxtext/configs/decoupled_base_test.yml \
+		hardware=cpu skip_jax_distributed_system=true enable_tensorboard=false base_output_directory=.venv-maxtext/output \
+		base_emb_dim=128 base_mlp_dim=512 base_num_decoder_layers=2 base_num_query_heads=4 base_num_kv_heads=4 head_dim=32 \
+		dataset_type=synthetic vocab_size=256 max_target_length=64 per_device_batch_size=4 \
+		steps=20 learning_rate_schedule_steps=20 learning_rate=2e-3 \
+		ici_data_parallelism=-1 ici_fsdp_parallelism=$(MAXTEXT_FSDP) gradient_clipping_threshold=0 sharding_tolerance=1.0
 
 # The stamp is younger than what it was made from, so the install runs again only when a dependency changes.
 # Without build isolation the pinned setuptools builds the package; an isolated build would fetch any version.
@@ -172,5 +194,6 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-next .venv-newest .venv-oldest .venv-tunix .gpu-compile .s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-next .venv-newest .venv-oldest .venv-tunix .venv-maxtext .gpu-compile \
+		.s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,6 +1,6 @@
 """Imports and uses the two libraries where there is nothing but JAX, optax and what these two bring.
 
-    python tests/alone.py [--hide] [OPTIMIZER ...]
+    python tests/alone.py [--hide] [NAME ...]
 
 `make test-oldest` runs it in such an environment. With --hide it makes any environment look like one.
 """
@@ -15,6 +15,9 @@ OF_JAX = ("jax", "jaxlib", "numpy", "scipy", "ml_dtypes", "opt_einsum")
 OF_OPTAX = ("optax", "absl", "chex", "toolz", "typing_extensions")
 STEPS = ("scape", "adams", "adamw", "onebit", "distributed_lion", "topk", "demo", "sparseloco")
 ROUNDS = ("gasloc", "diloco")
+# In a step of the user's.
+OWN = ("value_and_grad", "with_gossip")
+ALL = (*STEPS, *ROUNDS, *OWN)
 
 
 class OnlyThese:
@@ -59,6 +62,26 @@ def losses_of(name):
         for _ in range(4):
             state, metrics = one_round(state, x.reshape(2, 2, 2, 64), 2)
             yield float(np.mean(metrics["loss"]))
+    elif name in OWN:
+        gossips = name == "with_gossip"
+        tx = optax.adamw(1e-3) if gossips else optax.chain(scape_jax.scape(1e-3, axis_name="data"))
+        grad_fn = (
+            jax.value_and_grad(loss_fn) if gossips else scape_jax.value_and_grad(loss_fn, axis_name="data")
+        )
+
+        def step(state, x):
+            loss, grads = grad_fn(state["params"], x)
+            updates, opt_state = tx.update(grads, state["opt_state"], state["params"])
+            return {"params": optax.apply_updates(state["params"], updates), "opt_state": opt_state}, loss
+
+        with jax.set_mesh(mesh):
+            state, run = {"params": params, "opt_state": tx.init(params)}, jax.jit(step)
+            if gossips:
+                run = gasloc_jax.with_gossip(step, gasloc_jax.gasloc(axis_name="data"), local_steps=2)
+                state = run.init(state)
+            for _ in range(4):
+                state, loss = run(state, x)
+                yield float(loss)
     else:
         step = scape_jax.make_train_step(loss_fn, getattr(scape_jax, name)(1e-3, axis_name="data"), mesh)
         state = step.init(params)
@@ -73,7 +96,7 @@ def main(arguments):
     assert importlib.util.find_spec("flax") is None, "flax is installed here: pass --hide"
     importlib.import_module("jax").config.update("jax_num_cpu_devices", 2)
     import_everything()
-    for name in [word for word in arguments if word != "--hide"] or (*STEPS, *ROUNDS):
+    for name in [word for word in arguments if word != "--hide"] or ALL:
         first, *_, last = losses_of(name)
         assert last < first, (name, first, last)
         print(f"{name} trains: loss {first:.3f} -> {last:.3f}")

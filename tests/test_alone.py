@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 @pytest.mark.parametrize(
-    "names", [("adams", "diloco"), pytest.param(alone.STEPS + alone.ROUNDS, marks=long)], ids=["two", "all"]
+    "names", [("adams", "with_gossip"), pytest.param(alone.ALL, marks=long)], ids=["two", "all"]
 )
 def test_libraries_need_only_jax_and_optax(names):
     command = [sys.executable, "-m", "tests.alone", "--hide", *names]

@@ -230,7 +230,7 @@ def of_train_step(name, mesh, final, **options):
 
 
 @pytest.mark.parametrize("final", [False, pytest.param(True, marks=long)])
-@pytest.mark.parametrize("name", marked_long(OPTIMIZERS, "warm-up", "old masks", "onebit"))
+@pytest.mark.parametrize("name", marked_long(OPTIMIZERS, "warm-up", "old masks", "onebit", "adamw"))
 def test_train_steps_send_their_wire_bytes(name, final):
     step, t = of_train_step(name, make_mesh(4), final)
     assert t["data"] == step.wire_bytes().total_bytes
