@@ -61,7 +61,7 @@ def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str
                 f"every device along {axis!r} must hold its own copy of the state, got argument {name!r} split over that "
                 f"axis, as {spec}. Split it over another axis of the mesh, and keep {axis!r} for the batch. "
                 "If it is of an optimizer with that axis_name, build the optimizer without one; "
-                f"if of one with another axis_name, make {self.axis_name!r} an Explicit axis."
+                f"if of one with another axis_name, make {axis!r} an Explicit axis."
             )
     entries = list(only(spec, [a for a in mesh.axis_names if a not in workers and mesh.shape[a] > 1]))
     while entries and entries[-1] is None:
