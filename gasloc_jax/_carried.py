@@ -51,6 +51,10 @@ def is_object(x: Any) -> bool:
     return nnx() is not None and isinstance(x, getattr(nnx(), "Pytree", None) or nnx().Object)
 
 
+def _is_variable(x: Any) -> bool:
+    return isinstance(x, nnx().Variable)
+
+
 def nodes_of(tree: Any, is_wanted: Any) -> list[Any]:
     """The outermost parts of a tree that are wanted."""
     return [x for x in jax.tree.leaves(tree, is_leaf=is_wanted) if is_wanted(x)]
@@ -134,8 +138,7 @@ def gossip_of(arg: Any) -> GossipState | None:
         return arg._replace(inner=None)
     if not _has_gossip(arg):
         return None
-    is_variable = lambda x: isinstance(x, nnx().Variable)  # noqa: E731
-    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_variable)
+    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=_is_variable)
 
 
 def holding(arg: Any, gossip: GossipState) -> Any:
@@ -144,7 +147,7 @@ def holding(arg: Any, gossip: GossipState) -> Any:
         return gossip._replace(inner=arg)
     if _has_gossip(arg) and jax.tree.structure(gossip_of(arg)) == jax.tree.structure(gossip):
         # Into the same variables, of which the user may hold an nnx.State.
-        variables = nodes_of(getattr(arg, _ATTRIBUTE), lambda x: isinstance(x, nnx().Variable))
+        variables = nodes_of(getattr(arg, _ATTRIBUTE), _is_variable)
         for variable, x in zip(variables, jax.tree.leaves(gossip), strict=True):
             variable.set_value(x)
     else:
@@ -169,6 +172,11 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
         part = nnx().to_pure_dict(nnx().filter_state(first, wrt))
     else:
         entries = {path_name(path): child for path, child in children_of(first)[0]}
+        kept = None
+        if nnx() is not None and nodes_of(
+            first, _is_variable
+        ):  # an nnx.State, in which an optimizer's may be
+            kept, wrt = (nnx().Param, wrt) if isinstance(wrt, str | int | None) else (wrt, None)
         if wrt is not None and str(wrt) not in entries:
             raise ValueError(
                 f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
@@ -180,6 +188,14 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
                 "gossip must exchange parameters alone, but the step's first argument holds an optimizer's state too. Name "
                 f"the part with the parameters by wrt=, one of {list(entries)}, or make them the first argument."
             )
+        if kept is not None:
+            selects = nnx().filterlib.to_predicate(kept)
+            names = lambda path: tuple(getattr(key, "key", key) for key in path)  # noqa: E731
+            part = jax.tree.map_with_path(
+                lambda path, x: x if not _is_variable(x) or selects(names(path), x) else None,
+                part,
+                is_leaf=_is_variable,
+            )
     found = jax.tree.leaves_with_path(part, is_leaf=lambda x: x is None)
     floats = {
         path_name(path): i
@@ -189,7 +205,8 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
     if not floats:
         raise ValueError(
             f"the step's first argument must hold floating-point parameters, got a {type(args[0]).__name__} without any"
-            f"{'' if wrt is None else f' in wrt={wrt!r}'}. Make the model the first argument, and select them by wrt=."
+            f"{'' if wrt is None else f' in wrt={wrt!r}'}. Make the model the first argument, and select them by wrt=. "
+            "Bind a graphdef by functools.partial."
         )
     # Outer optimizers take floats alone. Where nothing is left out they get the user's own tree, which a mask may follow.
     return part if len(floats) == len(found) else floats

@@ -92,6 +92,8 @@ def _returned(state: list[Any], result: Any) -> tuple[list[Any], Any]:
         like = [i for i, x in enumerate(parts) if _is_like(x, old)]
         # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
         like.sort(key=lambda i: not is_object(old) and _types(parts[i]) != _types(old))
+        if not is_object(old):
+            _check_told_apart(old, position, [parts[i] for i in like], state[position:])
         if like:
             new[position], parts[like[0]] = parts[like[0]], Returned(position)
         elif not is_object(old):
@@ -100,6 +102,16 @@ def _returned(state: list[Any], result: Any) -> tuple[list[Any], Any]:
                 f"structure of argument {position}, a {type(old).__name__}. Return it, as in `return state, loss`."
             )
     return new, parts[0] if is_whole else treedef.unflatten(parts)
+
+
+def _check_told_apart(old: Any, position: int, like: list[Any], waiting: list[Any]) -> None:
+    """Raises TypeError if more results look like an argument than there are such arguments still `waiting` for theirs."""
+    count = lambda trees: sum(_is_like(x, old) and _types(x) == _types(old) for x in trees)  # noqa: E731
+    if count(like) > count(waiting):
+        raise TypeError(
+            f"the step's result must show which part is its argument {position}, but several have its structure and shapes. "
+            'Put those that are no state into a dict, as in `return state, {"loss": loss}`.'
+        )
 
 
 def _is_like(x: Any, old: Any) -> bool:

@@ -35,6 +35,7 @@ def with_gossip(
       local_steps: H, the calls from one exchange to the next.
       wrt: what is exchanged of the first argument. For a module a filter of flax.nnx; None takes that of the nnx.Optimizer,
         else nnx.Param. For a tree the name or index of a part; None takes "params" if there is one, else the whole tree.
+        Of an nnx.State only the nnx.Params count, or what a filter in this place selects.
 
     Returns:
       A step with the arguments and results of `step`. `init(*state)` gives every worker the state before the first call, and

@@ -2,121 +2,25 @@
 
 import dataclasses
 import functools
-import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.extend.core import jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from pallas_kernels.workers.gradients import UNWEIGHTED
-from pallas_kernels.workers.model import WHOLE, Changes, Rest, divided, held
+from pallas_kernels.workers.model import WHOLE, Changes, Rest, divided, divided_together
 from pallas_kernels.workers.state import is_key, own_keys
-from pallas_kernels.workers.trees import path_name
-
-Role = Literal["batch", "shared", "node", "static"]
-
-
-@dataclasses.dataclass(frozen=True)
-class Arguments:
-    """The arguments of a call, taken apart.
-
-    Attributes:
-      model: the argument that is differentiated, and `at`, its place.
-      treedef, leaves, roles: all others. Arrays are rows of the batch or shared by the workers; nodes are objects of
-        flax.nnx, whose state the call may change.
-      batch_places: of the arguments that hold the batch.
-    """
-
-    model: Any
-    at: int
-    treedef: Any
-    leaves: list[Any]
-    roles: list[Role]
-    batch_places: list[Any]
-
-    @classmethod
-    def of(
-        cls, args: tuple[Any, ...], kwargs: dict[str, Any], at: int, batch_argnums: Sequence[Any] | None
-    ) -> "Arguments":
-        """Raises ValueError unless there is a batch, with equally many rows in all its arrays."""
-        if not 0 <= at < len(args):
-            raise ValueError(
-                f"argnums must be the place of one of the {len(args)} positional arguments, got {at}."
-            )
-        others = (args[:at] + (None,) + args[at + 1 :], kwargs)
-        flat, treedef = jax.tree.flatten_with_path(others, is_leaf=_is_node)
-        places = [path[1].idx if path[0].idx == 0 else path[1].key for path, _ in flat]
-        roles = [
-            _role(x, batch_argnums is None or place in batch_argnums)
-            for place, (_, x) in zip(places, flat, strict=True)
-        ]
-        rows = [
-            (place, path, len(x))
-            for place, (path, x), role in zip(places, flat, roles, strict=True)
-            if role == "batch"
-        ]
-        if not rows:
-            raise ValueError(
-                "the batch must be an argument of the loss function, so that each worker gets its own rows, got no array "
-                "beside the parameters. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
-            )
-        if other := next((row for row in rows if row[2] != rows[0][2]), None):
-            found = " and ".join(
-                f"{n} in argument {path_name(path[1:])!r}" for _, path, n in (rows[0], other)
-            )
-            raise ValueError(
-                f"all arrays of the batch must have equally many rows, got {found}. Name the arguments that hold the batch, "
-                f"as in batch_argnums={rows[-1][0]!r}; every worker gets the others whole."
-            )
-        batch_places = list(dict.fromkeys(place for place, *_ in rows))
-        return cls(args[at], at, treedef, [x for _, x in flat], roles, batch_places)
-
-    def all(self, role: Role) -> list[Any]:
-        return [x for x, its in zip(self.leaves, self.roles, strict=True) if its == role]
-
-    def joined(self, model: Any, **by_role: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """(args, kwargs) with other values for these roles."""
-        waiting = {role: iter(values) for role, values in by_role.items()}
-        leaves = [
-            next(waiting[role]) if role in waiting else x
-            for x, role in zip(self.leaves, self.roles, strict=True)
-        ]
-        args, kwargs = self.treedef.unflatten(leaves)
-        return (*args[: self.at], model, *args[self.at + 1 :]), kwargs
-
-    def weight(self, batch_weight: Callable[..., Any], batch: list[Any]) -> Any:
-        """`batch_weight` of the arguments that hold the batch."""
-        args, kwargs = self.joined(None, batch=batch)
-        return batch_weight(*(kwargs[p] if isinstance(p, str) else args[p] for p in self.batch_places))
-
-
-def _is_node(x: Any) -> bool:
-    nnx = sys.modules.get("flax.nnx")
-    return nnx is not None and isinstance(x, nnx.Pytree)
-
-
-def _is_raw_key(x: Any) -> bool:
-    """Whether it looks like a key of jax.random.PRNGKey."""
-    return x.dtype == jnp.uint32 and x.shape == jax.eval_shape(lambda: jax.random.PRNGKey(0)).shape
-
-
-def _role(x: Any, may_be_batch: bool) -> Role:
-    if _is_node(x):
-        return "node"
-    if not isinstance(x, jax.Array | np.ndarray):
-        return "static"
-    return "batch" if may_be_batch and x.ndim and not _is_raw_key(x) else "shared"
+from scape_jax._arguments import Arguments, is_raw_key
 
 
 def _own_key(x: Any, number: jax.Array, jaxpr: Any, variable: Any) -> Any:
     """A constant of the jaxpr, with other bits for each number if it is a key."""
     if is_key(x):
         return own_keys(x, number)
-    if getattr(x, "ndim", 0) == 1 and _is_raw_key(x) and _becomes_a_key(jaxpr, variable):
+    if getattr(x, "ndim", 0) == 1 and is_raw_key(x) and _becomes_a_key(jaxpr, variable):
         return jax.random.key_data(own_keys(jax.random.wrap_key_data(x), number))
     return x
 
@@ -139,12 +43,14 @@ class Plan:
     """What is fixed about a call, and what its trace has shown of the auxiliary values.
 
     Attributes:
-      aux_tree: their structure.
+      parts: micro-batches of all workers together.
+      aux_tree: the structure of the auxiliary values.
       kinds: for each of them "mean", "sum" (a count), "same" (a whole number that does not depend on the batch), the
         dimension in which it has the batch's rows, or a list of itself if it is no array.
     """
 
     arguments: Arguments
+    parts: int = 1
     aux_tree: Any = None
     kinds: Sequence[Any] = ()
 
@@ -169,8 +75,9 @@ class Call:
     @classmethod
     def of(cls, arguments: Arguments, wrt: Any) -> tuple[Any, "Call"]:
         """(the trained parameters, the call)"""
-        trained, rest = divided(arguments.model, wrt)
-        nodes = held(arguments.all("node")) if arguments.all("node") else WHOLE
+        modules = arguments.modules
+        trained, rest = divided_together(modules, wrt) if modules else divided(arguments.model, wrt)
+        nodes = divided_together(arguments.all("node"), False)[1] if arguments.all("node") else WHOLE
         return trained, cls(rest, nodes, None, arguments.all("shared"), Plan(arguments))
 
     def in_worker(self, worker: jax.Array, accumulate: int) -> "Call":
@@ -179,7 +86,7 @@ class Call:
 
     def write(self) -> None:
         """Puts the state into the user's objects of flax.nnx."""
-        self.model.write(self.plan.arguments.model, {})
+        self.model.write(self.plan.arguments.modules or self.plan.arguments.model, {})
         self.nodes.write(self.plan.arguments.all("node"), {})
 
     def run(
@@ -196,19 +103,32 @@ class Call:
         # A trace shows the keys that the function has in its other arguments or closes over. Every micro-batch of every
         # worker would draw the same numbers from them.
         closed, like = traced(batch)
-        constants = zip(closed.consts, closed.jaxpr.constvars, strict=True)
-        consts = [_own_key(x, self.number, closed.jaxpr, variable) for x, variable in constants]
         given = jax.tree.leaves((trained, self.model, self.nodes, batch))
-        aux, loss, changes = jax.tree.structure(like).unflatten(
-            jax.core.eval_jaxpr(closed.jaxpr, consts, *given)
-        )
+        results = _results(closed, range(len(closed.out_avals)), given, self.number)
+        aux, loss, changes = jax.tree.structure(like).unflatten(results)
 
         arrays = [i for i, kind in enumerate(self.plan.kinds) if kind is None]
-        kinds, doubled = list(self.plan.kinds), aux
-        if any(x.ndim for x in aux):
-            doubled = traced([jnp.concatenate([x, x]) for x in batch])[1][0]
-        for number, (i, x, twice) in enumerate(zip(arrays, aux, doubled, strict=True)):
-            kinds[i] = _kind(x, twice, functools.partial(_reads_last, closed.jaxpr, number, len(batch)))
+        kinds, aux = list(self.plan.kinds), [x if is_key(x) else jnp.asarray(x) for x in aux]
+        reads = [
+            functools.cache(functools.partial(_reads_last, closed.jaxpr, i, len(batch)))
+            for i in range(len(aux))
+        ]
+        fixed = [
+            i
+            for i, x in enumerate(aux)
+            if not x.ndim and jnp.issubdtype(x.dtype, jnp.number) and not reads[i]()
+        ]
+        doubled = aux
+        if fixed or any(x.ndim for x in aux):
+            twice = [jnp.concatenate([x, x]) for x in batch]
+            of_twice, (doubled, *_) = traced(twice)
+        if fixed:
+            # A number that follows from shapes, such as that of the targets, goes on growing with the rows. Others stay.
+            values = _results(of_twice, fixed, [*given[: -len(batch)], *twice], self.number)
+            for i, x in zip(fixed, values, strict=True):
+                aux[i] = jnp.where(x == aux[i], aux[i], aux[i] + (x - aux[i]) * (self.plan.parts - 1))
+        for i, x, like, reads_batch in zip(arrays, aux, doubled, reads, strict=True):
+            kinds[i] = _kind(x, like, reads_batch)
         self.plan.kinds = kinds
         means = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] == "mean"]
         others = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] != "mean"]
@@ -238,6 +158,7 @@ class Call:
                     f"with has_aux=True loss_fn must return (loss, aux), got {jax.tree.map(jnp.shape, result)}."
                 )
             leaves, self.plan.aux_tree = jax.tree.flatten(result[1])
+            leaves = [jnp.asarray(x) if type(x) in (int, float) else x for x in leaves]
             self.plan.kinds = [None if isinstance(x, jax.Array) else [x] for x in leaves]
             aux.extend(x for x in leaves if isinstance(x, jax.Array))
             return result[0]
@@ -267,6 +188,14 @@ def _kind(x: Any, doubled: Any, reads_batch: Callable[[], bool]) -> Any:
             "each worker. Return its mean as a floating-point number, or leave it out."
         )
     return grown[0]
+
+
+def _results(closed: Any, wanted: Sequence[int], args: list[Any], number: jax.Array) -> list[Any]:
+    """Some results of a traced function, with the keys of this number."""
+    jaxpr = closed.jaxpr
+    consts = [_own_key(x, number, jaxpr, v) for x, v in zip(closed.consts, jaxpr.constvars, strict=True)]
+    results = jax.core.eval_jaxpr(jaxpr, consts, *args)
+    return [results[i] for i in wanted]  # XLA drops what only the others need
 
 
 def _reads_last(jaxpr: Any, result: int, count: int) -> bool:

@@ -213,4 +213,6 @@ class _Entry:
         results, state = placement.mapped(on_device, in_specs, (specs, kind.specs))(
             grads, state, params, numbers
         )
+        if any(placement.mesh.shape[a] > 1 for a in self.workers):
+            state = slips.watch_state(state, self.workers, kind.specs)
         return placement.shielded(results), treedef.unflatten(jax.tree.leaves(state))

@@ -5,6 +5,8 @@ node of the tree it passes through whatever treats gradients one by one, and fai
 """
 
 import functools
+import traceback
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -48,7 +50,25 @@ class OwnGradient(metaclass=_Explained):
     def tree_unflatten(cls, axes: tuple[str, ...], children: Any) -> Any:
         (value,) = children
         # optax computes labels and masks from the gradients, and applies them to the parameters.
-        return value if isinstance(value, str | bool | np.bool_) else cls(value, axes)
+        if not isinstance(value, str | bool | np.bool_):
+            return cls(value, axes)
+        if any(frame.name == "update_fn" for frame in traceback.extract_stack(limit=12)):
+            warnings.warn(
+                "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
+                "one more axis and one more key in their path than the parameters. Give optax its result for the "
+                "parameters, as in optax.partition(transforms, labels(params)).",
+                stacklevel=2,
+            )
+        return value
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """That of the parameter, for code that chooses by it."""
+        return self.value.shape[1:]
+
+    @property
+    def ndim(self) -> int:
+        return len(self.shape)
 
     def __repr__(self) -> str:
         return f"OwnGradient({self.value!r}, axes={self.axes})"

@@ -117,6 +117,43 @@ batching.defvectorized(_watched_p)
 ad.deflinear2(_watched_p, lambda cotangent, x: [cotangent])
 
 
+def watch_state(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
+    """The new state, which warns if the step's jit is to return each worker's own buffers whole on all."""
+    leaves, treedef = jax.tree.flatten(state)
+    own = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
+    if own:
+        largest = max(own, key=lambda i: leaves[i].nbytes)
+        leaves[largest] = _kept_p.bind(leaves[largest], axis=workers[0])
+    return treedef.unflatten(leaves)
+
+
+def _kept_lowered(ctx: Any, x: Any, *, axis: str) -> list[Any]:
+    # A trace does not see the out_shardings of its jit either, but they stand in the program's head by now.
+    functions = ctx.module_context.module.body.operations
+    main = next((f for f in functions if str(f.attributes["sym_name"]) == '"main"'), None)
+    if main is not None and "res_attrs" in main.attributes:
+        for kind, given in zip(main.type.results, main.attributes["res_attrs"], strict=True):
+            sharding = str(given["sdy.sharding"]) if "sdy.sharding" in given else "{?}"
+            sharding = "".join(
+                re.findall(r"\{.*?\}", sharding)
+            )  # the axes of each dimension; "?" leaves it to XLA
+            if kind == x.type and "?" not in sharding and f'"{axis}"' not in sharding:
+                warn(
+                    f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every "
+                    "worker's own buffers, more than dense training sends. Leave the state's shardings out, or take "
+                    "them from what tx.init returned: jax.tree.map(lambda x: x.sharding, opt_state)."
+                )
+                break
+    return [x]
+
+
+_kept_p = Primitive("on_each_worker")
+_kept_p.def_impl(lambda x, *, axis: x)
+_kept_p.def_abstract_eval(lambda x, *, axis: x)
+mlir.register_lowering(_kept_p, _kept_lowered)
+batching.defvectorized(_kept_p)
+
+
 def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
     """Warns inside a worker if the pmean of a dense loop was kept."""
     leaves = jax.tree.leaves(grads)
@@ -134,6 +171,7 @@ _WRAPPERS = {
         "optax.MultiSteps, which exchanges in every micro-step and has no room for each worker's own sum. Leave it out, "
         "and give the whole batch to scape_jax.value_and_grad(..., accumulate=k)."
     ),
+    "flatten": "optax.flatten, which would join the gradients of all workers. Leave it out.",
     "apply_if_finite": (
         "optax.apply_if_finite, which cannot take each worker's own gradients. Leave it out: the optimizer skips such steps "
         "on all workers by itself (skip_nonfinite=True)."

@@ -24,7 +24,8 @@ from pallas_kernels.workers.user_mesh import (
     typed_spec,
 )
 from scape_jax import _slips as slips
-from scape_jax._call import Arguments, Call
+from scape_jax._arguments import Arguments
+from scape_jax._call import Call
 from scape_jax._checks import check_whole_number
 from scape_jax._own_gradient import SOURCE, OwnGradient
 from scape_jax._placement import check_whole_in_workers
@@ -49,7 +50,7 @@ def value_and_grad(
     Args:
       loss_fn: (parameters, batch, ...) -> the mean loss of that batch. It may change the state of objects of flax.nnx among
         its arguments, which is then agreed on as in `make_train_step`. An attribute `batch_weight` means what it does there.
-      argnums: the place of the parameters: a tree, or an nnx.Module whose nnx.Params are trained; `nnx.DiffState(place,
+      argnums: the place of the parameters: a tree, or nnx.Modules whose nnx.Params are trained; `nnx.DiffState(place,
         filter)` trains others.
       has_aux: loss_fn returns (loss, any tree). Arrays in it with a row for each example come back whole, other
         floating-point arrays as means over the workers, and whole numbers that are computed from the batch as sums.
@@ -95,6 +96,7 @@ def value_and_grad(
         worker, batch = _Worker(loss_fn, has_aux, axes_of(axis_name), accumulate), arguments.all("batch")
         if is_bound(worker.axes):
             check_batch(batch, 1, accumulate)
+            call.plan.parts = lax.axis_size(worker.axes) * accumulate
             trained = jax.tree.map(lambda x: own_on_workers(x, axis_name), trained)
             (loss, whole, changes), (grads, rows) = worker.run(worker.evaluate, trained, call, batch)
         else:
@@ -102,11 +104,15 @@ def value_and_grad(
             if mesh is None:
                 raise slips.no_mesh(axis_name)
             check_batch(batch, worker.count(mesh), accumulate)
+            call.plan.parts = worker.count(mesh) * accumulate
             check_whole_in_workers(trained, worker.axes, mesh)
             on_all = functools.partial(worker.on_all, mesh)
             on_all.__name__ = SOURCE  # type: ignore[attr-defined]
             (loss, whole, changes), (grads, rows) = jax.jit(on_all)(trained, call, batch)
             grads = jax.tree.map(lambda x: OwnGradient(x, worker.axes), grads)
+        if arguments.modules:
+            nothing = type(grads)({})
+            grads = arguments.like_model([grads.get(i, nothing) for i in range(len(arguments.modules))])
         replaced(call, changes).write()
         return ((loss, _aux(call, whole, rows)) if has_aux else loss), grads
 
@@ -180,7 +186,16 @@ class _Worker:
 
         with on_mesh(mesh):
             like = functools.partial(self._like, mesh, trained, call, batch)
-            return in_workers(mapped, self.evaluate, self.axes, like)
+            try:
+                return in_workers(mapped, self.evaluate, self.axes, like)
+            except (TypeError, ValueError) as error:
+                count = len(batch[0])
+                error.add_note(
+                    f"scape_jax.value_and_grad calls the loss function with {count // call.plan.parts} of the {count} rows "
+                    f"of its arguments {call.plan.arguments.batch_places}. It must not close over a part of the batch, and "
+                    "batch_argnums= must name the batch if other arguments hold arrays too."
+                )
+                raise
 
     def _like(self, mesh: AbstractMesh, trained: Any, call: Call, batch: list[Any]) -> Any:
         """The arguments of `evaluate` in one worker, with the shardings that they have in the user's step."""

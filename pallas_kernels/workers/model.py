@@ -73,9 +73,11 @@ def divided(model: Any, wrt: Any = None) -> tuple[Any, Any]:
     return model[wrt], _OfTree({name: x for name, x in model.items() if name != wrt}, wrt)
 
 
-def held(objects: list[Any]) -> Rest:
-    """Objects of flax.nnx of which nothing is trained, such as an nnx.Rngs; their trained part is {}."""
-    return _OfModule(*sys.modules["flax.nnx"].split(objects))
+def divided_together(objects: list[Any], wrt: Any) -> tuple[Any, Rest]:
+    """`divided` of several objects of flax.nnx, by their places. wrt: a filter; False trains nothing, as of an nnx.Rngs."""
+    nnx = sys.modules["flax.nnx"]
+    graphdef, trained, others = nnx.split(objects, nnx.Param if wrt is None else wrt, ...)
+    return trained, _OfModule(graphdef, others)
 
 
 def replaced(rest: Any, changes: Changes) -> Any:

@@ -152,3 +152,20 @@ def test_a_state_of_other_workers():
         with raises(ValueError, "the 4 workers that step.init began with, .. save step.mean"):
             step(saved, X)
         assert step(step.init(mean), X).inner.tolist() == [[3.0, 3.0]] * 4
+
+
+def test_results_that_look_like_the_state():
+    with raises(TypeError, "which part is its argument 0 .. into a dict"):
+        call(lambda w, x: (w * 0 + 7, add(w, x)), X)
+    state, _ = call(lambda w, x: (add(w, x), {"grads": w * 0 + 7}), X)
+    np.testing.assert_array_equal(state.inner, np.full((2, 2), 1.5))
+
+
+@pytest.mark.parametrize("wrt", [None, nnx.PathContains("scale")])
+def test_of_an_nnx_state_only_parameters_are_exchanged(wrt):
+    """Adam's second moments would become negative under an outer momentum."""
+    model = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
+    state = nnx.state((model, nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)))
+    wrt = wrt and nnx.All(nnx.Param, wrt)
+    anchor = wrapped(lambda state, x: state, wrt=wrt).init(state).anchor
+    assert sorted(anchor) == (["0/scale"] if wrt else ["0/bias", "0/scale"])

@@ -144,9 +144,7 @@ OPTIMIZERS = {
     "injected": lambda: optax.inject_hyperparams(scape_jax.scape)(1e-3, **DATA),
     "frozen": lambda: optax.partition(
         {"a": scape(), "b": scape_jax.onebit(1e-3, **DATA), "frozen": optax.set_to_zero()},
-        lambda params: jax.tree.map_with_path(
-            lambda p, _: {"in": "a", "out": "frozen"}.get(p[0].key, "b"), params
-        ),
+        lambda params: {name: {"in": "a", "out": "frozen"}.get(name, "b") for name in params},
     ),
 }
 

@@ -88,6 +88,7 @@ REFUSED = {
     ),
     "MultiSteps": (lambda: optax.MultiSteps(optax.chain(scape()), 2), r"accumulate=k\)"),
     "apply_if_finite": (lambda: optax.apply_if_finite(scape(), 3), "skip_nonfinite=True"),
+    "flatten": (lambda: optax.flatten(scape()), "optax.flatten, which"),
     "no axis": (lambda: scape(axis_name=None), "Build it with axis_name='data'"),
     "adamw": (lambda: optax.adamw(1e-3), "chain scape_jax.all_reduce_gradients"),
     "sgd": (lambda: optax.sgd(1e-3), "chain scape_jax.all_reduce_gradients"),
@@ -130,6 +131,26 @@ def test_what_treats_each_worker_by_itself_passes():
         found, _, norms = trained(jax.jit(step), tree(), make().init(tree()), 3)
     assert_close(found, wanted, "params")
     assert np.isfinite(norms).all()
+
+
+def test_a_mask_that_is_computed_from_the_gradients():
+    def frozen(mask):
+        return optax.chain(optax.masked(optax.set_to_zero(), mask), scape_jax.adams(1e-3, axis_name="data"))
+
+    by_rank = functools.partial(jax.tree.map, lambda x: x.ndim == 1)
+    with pytest.warns(UserWarning, match=r"one more axis.* labels\(params\)"):
+        traced(frozen(by_rank))
+    traced(frozen(by_rank(tree())))
+
+
+def test_out_shardings_that_replicate_the_state():
+    with jax.set_mesh(mesh_of()):
+        tx = optax.chain(scape_jax.onebit(1e-3, axis_name="data"))
+        step, state = tree_step(tx).__wrapped__, tx.init(tree())
+        with pytest.warns(UserWarning, match="out_shardings replicate the optimizer's state"):
+            jax.jit(step, out_shardings=P()).lower(tree(), state, batch_of(0))
+        advised = jax.tree.map(lambda x: x.sharding, state)
+        jax.jit(step, out_shardings=(P(), advised, P())).lower(tree(), state, batch_of(0))
 
 
 def test_a_state_of_other_workers():

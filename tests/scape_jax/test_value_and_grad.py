@@ -57,6 +57,8 @@ def test_auxiliary_values_are_those_of_the_whole_batch(case):
             "hits": jnp.sum(y > 0),
             "next": step + 1,
             "nothing": None,
+            "from shapes": [jnp.asarray(y.size), jnp.ones_like(y).sum(), len(x)],
+            "constant": jnp.array(0.5),
         }
         return jnp.mean((out - y) ** 2), aux
 
@@ -120,6 +122,27 @@ def test_nnx_objects_among_the_arguments_and_a_filter():
     assert len(set(noise)) == 32 and int(rngs.default.count[...]) == 2
     assert_bit_equal(model.kernel[...], kernel)
     assert np.asarray(model.lora.lora_b[...]).any()
+
+
+@pytest.mark.long
+def test_a_tuple_of_modules_and_variables_as_arguments():
+    def run(value_and_grad):
+        @nnx.jit
+        def step(modules, shift, keys, x):
+            loss_fn = lambda m, shift, keys, x: jnp.mean(m[1](m[0](x)) ** 2 * shift["v"][...][None])  # noqa: E731
+            return value_and_grad(loss_fn)(modules, shift, keys, x)[1]
+
+        modules = nnx.Linear(64, 8, rngs=nnx.Rngs(0)), nnx.BatchNorm(8, rngs=nnx.Rngs(0))
+        shift, keys = nnx.State({"v": nnx.Variable(jnp.arange(8.0))}), jax.random.split(jax.random.key(0), 3)
+        # Each worker has the same rows, and so the statistics of the whole batch.
+        grads = step(modules, shift, keys, np.tile(batch_of(0, 4)["x"], (4, 1)))
+        assert type(grads) is tuple
+        return modules[1].mean[...], grads[1]
+
+    mean, dense = run(nnx.value_and_grad)
+    with jax.set_mesh(mesh_of()):
+        found, grads = run(ours)
+    assert_close((found, mean_over_workers(grads)), (mean, jax.tree.leaves(dense)), "model")
 
 
 @pytest.mark.long
@@ -220,7 +243,8 @@ def test_arguments_that_are_no_batch_are_told_apart_by_the_advice():
     with jax.set_mesh(mesh_of()):
         args = tree(), jnp.arange(64.0) / 64, batch_of(0)
         with pytest.raises(
-            ValueError, match=r"64 in argument '1' and 16 in argument '2/x'.* batch_argnums=2;"
+            ValueError,
+            match=r"64 in argument '1' and 16 in argument '2/x'.* batch_argnums=1 or batch_argnums=2;",
         ):
             ours(loss_fn)(*args)
         assert_as_jax(loss_fn, *args, batch_argnums=2)
@@ -235,6 +259,9 @@ BAD_CALLS = {
     "into one argument": lambda: ours(tree_loss, (0, 1)),
     "a mean, a count": lambda: ours(lambda p, b: (tree_loss(p, b), (b["x"] > 0).any()), has_aux=True)(
         tree(), batch_of(0)
+    ),
+    "with 4 of the 16 rows": lambda: ours(lambda p, x: tree_loss(p, batch_of(0) | {"x": x}))(
+        tree(), batch_of(0)["x"]
     ),
     "no such key": lambda: ours(lambda p, b: {}["no such key"])(tree(), batch_of(0)),
 }
