@@ -27,12 +27,14 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 	"$$p" -c 'import sys, venv, ensurepip; sys.exit(not (3, 12) <= sys.version_info[:2] <= (3, 14))' >/dev/null 2>&1 && \
 	{ command -v "$$p"; break; }; done)
 # What its API could break: the optimizers' contract, types under shard_map, the kernels, the code of the README, and
-# the private names that hosts need.
+# the private names that hosts and the checks of a user's step need.
 NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py \
 	tests/scape_jax/test_kernel_step.py::test_the_kernels_themselves tests/pallas_kernels/test_dispatch.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
 	tests/scape_jax/test_shared_devices.py::test_other_ways_to_share \
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations \
+	tests/scape_jax/test_slips.py::test_what_cannot_work_says_what_to_write \
+	tests/scape_jax/test_slips.py::test_out_shardings_that_replicate_the_state \
 	tests/training/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:

@@ -20,7 +20,7 @@ PACKAGES = {
 }
 # These have no docstring.
 VALUES = {
-    "STATIC_ARGS": "The arguments that `optax.inject_hyperparams` has to leave as they are: `static_args=` those that you set.",
+    "STATIC_ARGS": "The arguments that `optax.inject_hyperparams` must leave alone: `static_args=` those that you set.",
     "PRESETS": "The names that `preset` takes.",
     "Config": "`GPTConfig` or `LlamaConfig`.",
 }

@@ -46,7 +46,9 @@ class Settings:
     """Number of workers, each a CPU device."""
     rows: int = 4
     """Sequences of each worker in a step."""
-    repeats: int = 60
+    length: int = 128
+    """Tokens of a sequence. With few of them the update is most of a step."""
+    repeats: int = 40
     """Number of turns, in each of which every step runs once."""
     out: pathlib.Path | None = None
     """JSON file for the figures."""
@@ -113,8 +115,8 @@ def own_nnx(config: models.Config, tx: Any, batch: Any) -> Contender:
 
 
 def main(settings: Settings) -> dict[str, Any]:
-    if min(settings.workers, settings.rows, settings.repeats) < 1:
-        raise SystemExit(f"workers, rows and repeats must be at least 1, got {settings}.")
+    if min(settings.workers, settings.rows, settings.length, settings.repeats) < 1:
+        raise SystemExit(f"workers, rows, length and repeats must be at least 1, got {settings}.")
     if jax.config.jax_num_cpu_devices < settings.workers:
         jax.config.update("jax_num_cpu_devices", settings.workers)
     scape_jax.keep_heap()
@@ -123,7 +125,7 @@ def main(settings: Settings) -> dict[str, Any]:
         np.frombuffer(pathlib.Path(argparse.__file__).read_bytes(), np.uint8).astype(np.int32)
         % config.vocab_size
     )
-    windows = np.lib.stride_tricks.sliding_window_view(text, config.max_length + 1)
+    windows = np.lib.stride_tricks.sliding_window_view(text, settings.length + 1)
 
     def batch_of(seed: int) -> dict[str, jax.Array]:
         starts = np.random.default_rng(seed).integers(len(windows), size=settings.workers * settings.rows)
