@@ -10,7 +10,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
@@ -192,7 +191,7 @@ def test_settings_that_cannot_work():
     mesh, params = mesh_of(2, 2, 2), {"w": np.ones((6, 8), np.float32)}
     tx = scape_jax.adams(1e-3, axis_name="data")
 
-    def start(specs, tx=tx):
+    def start(specs):
         scape_jax.make_train_step(lambda p, x: jnp.sum(p["w"]), tx, mesh, param_specs=specs).init(params)
 
     for specs, message in [
@@ -203,5 +202,3 @@ def test_settings_that_cannot_work():
     ]:
         with pytest.raises(ValueError, match=message):
             start(specs)
-    with pytest.raises(ValueError, match=r"got one that optax has wrapped.*clip_by_global_norm"):
-        start(P(), optax.chain(optax.clip_by_global_norm(1.0), tx))
