@@ -35,7 +35,7 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations \
 	tests/scape_jax/test_slips.py::test_what_cannot_work_says_what_to_write \
 	tests/scape_jax/test_slips.py::test_out_shardings_that_replicate_the_state \
-	tests/training/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
+	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
 .PHONY: help demo test test-all test-next test-newest test-oldest lint format ecosystem gpu-compile s3-server tunix \
@@ -43,7 +43,7 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 
 help:
 	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
-	@echo "make test    run the tests          (TESTS=tests/models PYTEST_FLAGS=-x)"
+	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
@@ -89,8 +89,8 @@ OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-ve
 	-c .venv-oldest/constraints.txt
 OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
 	tests/scape_jax/test_slips.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
-	tests/training/test_embedding_factor.py tests/training/test_outer.py tests/training/test_schedules.py \
-	tests/models/test_hf.py
+	tests/scape_gasloc/train/test_embedding_factor.py tests/scape_gasloc/train/test_outer.py tests/scape_gasloc/train/test_schedules.py \
+	tests/scape_gasloc/models/test_hf.py
 test-oldest:
 	"$(PYTHON)" -m venv --clear .venv-oldest
 	sed -E '/^(optax|safetensors)==/d' constraints.txt > .venv-oldest/constraints.txt

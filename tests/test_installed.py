@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import write_corpus
 from tests.test_project import ROOT, tracked_files
-from tests.training.runs_for_tests import write_corpus
 
 MINE = {
     "models/mine.py": "layers = 3",

@@ -17,7 +17,7 @@ import pytest
 from scape_gasloc.launch import Cluster
 from scripts.bench import _hosts
 from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
 NAMES = ("scape_from_scratch", "gasloc_and_stragglers", "multi_host")

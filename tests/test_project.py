@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import setuptools
 from packaging.markers import default_environment
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -18,7 +19,9 @@ from scripts import update_api
 
 ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-PACKAGES = PYPROJECT["tool"]["setuptools"]["packages"]
+PACKAGES = setuptools.find_packages(
+    ROOT, include=PYPROJECT["tool"]["setuptools"]["packages"]["find"]["include"]
+)
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 # The two Pythons that stand for the two supported JAX lines.
 LINES = ("3.11", "3.13")

@@ -15,7 +15,7 @@ from scape_gasloc.simulate import METHODS
 from scripts.bench import _comm_methods as methods
 from scripts.bench import _comm_report as report
 from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 OPTIONS = ["--million", "0.05", "--rows", "1", "--local-steps", "2", "--workers", "2", "--cell-secs", "0.2"]
 CHOSEN = ["adams", "scape_d0.1_bitmap", "gasloc_1peer"]

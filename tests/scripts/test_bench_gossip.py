@@ -12,7 +12,7 @@ from scape_gasloc.evaluate import evaluate
 from scape_gasloc.train.mesh import make_mesh
 from scripts.bench import gossip as bench
 from tests.helpers import assert_close, long
-from tests.training.runs_for_tests import write_corpus
+from tests.scape_gasloc.runs_for_tests import write_corpus
 
 TINY = dict(
     steps=4, length=16, global_batch=4, width=32, n_layers=1, evaluations=2, eval_batches=1, final_batches=1

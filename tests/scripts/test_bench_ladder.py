@@ -18,7 +18,7 @@ from scripts.bench._ladder_run import Run
 from scripts.bench._study import Study, finished
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
-from tests.training.runs_for_tests import write_corpus
+from tests.scape_gasloc.runs_for_tests import write_corpus
 
 FLOOR, SLOPES = 0.03, np.array([-2.0, -0.1, -0.3, 0.02, 0.05, 0.15])
 BRIEF = {"steps": 30, "batch": 256, "workers": 2}

@@ -9,7 +9,7 @@ import pytest
 from scape_gasloc.launch import Cluster
 from scripts.bench import _straggler_report as report
 from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 
 @long

@@ -11,7 +11,7 @@ from scripts.bench import _swarm_report as report
 from scripts.bench import swarm
 from scripts.bench._swarm_plans import CASES, Settings
 from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 
 @long

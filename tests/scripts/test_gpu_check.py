@@ -24,8 +24,8 @@ from scripts.gpu._calls import OPS
 from scripts.gpu._run import Limits, form
 from scripts.gpu._update import llama500m
 from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 from tests.scripts import dying_process
-from tests.training.runs_for_tests import ROOT, environment
 
 # Other packages of the environment are not needed on the machine that this is for.
 ABSENT = ("rich", "tyro", "flax", "orbax", "grain", "matplotlib", "tensorboardX", "safetensors", "yaml")

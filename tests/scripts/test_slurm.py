@@ -10,7 +10,7 @@ from scape_gasloc._files import place, write_whole
 from scape_gasloc.commands import pretrain
 from tests import s3_server
 from tests.helpers import long
-from tests.training.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 JOBS = sorted((ROOT / "scripts" / "slurm").glob("*.sbatch"))
 RECORDERS = {

@@ -6,7 +6,7 @@ import pytest
 
 from scripts.bench import sweep
 from tests.helpers import long
-from tests.training.runs_for_tests import write_corpus
+from tests.scape_gasloc.runs_for_tests import write_corpus
 
 TINY = dict(
     steps=4, length=16, global_batch=4, width=32, n_layers=1, evaluations=1, eval_batches=1, final_batches=1

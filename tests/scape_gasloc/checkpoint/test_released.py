@@ -1,0 +1,58 @@
+"""What the releases stored goes on to the losses that they reached themselves.
+
+Each archive holds a prepared text, and runs of 12 steps as they were after step 6. Those of released-5ab42f5.tar.xz name
+their commands in config.json. released.tar.xz is of commit c301b51, and has the configuration tiny with
+--data.source data --model.vocab_size 257 --model.n_layers 1 --model.width 4 --model.n_heads 2 --model.n_kv_heads 1
+--model.ff_width 16 --data.length 32 --data.global_batch 8 --run.steps 12 --checkpoint.every 6 --eval.batches 2
+--eval.final_batches 2 --log.every 1 --mesh.data 2 --optimizer.block_size 64, and the optimizer that gives a run its name.
+"""
+
+import io
+import json
+import socket
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.report import metrics
+from scape_gasloc.train import build, train
+from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import pretrain
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("released")
+    with tarfile.open(Path(__file__).with_name("released.tar.xz")) as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+@pytest.mark.parametrize("name", ["adamw", "scape", "sharded", "onebit", "gasloc"])
+def test_a_stored_run_goes_on(name, stored, monkeypatch):
+    monkeypatch.chdir(stored)
+    folder, expected = Path("runs", name), json.loads(Path("expected.json").read_text())[name]
+    setup = build(runs.load_config(folder))
+    assert train(setup, folder, resume=True, out=io.StringIO()).exit_code == 0
+    found = metrics.read(folder)
+    assert [x["loss"] for x in found if "loss" in x] == pytest.approx(expected["losses"], rel=2e-5)
+    assert found[-1]["validation_loss"] == pytest.approx(expected["validation_loss"], rel=2e-5)
+
+
+@pytest.mark.parametrize(
+    "name", ["diloco", *(pytest.param(x, marks=long) for x in ("scape", "onebit", "lion", "spice", "member"))]
+)
+def test_a_run_of_the_second_release_goes_on(name, tmp_path):
+    """By the command, since their workers shared one device, which only a new process can restore."""
+    with tarfile.open(Path(__file__).with_name("released-5ab42f5.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
+    ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path)
+    assert ended.returncode == 0, ended.stderr
+    expected = json.loads((tmp_path / "expected.json").read_text())[name]
+    summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
+    assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5)

@@ -1,0 +1,290 @@
+"""Runs over hosts that differ as real ones do: in boot id, name, home, clock, processor, compiler and what they see."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from scape_gasloc.checkpoint import finished
+from scape_gasloc.config import update
+from scripts.bench import _hosts
+from scripts.bench._hosts import Host
+from scripts.bench._processes import Group, last_step, losses
+from tests import test_readme
+from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
+
+pytestmark = pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
+
+SECS = 600.0
+STEPS = {"mesh.data": 2, "run.steps": 6, "checkpoint.every": 2, "run.compare_every": 2, "run.folder": "run"}
+ADAMS = STEPS | {"optimizer.name": "adams"}
+ROUNDS = STEPS | {"mesh.worker": 2, "mesh.data": 1, "optimizer.name": "adamw", "outer.local_steps": 2}
+
+
+def needs(*programs):
+    missing = [name for name in programs if shutil.which(name) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}; see CONTRIBUTING.md")
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("corpus"))
+
+
+def two(folder, first=None, second=None):
+    """Hosts that work in `folder`, with these further attributes."""
+    return [
+        Host(folder / f"host{i}", **{"shared": folder, **(own or {})})
+        for i, own in enumerate((first, second))
+    ]
+
+
+def ended(folder, arguments, hosts, **more):
+    """The exit codes and the output of hosts, each of which keeps its compiled programs as a user's does."""
+    variables = {
+        name: value for name, value in environment().items() if "_CACHE_" not in name or "JAX" not in name
+    }
+    with Group(folder, tuple(arguments), hosts, variables, **more) as group:
+        return group.codes(SECS), [group.told(index) for index in range(len(hosts))]
+
+
+def trained(folder, arguments, hosts, **more):
+    codes, told = ended(folder, arguments, hosts, **more)
+    assert codes == [0] * len(hosts), "\n".join(told)
+    return told
+
+
+def at_start(folder, code):
+    """Variables with which Python first runs this code."""
+    (folder / "site").mkdir()
+    (folder / "site" / "sitecustomize.py").write_text(code)
+    return {"PYTHONPATH": f"{folder / 'site'}{os.pathsep}{ROOT}"}
+
+
+def arguments_of(corpus, changes):
+    return options(update(tiny(corpus), changes))
+
+
+def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path):
+    """Each has the tokens in its home folder, and a cache of programs that the other one does not see."""
+    hosts = [Host(tmp_path / f"host{index}") for index in range(2)]
+    for host in hosts:
+        shutil.copytree(corpus, host.home / "tokens")
+    run = tmp_path / "[2026] run"
+    at_home = [*arguments_of(corpus, STEPS | {"run.folder": str(run)}), "--data.source", "~/tokens"]
+    trained(tmp_path, at_home, hosts)
+    expected = losses(run)
+    shutil.rmtree(run / "checkpoints" / "6")
+    (run / "summary.json").unlink()
+    assert list((hosts[0].home / "runs" / ".compiled").iterdir())
+    told = trained(tmp_path, ["--resume", str(run), "--data.source", "~/tokens"], hosts)
+    assert "going on from step 4" in told[0]
+    assert losses(run) == expected and len(expected) == 6
+
+
+@long
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *(
+            STEPS | {"optimizer.name": name}
+            for name in ("adamw", "topk_adams", "demo", "sparseloco", "distributed_lion")
+        ),
+        STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0},
+        STEPS | {"optimizer.sharded": True, "mesh.data": 4},
+        STEPS | {"mesh.fsdp": 2},
+        *(ROUNDS | {"outer.name": name} for name in ("gasloc", "diloco")),
+        ROUNDS | {"outer.name": "gasloc", "outer.payload_density": 0.25},
+        ROUNDS | {"outer.name": "gasloc", "optimizer.name": "scape", "mesh.data": 2},
+    ],
+    ids=lambda changes: " ".join(f"{value}" for key, value in changes.items() if STEPS.get(key) != value),
+)
+def test_every_method(changes, corpus, tmp_path):
+    trained(tmp_path, arguments_of(corpus, changes), two(tmp_path))
+    found = losses(tmp_path / "run")
+    assert found[6] < found[min(found)] and finished(tmp_path / "run") == [4, 6]
+
+
+@long
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        for name, code in test_readme.SCRIPTS.items()
+        if "Swarm(" not in code and "shared_mesh(" not in code
+    ]
+    + ["checkpoints"],
+)
+def test_scripts_of_the_docs(name, tmp_path):
+    code = test_readme.SCRIPTS.get(name, test_readme.CHECKPOINTS)
+    start = "import os, jax\njax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+    if '"fsdp"' in code:  # each host is a worker of two devices
+        start += "jax.config.update('jax_num_cpu_devices', 2)\n"
+    (tmp_path / "pasted.py").write_text(start + code)
+    for _ in range(2 if name == "checkpoints" else 1):
+        told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
+    first, second = ([line for line in text.splitlines() if ": loss " in line] for text in told)
+    assert len(first) > 1 and first == second
+    assert name != "checkpoints" or first[-1].startswith("step 80")
+
+
+@long
+def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
+    (tmp_path / "pasted.py").write_text(
+        "import os, jax, numpy as np, scape_jax\n"
+        "jax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+        "params = {'w': np.random.default_rng(jax.process_index()).standard_normal((64, 64), np.float32)}\n"
+        "with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ('data',))):\n"
+        "    try:\n"
+        "        scape_jax.scape(1e-3, axis_name='data').init(params)\n"
+        "    except ValueError as error:\n"
+        "        print(error)\n"
+    )
+    told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
+    assert all("'w' of worker(s) [1] differs" in text for text in told)
+
+
+@long
+def test_a_host_without_a_compiler_and_with_other_clocks(corpus, tmp_path):
+    """A kernel has one calendar, so only Python's is set back, by 400 days. The time since boot is the kernel's own."""
+    site = at_start(tmp_path, "import time\nnow = time.time\ntime.time = lambda: now() - 400 * 86400\n")
+    other = {
+        "variables": {"CC": "no-such-compiler", **site},
+        "inside": [
+            "unshare",
+            "--time",
+            "--monotonic=1000000",
+            "--boottime=1000000",
+            "--fork",
+            "--kill-child",
+        ],
+    }
+    onebit = STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0}
+    told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other))
+    assert "the faster CPU kernels are missing in process 1" in told[0]
+
+
+@long
+@needs("qemu-x86_64")
+@pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX2")
+def test_an_older_processor(corpus, tmp_path):
+    """It gets no program with instructions that it lacks, from the other host or the cache, and the replicas stay equal."""
+    arguments = arguments_of(corpus, STEPS | {"run.steps": 2})
+    trained(tmp_path, arguments, two(tmp_path))
+    old = tmp_path / "cpuinfo"  # which QEMU leaves as it is
+    old.write_text(Path("/proc/cpuinfo").read_text().replace(" avx2", ""))
+    emulated = [
+        "sh",
+        "-c",
+        f'mount --bind {old} /proc/cpuinfo && exec qemu-x86_64 -cpu SandyBridge "$@"',
+        "sh",
+    ]
+    trained(tmp_path, ["--resume", "run", "--run.steps", "6"], two(tmp_path, second={"inside": emulated}))
+    assert last_step(tmp_path / "run") == 6
+
+
+@long
+def test_another_patch_release_of_python(corpus, tmp_path):
+    """It trains on token files. The built-in text, which is its library, is refused by name."""
+    site = at_start(
+        tmp_path,
+        "import os, platform, sysconfig\n"
+        "major, minor, _ = platform.python_version_tuple()\n"
+        "platform.python_version = lambda: f'{major}.{minor}.99'\n"
+        "path = sysconfig.get_path\n"
+        "sysconfig.get_path = lambda name, *a, **k: os.path.join(path(name, *a, **k), *['email'] * (name == 'stdlib'))\n",
+    )
+    hosts = two(tmp_path, second={"variables": site})
+    codes, told = ended(tmp_path, ["--config", "tiny", "--mesh.data", "2"], hosts)
+    assert codes == [2, 2]
+    assert all(
+        ".99)" in text and "on host1" in text and "--source stdlib --out FOLDER" in text for text in told
+    )
+    trained(tmp_path, arguments_of(corpus, ADAMS), hosts)
+
+
+@long
+def test_a_folder_that_is_not_shared_is_refused_before_the_first_step(corpus, tmp_path):
+    hosts = [Host(tmp_path / f"host{index}") for index in range(2)]
+    codes, told = ended(tmp_path, arguments_of(corpus, ADAMS), hosts)
+    assert codes == [2, 2]
+    assert all("must share the run's folder" in text and "process 1 on host1" in text for text in told)
+    assert "s3://" in told[0] and not (hosts[0].home / "run").exists()
+
+
+@long
+def test_a_run_that_one_host_cannot_see_is_called_off(corpus, tmp_path):
+    """The other one does not wait for it for five minutes."""
+    trained(tmp_path, arguments_of(corpus, ADAMS), two(tmp_path))
+    codes, told = ended(tmp_path, ["--resume", "run"], two(tmp_path, second={"shared": None}))
+    assert (
+        codes == [2, 2] and "process 1 on host1 cannot start: a run's folder must hold config.json" in told[0]
+    )
+
+
+@contextlib.contextmanager
+def seen_late(folder, view, secs):
+    """A view of the folder whose kernel remembers what was there, and what was not, as a client of NFS does."""
+    view.mkdir()
+    remembers = f"entry_timeout={secs},negative_timeout={secs},attr_timeout={secs}"
+    subprocess.run(["bindfs", "-o", remembers, folder, view], check=True)
+    try:
+        yield view
+    finally:
+        subprocess.run(["fusermount", "-uz", view], check=True)
+
+
+@long
+@needs("bindfs", "fusermount")
+@pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="needs FUSE")
+def test_a_shared_folder_that_shows_new_files_late(corpus, tmp_path):
+    server = tmp_path / "server"
+    server.mkdir()
+    arguments = arguments_of(corpus, ROUNDS | {"outer.name": "gasloc"})
+    with seen_late(server, tmp_path / "a", 5) as first, seen_late(server, tmp_path / "b", 5) as second:
+        # Each host looks for what the other one is about to write, all the time.
+        names = ["run", "run/checkpoints", *(f"run/checkpoints/{step}" for step in (2, 4, 6))]
+        look = f"while sleep 0.05; do ls -d {' '.join(names)}; done"
+        with contextlib.ExitStack() as stack:
+            for view in (first, second):
+                looking = subprocess.Popen(
+                    ["sh", "-c", look], cwd=view, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                )
+                stack.enter_context(looking)
+                stack.callback(looking.kill)
+            hosts = two(tmp_path, {"shared": first}, {"shared": second})
+            trained(tmp_path, arguments, hosts)
+        expected = losses(server / "run")
+        shutil.rmtree(first / "run" / "checkpoints" / "6")
+        (first / "run" / "summary.json").unlink()
+        assert "going on from step 4" in trained(tmp_path, ["--resume", "run"], hosts)[0]
+    assert losses(server / "run") == expected
+
+
+@long
+@needs("ip")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root for network namespaces")
+def test_host_names_that_lead_to_loopback(corpus, tmp_path):
+    """Two networks and a cable. Each host's name is 127.0.1.1 to itself, as on Debian and Ubuntu."""
+    names = [f"scape-test-{os.getpid()}-{index}" for index in range(2)]
+
+    def ip(*words):
+        subprocess.run(["ip", *words], check=True)
+
+    with contextlib.ExitStack() as stack:
+        for name in names:
+            ip("netns", "add", name)
+            stack.callback(ip, "netns", "delete", name)
+        ip("-n", names[0], "link", "add", "net0", "type", "veth", "peer", "name", "net0", "netns", names[1])
+        own = []
+        for index, name in enumerate(names):
+            ip("-n", name, "address", "add", f"10.203.0.{index + 1}/24", "dev", "net0")
+            for link in ("lo", "net0"):
+                ip("-n", name, "link", "set", link, "up")
+            address = {"JAX_COORDINATOR_ADDRESS": "10.203.0.1:12345"}
+            own.append({"outside": ["ip", "netns", "exec", name], "variables": address})
+        trained(tmp_path, arguments_of(corpus, ADAMS), two(tmp_path, *own))

@@ -1,0 +1,280 @@
+"""Runs, token files and models in the bucket of a real S3 server."""
+
+import contextlib
+import io
+import shutil
+import time
+
+import jax.numpy as jnp
+import pytest
+
+from scape_gasloc import _buckets
+from scape_gasloc._buckets import BucketError, BucketPath
+from scape_gasloc._files import names_below, place, write_whole
+from scape_gasloc.checkpoint import Checkpoints, NotWritten, _holding, finished, runs
+from scape_gasloc.commands import compare, export_hf, generate, pretrain
+from scape_gasloc.config import Config, update
+from scape_gasloc.data import _downloads
+from scape_gasloc.data.token_file import open_tokens, write_tokens
+from scape_gasloc.evaluate import trained
+from scape_gasloc.train import build, train
+from scripts.bench import _hosts, hosts
+from scripts.bench._processes import Group, losses
+from tests import helpers, s3_server
+from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import environment, options, tiny, write_corpus
+
+pytestmark = pytest.mark.skipif(s3_server.PROGRAM is None, reason=s3_server.MISSING)
+CHANGES = {
+    "optimizer.name": "adams",
+    "mesh.data": 2,
+    "run.steps": 6,
+    "checkpoint.every": 2,
+    "model.vocab_size": 257,
+}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with s3_server.Server(tmp_path_factory.mktemp("s3")) as started, pytest.MonkeyPatch.context() as patch:
+        for name, value in started.environment.items():
+            patch.setenv(name, value)
+        yield started
+
+
+@pytest.fixture
+def bucket(server, tmp_path, monkeypatch):
+    """An empty folder, whose name has what a URL or a pattern would misread. The working folder is empty, too."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
+    return place(f"s3://{s3_server.BUCKET}/{tmp_path.name}/[2026] a*b?c%20#d:é+日本")
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("corpus"), vocab_size=257, tokenizer="byte")
+
+
+def copy(source, target):
+    """What `aws s3 sync` does."""
+    for name in names_below(source):
+        if not isinstance(target, BucketPath):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (target / name).write_bytes((source / name).read_bytes())
+
+
+def run_in(folder, source, resume=False, **changes):
+    """Returns the outcome and the output."""
+    config = update(tiny(source), CHANGES | {"run.folder": str(folder)} | changes)
+    if not resume:
+        runs.new_folder(config)
+    out = io.StringIO()
+    return train(build(config), folder, resume=resume, out=out), out.getvalue()
+
+
+def state(value):
+    return {"a": jnp.full((3, 4), float(value))}, {"b": jnp.full(5, value)}
+
+
+def save(checkpoints, step):
+    checkpoints.save(step, *state(step), config=Config(), data_state={}, totals={})
+
+
+def test_from_tokens_to_an_exported_model(bucket, corpus, tmp_path, capsys):
+    run, model = bucket / "run", bucket / "model"
+    copy(corpus, bucket / "tokens")
+    assert run_in(run, bucket / "tokens", **{"log.tensorboard": True})[0].exit_code == 0
+    names = run.names()
+    assert {"config.json", "metrics.jsonl", "summary.json", "report.html", "tokenizer/tokenizer.json"} < set(
+        names
+    )
+    assert any(name.startswith("tensorboard/") for name in names) and ".lock" not in names
+    assert {name.split("/")[1] for name in names if name.startswith("checkpoints/")} == {"4", "6"}
+    assert [path.name for path in tmp_path.iterdir()] == ["data"]  # no folder "s3:"
+
+    # Without its checksums a checkpoint does not count. The run goes on before it, to the same losses.
+    expected = losses(run)
+    for name in ("checkpoints/6/checksums.json", "checkpoints/6/commit_success.txt", "summary.json"):
+        (run / name).unlink()
+    config, folder = pretrain.parse(["--resume", str(run)])
+    out = io.StringIO()
+    assert train(build(config), folder, resume=True, out=out).exit_code == 0
+    assert f"{run}, going on from step 4" in out.getvalue() and losses(run) == expected
+
+    export_hf.main(export_hf.Settings(run=run, out=model))
+    texts = [
+        generate.main(generate.Settings(folder=x, tokens=8, temperature=0), io.StringIO())
+        for x in (run, model)
+    ]
+    assert texts[0] == texts[1]
+    copy(run, tmp_path / "copied")
+    helpers.assert_bit_equal(trained.load(tmp_path / "copied").params, trained.load(model).params)
+    assert compare.main([str(run), "copied"]) == 0
+
+
+@long
+def test_a_run_that_was_copied_there_goes_on(bucket, corpus, tmp_path):
+    run_in(tmp_path / "run", corpus)
+    expected = losses(tmp_path / "run")
+    shutil.rmtree(tmp_path / "run" / "checkpoints" / "6")
+    copy(tmp_path / "run", bucket)
+    _, told = run_in(bucket, corpus, resume=True)
+    assert "going on from step 4" in told and losses(bucket) == expected
+
+
+@long
+def test_a_damaged_checkpoint_is_set_aside(bucket, corpus):
+    run_in(bucket, corpus)
+    file = bucket / next(name for name in bucket.names() if name.startswith("checkpoints/6/opt_state/ocdbt"))
+    file.write_bytes(file.read_bytes()[:-1])
+    assert trained.load(bucket).told == f"step 6 of {bucket}"  # which needs the parameters alone
+    _, told = run_in(bucket, corpus, resume=True, **{"run.steps": 8})
+    assert f"step 6 is damaged: {file} has" in told and "going on from step 4" in told
+    assert finished(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
+
+
+@long
+def test_a_save_that_is_cut_off_at_any_object_does_not_count(bucket, monkeypatch):
+    write, left = BucketPath.write_bytes, [0]
+
+    def until_cut(path, data):
+        left[0] -= 1
+        if left[0] < 0:
+            raise BucketError(0, "cut off")
+        write(path, data)
+
+    with Checkpoints(bucket, keep=1, own=True) as checkpoints:
+        save(checkpoints, 1)
+    monkeypatch.setattr(BucketPath, "write_bytes", until_cut)
+    for objects in range(100):
+        left[0], checkpoints = objects, Checkpoints(bucket, keep=1, own=True)
+        save(checkpoints, 2)
+        checkpoints.close()
+        with Checkpoints(bucket, own=True) as after:
+            step = 1 if left[0] < 0 else 2
+            assert after.steps == [step]
+            found = after.resume(*state(0), Config(), note=pytest.fail)
+        helpers.assert_bit_equal((found.params, found.opt_state), state(step))
+        if step == 2:
+            break
+    assert 10 < objects < 99
+
+
+@long
+@pytest.mark.parametrize("away", ["down", "silent"])
+def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, corpus, tmp_path):
+    config = update(
+        tiny(corpus), CHANGES | {"run.folder": str(bucket), "run.steps": 400, "checkpoint.every": 20}
+    )
+    with Group(tmp_path, tuple(options(config)), 2, environment()) as group:
+        group.wait_until(lambda: bool(finished(bucket)), 300)
+        with getattr(server, away)():
+            time.sleep(60)
+            assert group.codes(0) == [None, None]
+        assert group.codes(600) == [0, 0], group.told(0) + group.told(1)
+        assert "does not answer, trying again" in group.told(0) and "answers again" in group.told(0)
+    assert sorted(losses(bucket)) == list(range(1, 401))
+    with Checkpoints(bucket) as checkpoints:
+        assert checkpoints.newest_whole(pytest.fail) == 400
+
+
+@long
+def test_a_bucket_that_stays_away_is_no_damage_and_one_clear_error(server, bucket, monkeypatch):
+    monkeypatch.setattr(_buckets, "PATIENCE_SECS", 1.0)
+    checkpoints = Checkpoints(bucket, own=True)
+    save(checkpoints, 1)
+    checkpoints.wait()
+    with server.down():
+        with pytest.raises(BucketError, match="did not answer"):
+            checkpoints.newest_whole(pytest.fail)
+        save(checkpoints, 2)
+        time.sleep(5)
+        checkpoints.check_written()  # while the run goes on, the save keeps trying
+        with pytest.raises(NotWritten, match=r"did not answer .* that of step 1; .* --resume 's3://"):
+            checkpoints.wait()
+    checkpoints.close()
+    monkeypatch.setattr(_buckets, "PATIENCE_SECS", 120.0)
+    assert finished(bucket) == [1]
+
+
+@long
+def test_one_run_at_a_time(bucket, monkeypatch):
+    monkeypatch.setattr(_holding, "_BEAT_SECS", 0.2)
+    monkeypatch.setattr(_holding, "_STALE_SECS", 2.0)
+    (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")
+    refusal = r"must be its own, but process \d+ on .* is training in s3"
+    with runs.held(bucket), pytest.raises(ValueError, match=refusal), runs.held(bucket):
+        pass
+    assert bucket.names() == []
+
+
+@long
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkeypatch):
+    """It was cut off or suspended, and another one went on from its last checkpoint."""
+    monkeypatch.setattr(_holding, "_BEAT_SECS", 1000.0)
+    monkeypatch.setattr(_holding, "_STALE_SECS", 0.0)
+    with runs.held(bucket) as old, contextlib.ExitStack() as stack:
+        earlier = Checkpoints(bucket, own=True, held=old)
+        with Checkpoints(bucket, own=True, held=stack.enter_context(runs.held(bucket))) as later:
+            save(later, 2)
+        if has_ended:
+            stack.close()
+        before = {name: (bucket / name).read_bytes() for name in bucket.names()}
+        write_whole(old.files / "metrics.jsonl", b"of the old run")
+        save(earlier, 2)
+        with pytest.raises(NotWritten, match=r"no longer trains in .* has taken the run over"):
+            earlier.wait()
+        earlier.close()
+        with pytest.raises(OSError, match="has taken the run over"):
+            old.publish()
+        assert {name: (bucket / name).read_bytes() for name in bucket.names()} == before
+
+
+def test_what_else_lies_in_the_folder_is_left_alone(bucket):
+    (bucket / "big.tar").write_bytes(b"mine")
+    with runs.held(bucket) as held:
+        assert not list(held.files.iterdir())
+    (bucket / "checkpoints/5000/model.pt").write_bytes(b"of another trainer")
+    with pytest.raises(ValueError, match="must have no checkpoints yet"):
+        runs.new_folder(update(Config(), {"run.folder": str(bucket)}))
+    assert bucket.names() == ["big.tar", "checkpoints/5000/model.pt"]
+
+
+def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
+    bucket, corpus, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(_downloads, "_PIECE_BYTES", 3001)
+    copy(corpus, bucket)
+    file = tmp_path / _downloads.tokens_here(str(bucket)) / "train.tokens"
+    assert file.read_bytes() == (corpus / "train.tokens").read_bytes()
+    before = file.stat().st_ino
+    _downloads.tokens_here(str(bucket))
+    assert file.stat().st_ino == before
+    write_tokens(tmp_path / "other", [[1, 2, 3]], 257, "byte")
+    (bucket / "train.tokens").write_bytes((tmp_path / "other").read_bytes())
+    _downloads.tokens_here(str(bucket))
+    assert open_tokens(file).tokens.tolist() == [1, 2, 3]
+
+
+def test_errors_name_the_cause(bucket, monkeypatch):
+    with pytest.raises(OSError, match=r"s3://no-such-bucket/run cannot be used: .*does not exist$"):
+        runs.new_folder(update(Config(), {"run.folder": "s3://no-such-bucket/run"}))
+    with pytest.raises(ValueError, match=r"must hold config\.json, got s3://"):
+        runs.load_config(bucket)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another")
+    _buckets._opened.cache_clear()
+    with pytest.raises(OSError, match=r"access to s3://.* was denied: .* Set AWS_ACCESS_KEY_ID"):
+        runs.load_config(bucket)
+
+
+@long
+@pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
+def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(bucket, corpus, tmp_path):
+    changes = {"mesh.data": 2, "model.vocab_size": 257, "run.steps": 400, "checkpoint.every": 50}
+    arguments = tuple(options(update(tiny(corpus), changes)))
+    result = hosts.main(hosts.Settings(out=tmp_path, source=corpus, arguments=arguments, bucket=str(bucket)))
+    assert list(result["runs"]) == ["shared folder", "bucket"]
+    for run in result["runs"].values():
+        assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 400
+        assert not run["steps_with_another_loss"] and run["validation_loss"] == result["validation_loss"]

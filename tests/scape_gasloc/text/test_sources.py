@@ -1,0 +1,152 @@
+"""Which files a source consists of, and what a preparation says and keeps when the text is not what was expected."""
+
+import json
+import pathlib
+
+import datasets
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from scape_gasloc import prepare
+from scape_gasloc.prepare import Settings, _left_out
+from scape_gasloc.text import _sources, _utf8
+from tests.scape_gasloc.prepare.test_prepare import TEXTS, all_texts, contents, lines, run
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pa.string(), pa.large_string(), pa.string_view(), pa.binary(), pa.large_binary(), pa.binary_view(),
+        pa.dictionary(pa.int32(), pa.string()),
+    ],
+    ids=str,
+)  # fmt: skip
+def test_text_in_any_column_of_strings(tmp_path, kind):
+    column = pa.array(TEXTS, pa.string()).cast(kind)
+    pq.write_table(
+        pa.table({"n": range(len(TEXTS)), "Text": column}), tmp_path / "a.parquet", row_group_size=25
+    )
+    blocks = _sources.local(tmp_path / "a.parquet", "text", "", 999).blocks()
+    assert [text.decode() for block in blocks for text in block.data] == TEXTS
+
+
+def test_a_data_set_that_was_saved_to_disk(tmp_path):
+    datasets.Dataset.from_dict({"id": range(60), "text": TEXTS}).save_to_disk(tmp_path / "set")
+    assert {path.suffix for path in (tmp_path / "set").iterdir()} == {".arrow", ".json"}
+    run(tmp_path / "set", tmp_path / "out")
+    assert all_texts(tmp_path / "out") == sorted(TEXTS)
+
+
+def test_linked_folders_are_read_once(tmp_path):
+    here, elsewhere = tmp_path / "here", tmp_path / "elsewhere"
+    prepared = here / "prepared/train.tokens", here / "prepared/merges.txt"  # They are left out.
+    for name in (here / "real/a.txt", elsewhere / "b.txt", elsewhere / "deep/c.txt", *prepared):
+        name.parent.mkdir(parents=True, exist_ok=True)
+        name.write_text(name.name)
+    (here / "again").symlink_to(here / "real")
+    (here / "link").symlink_to(elsewhere)
+    (elsewhere / "loop").symlink_to(here)
+    assert _sources.local(here, "text", "", 999).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
+
+
+def test_a_tree_of_tables_or_of_json(tmp_path):
+    (tmp_path / "README.md").write_text("about")
+    (tmp_path / "budget.csv").write_bytes("März,Summe\n".encode("cp1252") + b"1,2\n" * 99)
+    assert _sources.local(tmp_path, "text", "", 999).names == ["README.md"]
+    (tmp_path / "notes.csv").write_text("id,text\n1,one note\n2,another\n")
+    assert _sources.local(tmp_path, "text", "", 999).names == ["notes.csv"]
+    (tmp_path / "notes.csv").unlink()
+    (tmp_path / "README.md").rename(tmp_path / "about.json")
+    assert _sources.local(tmp_path, "text", "", 999).names == ["about.json"]
+    (tmp_path / "about.json").rename(tmp_path / "a.docx")
+    with pytest.raises(ValueError, match=r"without parquet, JSON, .* \(it has 1 of .docx, 1 of .csv\)"):
+        _sources.local(tmp_path, "text", "", 999)
+
+
+def test_names_that_lead_nowhere(tmp_path):
+    (tmp_path / "notes.txt").write_text("a")
+    with pytest.raises(ValueError, match=r"that is there, got .*note.txt. Did you mean .*/notes.txt\?"):
+        run(tmp_path / "note.txt", tmp_path / "out")
+    with pytest.raises(
+        ValueError, match=r"--out must be a folder, got .*notes.txt/x, where .*notes.txt is a file"
+    ):
+        run(tmp_path / "notes.txt", tmp_path / "notes.txt" / "x")
+
+
+def test_settings_take_the_home_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    settings = Settings(source="~/a.txt", out=pathlib.Path("~/out"), tokenizer="~/tokenizer")
+    assert (settings.source, settings.out) == (str(tmp_path / "a.txt"), tmp_path / "out")
+    assert settings.tokenizer == str(tmp_path / "tokenizer")
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("a line\n" * 300, r"by --separator '\\n', or use --max-document-mb above 0.001"),
+        ("a paragraph\n\n" * 99, r"by --separator '\\n\\n', or use"),
+        ("a line\n" * 300 + "---", r"To read it, cut the text into documents by --separator '\\n'"),
+        ("word " * 300, r"To read it, use --max-document-mb above 0.001"),
+    ],
+)
+def test_advice_for_a_long_text_helps(tmp_path, text, advice):
+    (tmp_path / "a.txt").write_text(text)
+    with pytest.raises(ValueError, match=advice):
+        run(
+            tmp_path / "a.txt",
+            tmp_path / "out",
+            max_document_mb=0.001,
+            separator="---" if "---" in text else "",
+        )
+
+
+def test_a_source_that_is_mostly_left_out_is_an_error(tmp_path, monkeypatch):
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(lines(TEXTS[:6]) + b"{text}\n" * 7)
+    with pytest.raises(
+        ValueError, match=r"got 6 documents and left out 7: 7 not JSON \(a.jsonl:7, .* Look at a.jsonl:7"
+    ):
+        run(path, tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+    path.write_bytes(b"{text}\n" * 999 + lines(TEXTS) * 99)  # It is not read to its end.
+    monkeypatch.setattr(_sources, "BLOCK_BYTES", 700)
+    monkeypatch.setattr(_left_out, "_HOPELESS", 200)
+    with pytest.raises(ValueError, match=r"got none: 300 not JSON"):
+        run(path, tmp_path / "out")
+
+
+def stopped(path, out, monkeypatch, blocks=3, **settings):
+    """A preparation that stops after some blocks; returns its state."""
+    monkeypatch.setattr(_sources, "BLOCK_BYTES", 500)
+    asked = Settings(source=str(path), out=out, workers=1, validation_fraction=0.2, **settings)
+    assert prepare.prepare(asked, should_stop=iter([False] * blocks + [True]).__next__) is None
+    return json.loads((out / ".unfinished/state.json").read_bytes())
+
+
+@pytest.mark.parametrize("form", ["lines", "records"])
+def test_what_an_earlier_version_began_goes_on(tmp_path, monkeypatch, form):
+    """It counted the bytes of the file, in which line ends have two."""
+    lines_, settings = form == "lines", {} if form == "lines" else {"separator": "<|end|>"}
+    text = lines(TEXTS).replace(b"\n", b"\r\n") if lines_ else "<|end|>".join(TEXTS).encode()
+    path = tmp_path / ("a.jsonl" if lines_ else "a.txt")
+    path.write_bytes(text)
+    state = stopped(path, tmp_path / "out", monkeypatch, **settings)
+    del state["positions"]
+    index, offset, line = state["position"]
+    state["position"] = [index, offset + line * lines_, line]
+    (tmp_path / "out/.unfinished/state.json").write_text(json.dumps(state))
+    run(path, tmp_path / "out", **settings)
+    run(path, tmp_path / "whole", **settings)
+    assert contents(tmp_path / "out") == contents(tmp_path / "whole")
+
+
+def test_an_encoding_may_be_added_on_the_way(tmp_path, monkeypatch):
+    path = tmp_path / "a.txt"
+    path.write_bytes(("plain text\n\n" * 200 + "café\n\n").encode("cp1252"))
+    monkeypatch.setattr(_utf8, "_CHUNK_BYTES", 600)
+    stopped(path, tmp_path / "out", monkeypatch, separator=r"\n\n")
+    with pytest.raises(ValueError, match=r"in line 401 of a.txt"):
+        run(path, tmp_path / "out", separator=r"\n\n")
+    run(path, tmp_path / "out", separator=r"\n\n", encoding="cp1252")
+    assert "café" in all_texts(tmp_path / "out")
