@@ -13,7 +13,8 @@ from scape_jax._elastic import resize_workers
 from scape_jax._exchange import StepStats
 from scape_jax._make_train_step import make_train_step
 from scape_jax._on_parts import on_parts
-from scape_jax._onebit import LingeringOneBitState, OneBitState, onebit, scale_by_onebit
+from scape_jax._onebit import onebit, scale_by_onebit
+from scape_jax._onebit_state import LingeringOneBitState, OneBitState
 from scape_jax._options import STATIC_ARGS
 from scape_jax._preflight import check_equal_on_workers
 from scape_jax._scape import scale_by_scape, scape

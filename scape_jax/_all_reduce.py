@@ -7,6 +7,7 @@ not finite, so that a comparison with SCAPE changes one thing at a time.
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from pallas_kernels.apply_pass import usable_eps
@@ -17,6 +18,7 @@ from scape_jax._dense_step import DenseStep
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._layout import check_real, path_name
+from scape_jax._wire import WireBytes, bytes_of, gathered_bytes, num_entries
 from scape_jax._worker_types import AxisName
 
 
@@ -171,3 +173,11 @@ def _dense(
     chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
     tx = DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
     return entering(tx, exchange.axis_name, rates[0], compresses=False)
+
+
+@bytes_of("all_reduce")
+def _bytes(
+    params: Any, num_workers: int, step: int | None, payload_dtype: Any = "float32", **_: Any
+) -> WireBytes:
+    total = num_entries(params)
+    return gathered_bytes(params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0)

@@ -25,10 +25,8 @@ from scape_jax._checks import check_density, check_whole_number
 from scape_jax._exchange import Exchange
 from scape_jax._layout import keep_of, leaf_layouts
 from scape_jax._own_buffers import rule_with_buffers
+from scape_jax._wire import OWN_NORM_BYTES, WireBytes, gathered_bytes
 from scape_jax._worker_types import AxisName
-
-DENSITY = {"demo": 32 / 4096, "sparseloco": 64 / 4096}  # as published
-OWN_NORM_BYTES = 8  # next to the control scalars: a worker's squared gradient norm and its clip factor
 
 Numbers = tuple[jax.Array, int]  # uint32 (n,), and how many bits each of them takes
 
@@ -105,14 +103,15 @@ def index_bits(block_size: int) -> int:
     return max(1, (math.isqrt(block_size) ** 2 - 1).bit_length())
 
 
-def message_bytes(
-    params: Any, density: float, block_size: int, value_bits: int, levels: int
-) -> tuple[int, int]:
-    """(entries sent, bytes of the message): value and index of every entry, and `levels` float32 for each leaf."""
+def chunk_bytes(
+    params: Any, num_workers: int, density: float, block_size: int, value_bits: int, levels: int
+) -> WireBytes:
+    """A message holds value and index of every entry that is sent, and `levels` float32 for each leaf."""
+    check_density(density)
     chunks = chunks_of(params, density, block_size)
     kept = sum(c.kept for c in chunks)
     words = num_words(kept * value_bits) + num_words(kept * index_bits(block_size)) + levels * len(chunks)
-    return kept, 4 * words
+    return gathered_bytes(params, num_workers, kept, OWN_NORM_BYTES, gathered=4 * words)
 
 
 @dataclasses.dataclass(frozen=True)

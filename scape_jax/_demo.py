@@ -20,11 +20,14 @@ from jax import lax
 
 from scape_jax._chain import make_optimizer
 from scape_jax._checks import check_number, check_payload_dtype, check_rates, usable_decay
-from scape_jax._chunks import DENSITY, ChunkExchange, Codec, rule_in_chunks
+from scape_jax._chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
+from scape_jax._wire import WireBytes, bytes_of
 from scape_jax._worker_types import AxisName
+
+DENSITY = 32 / 4096  # as published
 
 
 class DemoState(NamedTuple):
@@ -141,7 +144,7 @@ def demo(
         return jax.tree.map(jnp.sign, mean), {"residual": in_chunks.join(_dct(left, in_chunks, inverse=True))}
 
     size: dict[str, Any] = {
-        "density": DENSITY["demo"] if density is None else density,
+        "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
@@ -149,3 +152,10 @@ def demo(
     wire = {"method": "demo", "payload_dtype": payload_dtype, **size}
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
     return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("demo")
+def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+    size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
+    value_bits = 8 * jnp.dtype(options.get("payload_dtype", "float32")).itemsize
+    return chunk_bytes(params, num_workers, *size, value_bits, levels=0)

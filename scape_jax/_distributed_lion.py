@@ -13,6 +13,7 @@ The paper has a server; here each worker is the server of a part. `_vote.py` say
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from scape_jax._chain import Optimizer, make_optimizer
@@ -20,7 +21,8 @@ from scape_jax._checks import check_number, usable_decay
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._own_buffers import rule_with_buffers
-from scape_jax._vote import majority
+from scape_jax._vote import majority, vote_bytes
+from scape_jax._wire import WireBytes, bytes_of, num_entries, owners_bytes
 from scape_jax._worker_types import AxisName
 
 
@@ -98,3 +100,9 @@ def distributed_lion(
     rule = rule_with_buffers(DistributedLionState, step, exchange)
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="distributed_lion")
     return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("distributed_lion")
+def _bytes(params: Any, num_workers: int, step: int | None, **_: Any) -> WireBytes:
+    to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
+    return owners_bytes(params, num_workers, num_entries(params), to_owner, answer, whole=0)

@@ -7,7 +7,7 @@ decision from their sums, so that all take a step or none does.
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -22,6 +22,8 @@ from scape_jax._checks import check_optional
 from scape_jax._norms import clip_factor, sum_of_squares
 from scape_jax._own_state import check_own_part
 from scape_jax._worker_types import AxisName, equal_on_workers
+
+Implementation = Literal["xla", "pallas", "triton", None]
 
 
 class StepStats(NamedTuple):

@@ -29,7 +29,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -50,63 +50,16 @@ from scape_jax._checks import (
     usable_decay,
 )
 from scape_jax._entry import entering
-from scape_jax._exchange import Exchange, StepStats
+from scape_jax._exchange import Exchange, Implementation
 from scape_jax._layout import BLOCK_SIZE
 from scape_jax._onebit_exchange import BitExchange
 from scape_jax._onebit_layout import REVISION, layouts_in_bits, rows_of_owner, turn_levels
 from scape_jax._onebit_passes import check_implementation, passes_of
-from scape_jax._options import Implementation
+from scape_jax._onebit_state import LingeringOneBitState, OneBitState
 from scape_jax._wire import wire_bytes
 from scape_jax._worker_types import AxisName, equal_on_workers, own_on_workers
 
 MOMENTUM = 0.3
-
-
-class OneBitState(NamedTuple):
-    """State of `onebit`, for one worker (local: W is 1 below) or W workers (global).
-
-    R rows of B entries hold all leaves that travel in bits, in order; each worker owns R_W = ceil(R/W) and at least one, the
-    last filling. If a worker spans several devices, each has rows of its own part.
-
-    Attributes:
-      count: int32 (), steps taken.
-      residual: r, for each such leaf float32 (W, rows B): the rotated gradients not yet sent; None for the others.
-      momentum: m, float32 (W, R_W, B).
-      adam: optax's state of the leaves that travel whole; None for the others.
-      stats: statistics of the last exchange.
-    """
-
-    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
-    residual: Any
-    momentum: jax.Array
-    adam: Any
-    stats: StepStats
-
-
-OneBitState.per_worker = ("residual", "momentum")  # type: ignore[attr-defined]
-OneBitState.per_device = ("momentum",)  # type: ignore[attr-defined]
-
-
-class LingeringOneBitState(NamedTuple):
-    """State of `onebit` with `linger`: the fields of `OneBitState`, and one more.
-
-    It is a type of its own, since stored states open only in a type with the same fields.
-
-    Attributes:
-      steps_left: int32 (W, rows and columns of the leaves that travel in bits): in how many more steps each moves for the
-        last gradient that it had on this worker.
-    """
-
-    count: jax.Array  # type: ignore[assignment]
-    residual: Any
-    momentum: jax.Array
-    adam: Any
-    stats: StepStats
-    steps_left: jax.Array
-
-
-LingeringOneBitState.per_worker = (*OneBitState.per_worker, "steps_left")  # type: ignore[attr-defined]
-LingeringOneBitState.per_device = (*OneBitState.per_device, "steps_left")  # type: ignore[attr-defined]
 
 
 def scale_by_onebit(

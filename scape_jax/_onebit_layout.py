@@ -1,11 +1,13 @@
-"""How `onebit` cuts leaves into rows, which worker owns them, and which part of a row travels in a step."""
+"""How `onebit` cuts leaves into rows, which worker owns them, and and which part of a row travels in how many bytes."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from pallas_kernels import touched
 from scape_jax._checks import check_density, check_whole_number
 from scape_jax._density import DensityLevels
-from scape_jax._layout import LeafLayout, leaf_layouts
+from scape_jax._layout import BLOCK_SIZE, LeafLayout, leaf_layouts
+from scape_jax._wire import WireBytes, bytes_of, owners_bytes
 
 REVISION = 2
 
@@ -41,3 +43,32 @@ def layouts_in_bits(
 def rows_of_owner(layouts: Sequence[LeafLayout], num_workers: int) -> int:
     """Rows that each worker owns of those of all leaves, dealt in order; the last ones may be filling."""
     return -(-sum(layout.rows for layout in layouts if layout.sparse) // num_workers)
+
+
+@bytes_of("onebit")
+def _bytes(
+    params: Any,
+    num_workers: int,
+    step: int | None,
+    *,
+    density: float = 1.0,
+    block_size: int = BLOCK_SIZE,
+    dense: Callable[[str], bool] | None = None,
+    density_warmup_steps: int = 0,
+    revision: int = REVISION,
+) -> WireBytes:
+    """Signs and a scale of each row to the owners, and signs from them, both with a bit for each row and column of a matrix;
+    the other leaves in an all-reduce.
+    """
+    row = block_size
+    levels = turn_levels(density, row, density_warmup_steps)
+    turns = levels.levels[levels.last if step is None else levels.index_after(step - 1)]
+    layouts, _ = layouts_in_bits(params, row, dense)
+    whole = sum(lay.size for lay in layouts if not lay.sparse)
+    in_bits = sum(lay.size for lay in layouts if lay.sparse)
+    rows = rows_of_owner(layouts, num_workers)
+    shapes = [lay.shape for lay in layouts if lay.sparse]
+    moves = 4 * touched.num_words(shapes, num_workers) if revision > 1 else 0
+    to_owner = rows * (row // turns // 8 + 4) + moves
+    signs = to_owner if revision > 1 else rows * row // turns // 8
+    return owners_bytes(params, num_workers, in_bits / turns + whole, to_owner, signs, whole)

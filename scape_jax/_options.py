@@ -12,12 +12,11 @@ from scape_jax import _checks as check
 from scape_jax import _collectives as collectives
 from scape_jax._adams import BiasCorrection
 from scape_jax._density import DensityLevels
-from scape_jax._exchange import Exchange
+from scape_jax._exchange import Exchange, Implementation
 from scape_jax._layout import BLOCK_SIZE, DENSITY, LeafLayout, leaf_layouts
 
 ClipOrder = Literal["before", "paper"]
 Codec = Literal["auto", "bitmap", "index"]
-Implementation = Literal["xla", "pallas", "triton", None]
 Rule = Literal["paper", "replay", "replay_adam"]
 
 # Numbers that optax.inject_hyperparams may change between steps.

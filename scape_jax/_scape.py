@@ -32,11 +32,12 @@ from scape_jax._adams import BiasCorrection, output_dtypes
 from scape_jax._chain import Optimizer, decay_of_leaves
 from scape_jax._checks import check_rates
 from scape_jax._entry import entering
-from scape_jax._options import ClipOrder, Codec, Implementation, Rule, ScapeOptions
+from scape_jax._exchange import Implementation
+from scape_jax._options import ClipOrder, Codec, Rule, ScapeOptions
 from scape_jax._scape_state import init
 from scape_jax._scape_step import take_step
+from scape_jax._scape_wire import scape_bytes
 from scape_jax._step_types import Emit
-from scape_jax._wire import scape_bytes
 from scape_jax._worker_types import AxisName
 
 

@@ -13,6 +13,7 @@ from scape_jax import _collectives as collectives
 from scape_jax._exchange import StepStats
 from scape_jax._layout import LeafLayout
 from scape_jax._options import ScapeOptions
+from scape_jax._scape_resize import resized_state
 from scape_jax._selection import owned_part
 
 
@@ -34,6 +35,9 @@ class ScaleByScapeState(NamedTuple):
     next_mask: Any
     age: Any
     stats: StepStats
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        return resized_state(self, num_workers, block_size, owners_hold_m=False)
 
 
 # Fields that hold another value on each worker: they carry the leading worker axis.
@@ -68,6 +72,9 @@ class ShardedScapeState(NamedTuple):
     second: Any
     scale: jax.Array
     stats: StepStats
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        return resized_state(self, num_workers, block_size, owners_hold_m=True)
 
 
 ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]

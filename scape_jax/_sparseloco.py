@@ -18,13 +18,17 @@ from jax import lax
 
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
+from pallas_kernels.workers.resized import resized
 from scape_jax._chain import make_optimizer
 from scape_jax._checks import check_hyperparameters, check_number, check_rates, decays, usable_decay
-from scape_jax._chunks import DENSITY, ChunkExchange, Codec, rule_in_chunks
+from scape_jax._chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats
 from scape_jax._layout import BLOCK_SIZE
+from scape_jax._wire import WireBytes, bytes_of
 from scape_jax._worker_types import AxisName
+
+DENSITY = 64 / 4096  # as published
 
 
 class SparseLoCoState(NamedTuple):
@@ -43,6 +47,12 @@ class SparseLoCoState(NamedTuple):
     v: Any
     residual: Any
     stats: StepStats
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        # Workers keep their own moments, new ones start at the mean. Corrected like residuals, v could become negative.
+        m, v = jax.tree.map(lambda x: resized(x, max(num_workers, len(x)))[:num_workers], (self.m, self.v))
+        residual = jax.tree.map(lambda x: resized(x, num_workers), self.residual)
+        return self._replace(m=m, v=v, residual=residual)
 
 
 SparseLoCoState.per_worker = ("m", "v", "residual")  # type: ignore[attr-defined]
@@ -160,10 +170,16 @@ def sparseloco(
         return mean, {"m": moments.mu, "v": moments.nu, "residual": in_chunks.join(left)}
 
     size: dict[str, Any] = {
-        "density": DENSITY["sparseloco"] if density is None else density,
+        "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = rule_in_chunks(SparseLoCoState, step, exchange, **size)
     tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
     return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("sparseloco")
+def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+    size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
+    return chunk_bytes(params, num_workers, *size, value_bits=2, levels=2)

@@ -10,11 +10,11 @@ import numpy as np
 from scape_jax._step_layout import StepLayout
 from scape_jax._wire import (
     WireBytes,
+    float32_all_reduce_bytes,
     of_all_devices,
     ring_all_gather_bytes,
     ring_all_reduce_bytes,
     ring_reduce_scatter_bytes,
-    wire_bytes,
 )
 
 
@@ -38,7 +38,6 @@ def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:
 def counted(layout: StepLayout, num_workers: int) -> WireBytes:
     """Bytes of a step of an optimizer without a closed form."""
     operands = operand_bytes(layout, None)
-    dense = wire_bytes(layout.params_like, num_workers=num_workers, method="all_reduce")
     of_device = WireBytes(
         all_reduce_operand=operands["all_reduce"],
         all_gather_operand=operands["all_gather"],
@@ -47,7 +46,7 @@ def counted(layout: StepLayout, num_workers: int) -> WireBytes:
         + ring_reduce_scatter_bytes(operands["reduce_scatter"], num_workers),
         mask_bytes=ring_all_gather_bytes(operands["all_gather"], num_workers),
         dense_bytes=0,
-        dense_total_bytes=dense.dense_total_bytes,
+        dense_total_bytes=float32_all_reduce_bytes(layout.params_like, num_workers),
         density=float("nan"),
     )
     if layout.replica is None:

@@ -26,6 +26,7 @@ from scape_jax._checks import (
 from scape_jax._entry import entering
 from scape_jax._exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._layout import BLOCK_SIZE, DENSITY, keep_of, leaf_layouts
+from scape_jax._wire import WireBytes, bytes_of, gathered_bytes
 from scape_jax._worker_types import AxisName
 
 
@@ -180,3 +181,19 @@ def topk(
     wire: dict[str, Any] = {"method": "topk", "density": density, "block_size": block_size}
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
     return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("topk")
+def _bytes(
+    params: Any,
+    num_workers: int,
+    step: int | None,
+    density: float = DENSITY,
+    block_size: int = BLOCK_SIZE,
+    **_: Any,
+) -> WireBytes:
+    check_density(density)
+    layouts = leaf_layouts(params, density=density, block_size=block_size)[0]
+    kept = sum(keep_of(lay.size, density) for lay in layouts if lay.sparse)
+    dense = sum(lay.size for lay in layouts if not lay.sparse)
+    return gathered_bytes(params, num_workers, kept + dense, dense * 4, gathered=kept * 8)

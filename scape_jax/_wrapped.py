@@ -19,7 +19,7 @@ from pallas_kernels.workers.trees import named_leaves
 from scape_jax._chain import Optimizer
 from scape_jax._exchange import communicating_states
 from scape_jax._on_parts import on_parts
-from scape_jax._wire import WireBytes, wire_bytes
+from scape_jax._wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._worker_types import AxisName, axes_of
 
 
@@ -153,5 +153,5 @@ def _wire(
     density = sum(
         x.density * (size(part) / max(1, size(params))) for x, part in zip(found, parts, strict=True)
     )
-    dense = wire_bytes(params, num_workers=num_workers, method="all_reduce").dense_total_bytes
+    dense = float32_all_reduce_bytes(params, num_workers)
     return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})
