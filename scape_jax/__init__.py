@@ -4,30 +4,30 @@ from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.replica import make_replica
 from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
 from pallas_kernels.workers.traffic import traffic
-from scape_jax._adams import ScaleByAdamSState, adams_rule, scale_by_adams
-from scape_jax._all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
-from scape_jax._chain import Optimizer
-from scape_jax._demo import DemoState, demo
-from scape_jax._distributed_lion import DistributedLionState, distributed_lion
-from scape_jax._elastic import resize_workers
-from scape_jax._exchange import StepStats
-from scape_jax._make_train_step import make_train_step
-from scape_jax._on_parts import on_parts
-from scape_jax._onebit import onebit, scale_by_onebit
-from scape_jax._onebit_state import LingeringOneBitState, OneBitState
-from scape_jax._options import STATIC_ARGS
-from scape_jax._preflight import check_equal_on_workers
-from scape_jax._scape import scale_by_scape, scape
-from scape_jax._scape_state import ScaleByScapeState, ShardedScapeState
-from scape_jax._sparseloco import SparseLoCoState, sparseloco
-from scape_jax._step_bytes import collective_operand_bytes
-from scape_jax._step_layout import state_specs
-from scape_jax._telemetry import telemetry
-from scape_jax._topk import TopKState, topk, topk_gradients
-from scape_jax._train_step import TrainStep
-from scape_jax._value_and_grad import value_and_grad
-from scape_jax._wire import WireBytes, wire_bytes
-from scape_jax._worker_step import loss_and_grads
+from scape_jax._baselines.all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
+from scape_jax._baselines.demo import DemoState, demo
+from scape_jax._baselines.distributed_lion import DistributedLionState, distributed_lion
+from scape_jax._baselines.sparseloco import SparseLoCoState, sparseloco
+from scape_jax._baselines.topk import TopKState, topk, topk_gradients
+from scape_jax._core.adams import ScaleByAdamSState, adams_rule, scale_by_adams
+from scape_jax._core.chain import Optimizer
+from scape_jax._core.elastic import resize_workers
+from scape_jax._core.exchange import StepStats
+from scape_jax._core.wire import WireBytes, wire_bytes
+from scape_jax._entry.preflight import check_equal_on_workers
+from scape_jax._onebit.optimizer import onebit, scale_by_onebit
+from scape_jax._onebit.state import LingeringOneBitState, OneBitState
+from scape_jax._scape.optimizer import scale_by_scape, scape
+from scape_jax._scape.options import STATIC_ARGS
+from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
+from scape_jax._scape.telemetry import telemetry
+from scape_jax._step.bytes_sent import collective_operand_bytes
+from scape_jax._step.layout import state_specs
+from scape_jax._step.make_train_step import make_train_step
+from scape_jax._step.on_parts import on_parts
+from scape_jax._step.train_step import TrainStep
+from scape_jax._step.value_and_grad import value_and_grad
+from scape_jax._step.worker_step import loss_and_grads
 
 __all__ = [
     "STATIC_ARGS",

@@ -1,7 +1,7 @@
 """SCAPE and onebit in a few lines each: one step of all workers for one matrix, beside its equations.
 
-Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours; `_onebit.py`
-says where its parts come from.
+Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours;
+`_onebit/optimizer.py` says where its parts come from.
 
 All workers live in one array with a leading axis W, and every `.mean(0)` over it is what crosses the network.
 `scape_jax.scape` and `scape_jax.onebit` take the same steps with each worker on devices of its own. They add what a model

@@ -1,4 +1,4 @@
-"""Distributed Lion (arXiv 2404.00438) for W workers in NumPy float64, with the rules of `_vote.py` for signs of 0.
+"""Distributed Lion (arXiv 2404.00438) for W workers in NumPy float64, with the rules of `_baselines/vote.py` for signs of 0.
 
 JAX is tested against this. It takes scalars, vectors and matrices, and the package does not import it.
 """

@@ -1,4 +1,4 @@
-"""`onebit` for W workers in NumPy float64, from the equations in `_onebit.py`: JAX is tested against this.
+"""`onebit` for W workers in NumPy float64, from the equations in `_onebit/optimizer.py`: JAX is tested against this.
 
 One row and one worker after the other. It imports only numpy and `reference`, and the package does not import it.
 """

@@ -1,4 +1,4 @@
-"""The passes of `onebit` in plain JAX; scape_jax/_onebit.py has the equations.
+"""The passes of `onebit` in plain JAX; scape_jax/_onebit/optimizer.py has the equations.
 
 Arrays have R rows of B entries, of which k travel in a step: block number `count` mod B/k. A message is that of
 `few_bits.to_bits`. Where `ok` is false the buffers stay as they are, and the message means nothing. `with_first=False` gives

@@ -1,6 +1,6 @@
 """The exact parameters of a run with optimizer.sharded, which itself holds a rounded copy of them.
 
-They are part of the optimizer's state, in rows of their owners (scape_jax._sharded). Only these leaves are read.
+They are part of the optimizer's state, in rows of their owners (scape_jax._scape.sharded). Only these leaves are read.
 """
 
 from __future__ import annotations

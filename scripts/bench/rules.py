@@ -27,7 +27,7 @@ from scape_gasloc.commands import _command
 from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
-from scape_jax._demo import dct_basis
+from scape_jax._baselines.demo import dct_basis
 from scripts.bench import convergence
 
 Matrix = jax.Array  # float32 (rows, entries of a row), or (W, rows, entries) with one matrix for each worker

@@ -28,7 +28,7 @@ from rich.table import Table
 
 import scape_jax
 from scape_gasloc.commands import _command
-from scape_jax import _collectives as collectives
+from scape_jax._core import collectives
 from scripts.bench._link_bench import save
 
 

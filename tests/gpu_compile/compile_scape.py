@@ -19,7 +19,7 @@ import scape_jax
 from pallas_kernels.workers.mapped import mapped as on_workers
 from pallas_kernels.workers.model import WHOLE
 from scape_gasloc import models
-from scape_jax._layout import LeafLayout, leaf_layouts
+from scape_jax._core.layout import LeafLayout, leaf_layouts
 from scripts.bench import round as bench_round
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import Operation, entry_operations, shape_bytes

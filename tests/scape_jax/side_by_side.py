@@ -8,7 +8,7 @@ import numpy as np
 
 import scape_jax
 from scape_jax import reference
-from scape_jax._layout import leaf_layouts
+from scape_jax._core.layout import leaf_layouts
 from tests.helpers import TOLERANCES, make_mesh
 
 BLOCK = 64

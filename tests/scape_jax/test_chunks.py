@@ -9,8 +9,8 @@ import pytest
 
 import scape_jax
 from scape_jax import reference, reference_chunks
-from scape_jax._chunks import chunks_of
-from scape_jax._demo import dct_basis
+from scape_jax._baselines.chunks import chunks_of
+from scape_jax._baselines.demo import dct_basis
 from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients

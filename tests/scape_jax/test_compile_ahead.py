@@ -108,7 +108,7 @@ def test_nothing_to_compile_where_there_is_one_program():
 
 LEAVES_EARLY = """
 import threading, time, jax, jax.numpy as jnp
-from scape_jax._ahead import Ahead
+from scape_jax._step.ahead import Ahead
 
 lowered = threading.Event()
 

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import scape_jax
-from scape_jax._exchange import communicating_states
+from scape_jax._core.exchange import communicating_states
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 SHAPE = (16, 32)

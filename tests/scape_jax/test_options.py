@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import pytest
 
 import scape_jax
-from scape_jax._options import ScapeOptions
+from scape_jax._scape.options import ScapeOptions
 
 
 @pytest.mark.parametrize(

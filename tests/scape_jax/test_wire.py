@@ -12,8 +12,8 @@ import pytest
 from jax.sharding import PartitionSpec
 
 import scape_jax
-from scape_jax._collectives import all_sum
-from scape_jax._options import ScapeOptions
+from scape_jax._core.collectives import all_sum
+from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import SHAPES
 

@@ -22,7 +22,7 @@ from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import build, save, start, train
-from scape_jax._exchange import communicating_states
+from scape_jax._core.exchange import communicating_states
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 

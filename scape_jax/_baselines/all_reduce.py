@@ -1,0 +1,183 @@
+"""Dense training in the interface of SCAPE: AdamW and AdamS on gradients that one all-reduce averages.
+
+As all optimizers here they average over the workers themselves, clip once, and skip a step on all workers if a gradient is
+not finite, so that a comparison with SCAPE changes one thing at a time.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from pallas_kernels.apply_pass import usable_eps
+from scape_jax._baselines.dense_step import DenseStep
+from scape_jax._core.adams import BiasCorrection, scale_by_adams
+from scape_jax._core.chain import Optimizer, make_optimizer, widening_float16
+from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, usable_decay
+from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
+from scape_jax._core.layout import check_real, path_name
+from scape_jax._core.wire import WireBytes, bytes_of, gathered_bytes, num_entries
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.entering import entering
+
+
+class AllReduceState(NamedTuple):
+    """State of `all_reduce_gradients`.
+
+    Attributes:
+      stats: statistics of the last exchange.
+    """
+
+    stats: StepStats
+
+
+def all_reduce_gradients(
+    axis_name: AxisName = None,
+    clip_norm: float | None = 1.0,
+    payload_dtype: Any = "float32",
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Averages the workers' gradients with one dense all-reduce and clips the average by its global norm.
+
+    Communicated per worker and step: 2 (W-1)/W times all gradients in `payload_dtype`, plus 8 bytes.
+
+    Args:
+      axis_name: mesh axis (or axes) of the workers; None for one worker.
+      clip_norm: largest global norm of the average, which is scaled down to it; None disables clipping.
+      payload_dtype: float32 or bfloat16.
+      skip_nonfinite: return zeros, on all workers, if any gradient is not finite.
+      skip_spike: do the same if the mean loss exceeds its recent mean by more than this many nats, see `scape`.
+
+    Raises:
+      ValueError: a setting is outside its range, or the axis is not bound.
+    """
+    check_payload_dtype(payload_dtype)
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+
+    def init(params):
+        for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
+            check_real(path_name(path), leaf)
+        return AllReduceState(exchange.init_stats())
+
+    def update(updates, state, params=None, **extra_args):
+        gradients = exchange.gradients(updates, state, init, extra_args)
+        means, control = all_reduce_mean(gradients.float32, gradients.control, axis_name, payload_dtype)
+        means, stats, _ = exchange.clip_average(means, control, state.stats, gradients.parts)
+        return gradients.updates(means, params), AllReduceState(stats)
+
+    return entering(optax.GradientTransformationExtraArgs(init, update), axis_name, compresses=False)
+
+
+def adams(
+    learning_rate: optax.ScalarOrSchedule,
+    *,
+    b1: float = 0.9,
+    b2: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    bias_correction: BiasCorrection = "both",
+    axis_name: AxisName = None,
+    payload_dtype: Any = "float32",
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """AdamS on the gradient averaged by one dense all-reduce. State: 4 bytes per parameter.
+
+    The arguments mean what they do in `scape`. Communicated per worker and step: 2 (W-1)/W times all gradients in
+    `payload_dtype`, plus 8 bytes.
+
+    Raises:
+      ValueError: a setting is outside its range.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> tx = scape_jax.adams(1e-3, weight_decay=0.1)
+      >>> state = tx.init({"w": jnp.ones((2, 2))})
+
+    References:
+      AdamS, arXiv 2505.16363.
+    """
+    b1, b2 = usable_decay(b1), usable_decay(b2)
+    moments = scale_by_adams(b1, b2, eps, bias_correction)
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    return _dense(
+        moments,
+        exchange,
+        payload_dtype or "float32",
+        (learning_rate, weight_decay, weight_decay_mask),
+        b1,
+        b2,
+        eps,
+        bias_correction,
+    )
+
+
+def adamw(
+    learning_rate: optax.ScalarOrSchedule,
+    *,
+    b1: float = 0.9,
+    b2: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    axis_name: AxisName = None,
+    payload_dtype: Any = "float32",
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """optax's AdamW on the gradient averaged by one dense all-reduce: the usual training without SCAPE.
+
+    The arguments mean what they do in `scape`; bytes as in `adams`. State: 8 bytes per parameter.
+
+    Raises:
+      ValueError: a setting is outside its range.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> tx = scape_jax.adamw(1e-3, weight_decay=0.1)
+      >>> state = tx.init({"w": jnp.ones((2, 2))})
+    """
+    check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
+    moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    return _dense(
+        moments,
+        exchange,
+        payload_dtype or "float32",
+        (learning_rate, weight_decay, weight_decay_mask),
+        b1,
+        b2,
+        eps,
+    )
+
+
+def _dense(
+    moments: optax.GradientTransformation,
+    exchange: Exchange,
+    payload_dtype: Any,
+    rates: tuple[Any, Any, Any],
+    *constants: Any,
+) -> Optimizer:
+    """rates: learning rate, weight decay and its mask. constants: those of `moments`."""
+    averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
+    rule, wire = (
+        widening_float16(optax.chain(averaged, moments)),
+        {"method": "all_reduce", "payload_dtype": payload_dtype},
+    )
+    chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
+    tx = DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
+    return entering(tx, exchange.axis_name, rates[0], compresses=False)
+
+
+@bytes_of("all_reduce")
+def _bytes(
+    params: Any, num_workers: int, step: int | None, payload_dtype: Any = "float32", **_: Any
+) -> WireBytes:
+    total = num_entries(params)
+    return gathered_bytes(params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0)

@@ -1,0 +1,161 @@
+"""DeMo: each worker's own momentum, of which the largest DCT coefficients are sent and taken out.
+
+Source: Peng, Quesnelle and Kingma, arXiv 2411.19870, Algorithm 1, and the optimizer released with it, which decides what the
+paper leaves open. On worker n, with learning rate eta:
+
+    e^n <- beta e^n + eta g^n
+    q^n  = the k largest coefficients of each chunk of DCT(e^n)
+    e^n <- e^n - IDCT(q^n)
+    Q    = mean of q^n over the workers that sent the coefficient
+    theta <- theta - eta (sign(IDCT(Q)) + lam theta)
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+
+from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
+from scape_jax._core.chain import make_optimizer
+from scape_jax._core.checks import check_number, check_payload_dtype, check_rates, usable_decay
+from scape_jax._core.exchange import Exchange, StepStats
+from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.wire import WireBytes, bytes_of
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.entering import entering
+
+DENSITY = 32 / 4096  # as published
+
+
+class DemoState(NamedTuple):
+    """State of `demo`.
+
+    Attributes:
+      count: int32 (), steps taken.
+      residual: like the parameters with a leading worker axis, float32 (W, *shape): momentum not yet sent.
+      stats: statistics of the last exchange.
+    """
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    residual: Any
+    stats: StepStats
+
+
+DemoState.per_worker = ("residual",)  # type: ignore[attr-defined]
+
+
+def dct_basis(n: int) -> np.ndarray:
+    """float32 (n, n): the orthonormal DCT-II; row k holds frequency k.
+
+    Rounded, so that an entry at a zero of a wave gets no sign from a rounding error.
+    """
+    k, i = np.arange(n)[:, None], np.arange(n)[None]
+    waves = np.sqrt(2 / n) * np.cos(np.pi * (2 * i + 1) * k / (2 * n))
+    waves[0] = np.sqrt(1 / n)
+    return waves.round(12).astype(np.float32)
+
+
+def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = False) -> list[jax.Array]:
+    """The two-dimensional transform of every chunk."""
+    transformed = []
+    for x, chunks in zip(rows, exchange.chunks, strict=True):
+        down, along = (dct_basis(n).T if inverse else dct_basis(n) for n in chunks.sides)
+        waves = jnp.einsum(
+            "rhw,kh,lw->rkl", x.reshape(-1, *chunks.sides), down, along, precision=lax.Precision.HIGHEST
+        )
+        transformed.append(waves.reshape(x.shape))
+    return transformed
+
+
+def _floats(dtype: Any) -> Codec:
+    """Sends values in float32 or bfloat16."""
+    narrow = jnp.uint16 if dtype == jnp.bfloat16 else jnp.uint32
+
+    def encode(values):
+        flat = jnp.concatenate([v.reshape(-1) for v in values]).astype(dtype)
+        return [(lax.bitcast_convert_type(flat, narrow).astype(jnp.uint32), 8 * dtype.itemsize)]
+
+    def decode(numbers):
+        return lax.bitcast_convert_type(numbers[0].astype(narrow), dtype).astype(jnp.float32)
+
+    return Codec(encode, decode)
+
+
+def demo(
+    learning_rate: optax.ScalarOrSchedule,
+    density: float | None = None,
+    *,
+    momentum_decay: float = 0.999,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    axis_name: AxisName = None,
+    block_size: int | None = None,
+    payload_dtype: Any = "float32",
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """DeMo, decoupled momentum: workers send the largest DCT coefficients of their own momenta and step by the mean's sign.
+
+    Communicated per worker and step: (W-1) times one message of 4 d P bytes of values and 1.5 d P of indices (12 bits in a
+    chunk of 64 x 64; the released code sends 64), and 16 bytes in an all-reduce. State: 4 bytes per parameter and worker.
+    As published, all entries of a chunk move where one of them has a gradient.
+
+    Args:
+      learning_rate: eta; the published runs take 4e-4 for 300 M parameters.
+      density: d, fraction of the coefficients of a chunk that is sent, in (0, 1]; more of norm scales and biases. By default
+        32 of 4096, as published.
+      momentum_decay: beta, in [0, 1).
+      weight_decay: lam.
+      weight_decay_mask: as in `scape`.
+      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
+      payload_dtype: type of the coefficients, float32 or bfloat16, whose rounding errors stay in the momentum.
+      axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
+
+    Raises:
+      ValueError: a setting is outside its range.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> tx = scape_jax.demo(4e-4, weight_decay=0.1)
+      >>> params = {"w": jnp.ones((64, 128))}
+      >>> updates, state = tx.update(params, tx.init(params), params)
+
+    References:
+      DeMo, arXiv 2411.19870, and the optimizer released with it.
+    """
+    check_rates(learning_rate, weight_decay)
+    check_number("momentum_decay", momentum_decay, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: 0.999.")
+    momentum_decay = usable_decay(momentum_decay)
+    payload_dtype = payload_dtype or "float32"
+    check_payload_dtype(payload_dtype)
+    codec = _floats(jnp.dtype(payload_dtype))
+
+    def step(grads, own, params, count, in_chunks):
+        del params
+        rate = learning_rate(count) if callable(learning_rate) else learning_rate
+        momentum = jax.tree.map(lambda e, g: momentum_decay * e + rate * g, own["residual"], grads)
+        left, places, values = in_chunks.send_largest(_dct(in_chunks.split(momentum), in_chunks), codec)
+        mean = in_chunks.join(_dct(in_chunks.mean_of_senders(places, values), in_chunks, inverse=True))
+        return jax.tree.map(jnp.sign, mean), {"residual": in_chunks.join(_dct(left, in_chunks, inverse=True))}
+
+    size: dict[str, Any] = {
+        "density": DENSITY if density is None else density,
+        "block_size": BLOCK_SIZE if block_size is None else block_size,
+    }
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    rule = rule_in_chunks(DemoState, step, exchange, **size)
+    wire = {"method": "demo", "payload_dtype": payload_dtype, **size}
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
+    return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("demo")
+def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+    size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
+    value_bits = 8 * jnp.dtype(options.get("payload_dtype", "float32")).itemsize
+    return chunk_bytes(params, num_workers, *size, value_bits, levels=0)

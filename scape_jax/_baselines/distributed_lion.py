@@ -1,0 +1,108 @@
+"""Distributed Lion: each worker sends the signs of its own Lion update, and all step as the majority says.
+
+Source: Liu et al., arXiv 2404.00438, the form with a majority vote. On worker n:
+
+    d^n  = sign(b1 m^n + (1-b1) g^n)      one bit an entry, to its owner
+    m^n <- b2 m^n + (1-b2) g^n
+    D    = sign(sum_n d^n)                one bit an entry, to everybody
+    theta <- theta - eta (D + lam theta)
+
+The paper has a server; here each worker is the server of a part. `vote.py` says what travels for a sign of 0.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from scape_jax._baselines.vote import majority, vote_bytes
+from scape_jax._core.chain import Optimizer, make_optimizer
+from scape_jax._core.checks import check_number, usable_decay
+from scape_jax._core.exchange import Exchange, StepStats
+from scape_jax._core.own_buffers import rule_with_buffers
+from scape_jax._core.wire import WireBytes, bytes_of, num_entries, owners_bytes
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.entering import entering
+
+
+class DistributedLionState(NamedTuple):
+    """State of `distributed_lion`.
+
+    Attributes:
+      count: int32 (), steps taken.
+      momentum: like the parameters with a leading worker axis, float32 (W, *shape).
+      stats: statistics of the last exchange.
+    """
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    momentum: Any
+    stats: StepStats
+
+
+DistributedLionState.per_worker = ("momentum",)  # type: ignore[attr-defined]
+
+
+def distributed_lion(
+    learning_rate: optax.ScalarOrSchedule,
+    *,
+    b1: float = 0.9,
+    b2: float = 0.99,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    axis_name: AxisName = None,
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> Optimizer:
+    """Distributed Lion: a majority vote on the signs of the workers' own Lion updates, at the bytes of `onebit`.
+
+    Communicated per worker and step: (W-1)/W times 2 1/32 bits for each parameter and 2 for each row and column of a matrix,
+    and 16 bytes in an all-reduce. State: 4 bytes per parameter and worker.
+
+    A bit cannot say 0. Tied entries step up and down in turns. Rows and columns in which no worker has ever had a gradient
+    stand still, apart from weight decay, and a worker has no vote on a word of 32 entries in which it has had none. One
+    worker takes the steps of `optax.lion`, except that other entries without any gradient also step up and down.
+
+    Args:
+      learning_rate: eta, size of every step; for Lion usually a third to a tenth of AdamW's.
+      b1: weight of the momentum in a worker's vote.
+      b2: decay of the momentum.
+      weight_decay: lam, multiplied by eta: for the decay of an AdamW run, raise it by the factor by which eta is smaller.
+      weight_decay_mask: as in `scape`.
+      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
+
+    Raises:
+      ValueError: a setting is outside its range.
+      TypeError: a parameter is not a real floating-point array; names its path.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> tx = scape_jax.distributed_lion(1e-4, weight_decay=1.0)
+      >>> params = {"w": jnp.ones((64, 128))}
+      >>> updates, state = tx.update(params, tx.init(params), params)
+
+    References:
+      Distributed Lion, arXiv 2404.00438; Lion, arXiv 2302.06675.
+    """
+    for name, value in (("b1", b1), ("b2", b2)):
+        check_number(name, value, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: b1=0.9, b2=0.99.")
+    b1, b2 = usable_decay(b1), usable_decay(b2)
+
+    def step(grads, own, params, count):
+        del params
+        proposed, treedef = jax.tree.flatten(optax.tree.update_moment(grads, own["momentum"], b1, 1))
+        momentum = optax.tree.update_moment(grads, own["momentum"], b2, 1)
+        return treedef.unflatten(majority(proposed, count, axis_name)), {"momentum": momentum}
+
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    rule = rule_with_buffers(DistributedLionState, step, exchange)
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="distributed_lion")
+    return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("distributed_lion")
+def _bytes(params: Any, num_workers: int, step: int | None, **_: Any) -> WireBytes:
+    to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
+    return owners_bytes(params, num_workers, num_entries(params), to_owner, answer, whole=0)

@@ -1,0 +1,185 @@
+"""SparseLoCo with one local step: a step of each worker's own AdamW, sent sparsely and in 2 bits, with error feedback.
+
+Source: Sarfi, Thérien, Lidin and Belilovsky, arXiv 2508.15706, Algorithm 1 with H = 1. On worker n:
+
+    Delta^n = theta - AdamW^n(theta)
+    e^n    <- beta e^n + Delta^n
+    q^n     = Q(the k largest entries of each chunk of e^n)
+    e^n    <- e^n - q^n
+    theta  <- theta - alpha mean of q^n over the workers that sent the entry
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from pallas_kernels.apply_pass import usable_eps
+from pallas_kernels.compact import materialize
+from pallas_kernels.workers.resized import resized
+from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
+from scape_jax._core.chain import make_optimizer
+from scape_jax._core.checks import check_hyperparameters, check_number, check_rates, decays, usable_decay
+from scape_jax._core.exchange import Exchange, StepStats
+from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.wire import WireBytes, bytes_of
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.entering import entering
+
+DENSITY = 64 / 4096  # as published
+
+
+class SparseLoCoState(NamedTuple):
+    """State of `sparseloco`. All but the count and `stats` have a leading worker axis, float32 (W, *shape).
+
+    Attributes:
+      count: int32 (), steps taken.
+      m: first moment of the worker's own AdamW.
+      v: second moment of it.
+      residual: the part of the local steps that has not been sent.
+      stats: statistics of the last exchange.
+    """
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    m: Any
+    v: Any
+    residual: Any
+    stats: StepStats
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        # Workers keep their own moments, new ones start at the mean. Corrected like residuals, v could become negative.
+        m, v = jax.tree.map(lambda x: resized(x, max(num_workers, len(x)))[:num_workers], (self.m, self.v))
+        residual = jax.tree.map(lambda x: resized(x, num_workers), self.residual)
+        return self._replace(m=m, v=v, residual=residual)
+
+
+SparseLoCoState.per_worker = ("m", "v", "residual")  # type: ignore[attr-defined]
+
+
+def _levels(values: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """(codes, levels) of a leaf's values, uint32 (n,) and float32 (2,).
+
+    Bit 0 of a code is set if |x| is above the mean, bit 1 if x is negative; the levels are the mean |x| below and above.
+    """
+    size = jnp.abs(values)
+    large = size > jnp.mean(size)
+    means = [jnp.sum(jnp.where(on, size, 0.0)) / jnp.maximum(jnp.sum(on), 1) for on in (~large, large)]
+    return large.astype(jnp.uint32) + 2 * (values < 0).astype(jnp.uint32), jnp.stack(means)
+
+
+def _two_bits(exchange: ChunkExchange) -> Codec:
+    """Sends each value as one of four levels of its leaf."""
+
+    def encode(values):
+        codes, levels = zip(*(_levels(v.reshape(-1)) for v in values), strict=True)
+        return [
+            (jnp.concatenate(codes), 2),
+            (lax.bitcast_convert_type(jnp.concatenate(levels), jnp.uint32), 32),
+        ]
+
+    def decode(numbers):
+        levels = lax.bitcast_convert_type(numbers[1], jnp.float32)
+        values = []
+        for i, codes in enumerate(exchange.by_leaf(numbers[0])):
+            low, high = levels[:, 2 * i, None], levels[:, 2 * i + 1, None]
+            size = jnp.where(codes & 1 > 0, high, low)
+            values.append(jnp.where(codes & 2 > 0, -size, size))
+        return jnp.concatenate(values, axis=1)
+
+    return Codec(encode, decode)
+
+
+def sparseloco(
+    learning_rate: optax.ScalarOrSchedule,
+    density: float | None = None,
+    *,
+    outer_learning_rate: optax.ScalarOrSchedule = 1.0,
+    error_decay: float = 0.95,
+    b1: float = 0.9,
+    b2: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    axis_name: AxisName = None,
+    block_size: int | None = None,
+    skip_nonfinite: bool = True,
+    skip_spike: float | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """SparseLoCo that exchanges in every step (H = 1), so that parameters stay equal on all workers.
+
+    Communicated per worker and step: (W-1) times one message of 1.75 d P bytes (an entry has 2 bits of value, 12 of index)
+    and 8 bytes a leaf, and 16 bytes in an all-reduce. State: 12 bytes per parameter and worker.
+
+    The paper divides the sum of what was sent by W. Its authors' code (CCLoco, templar) and DeMo's divide each entry by the
+    number of its senders, and so does this: divided by W, it learned far more slowly at the same learning rate.
+
+    The paper says only "2-bit". Here an entry travels as its sign and whether it is above the mean magnitude of those that
+    its leaf sends, and arrives as the mean magnitude of its kind. The rounding error stays in the residual.
+
+    Args:
+      learning_rate: of the local AdamW.
+      density: d, fraction of a chunk that is sent, in (0, 1]; more of norm scales and biases. By default 64 of 4096, as
+        published.
+      outer_learning_rate: alpha.
+      error_decay: beta, in [0, 1]; 1 forgets nothing.
+      b1, b2, eps, weight_decay, weight_decay_mask: of the local AdamW.
+      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
+      axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
+
+    Raises:
+      ValueError: a setting is outside its range.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> tx = scape_jax.sparseloco(1e-3, weight_decay=0.1)
+      >>> params = {"w": jnp.ones((64, 128))}
+      >>> updates, state = tx.update(params, tx.init(params), params)
+
+    References:
+      SparseLoCo, arXiv 2508.15706. The constants are those of Covenant-72B, arXiv 2603.08163.
+    """
+    check_hyperparameters(b1, b2, eps)
+    b1, b2 = usable_decay(b1), usable_decay(b2)
+    check_rates(learning_rate, weight_decay)
+    check_number("error_decay", error_decay, "in [0, 1]", lambda b: 0 <= b <= 1, "Typical: 0.95.")
+    adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
+
+    def local_step(grads, own, params, count):
+        """(theta - AdamW(theta), state of Adam) of this worker."""
+        # With the worker axis of the state: XLA writes in place only where no reshape stands between.
+        grads, m, v = jax.tree.map(lambda x: x[None], (grads, own["m"], own["v"]))
+        step, moments = adam.update(grads, optax.ScaleByAdamState(count, m, v))
+        step, moments = jax.tree.map(lambda x: x[0], (step, moments._replace(count=None)))
+        if decays(weight_decay):
+            decay = optax.add_decayed_weights(weight_decay, weight_decay_mask)
+            step, _ = decay.update(step, decay.init(params), params)
+        rate = learning_rate(count) if callable(learning_rate) else learning_rate
+        return jax.tree.map(lambda x: rate * x, step), moments
+
+    def step(grads, own, params, count, in_chunks):
+        change, moments = local_step(grads, own, params, count)
+        unsent = jax.tree.map(lambda e, x: error_decay * e + x, own["residual"], change)
+        # Stored, or XLA on a CPU would compute it again for the residual, from copies of the old moments and parameters.
+        rows = materialize(in_chunks.split(unsent))
+        left, places, values = in_chunks.send_largest(rows, _two_bits(in_chunks))
+        mean = in_chunks.join(in_chunks.mean_of_senders(places, values))
+        return mean, {"m": moments.mu, "v": moments.nu, "residual": in_chunks.join(left)}
+
+    size: dict[str, Any] = {
+        "density": DENSITY if density is None else density,
+        "block_size": BLOCK_SIZE if block_size is None else block_size,
+    }
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    rule = rule_in_chunks(SparseLoCoState, step, exchange, **size)
+    tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
+    return entering(tx, axis_name, learning_rate)
+
+
+@bytes_of("sparseloco")
+def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+    size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
+    return chunk_bytes(params, num_workers, *size, value_bits=2, levels=2)

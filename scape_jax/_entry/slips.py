@@ -1,0 +1,266 @@
+"""Slips in a user's own step that would pass without a word: dense traffic, workers that drift apart, lost steps."""
+
+import inspect
+import re
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from pallas_kernels.workers.replica import axes_in
+from pallas_kernels.workers.trees import named_leaves
+from scape_jax._entry.own_gradient import is_averaged, is_own, mixes_workers
+
+
+def two_lines(axis_name: Any) -> str:
+    return (
+        f"Under `with jax.set_mesh(mesh):` build the optimizer with axis_name={axis_name!r}, and take the gradients by "
+        f"`loss, grads = scape_jax.value_and_grad(loss_fn, axis_name={axis_name!r})(params, batch)`."
+    )
+
+
+def in_pmap(axis_name: Any) -> str:
+    return (
+        f"With pmap, give the optimizer and pmap the same axis_name, leave out the pmean of the gradients, and make the "
+        f"state inside it: `jax.pmap(tx.init, axis_name={axis_name!r})(replicated_params)`."
+    )
+
+
+def no_mesh(axis_name: Any) -> ValueError:
+    """The error for an axis that neither a mesh nor a surrounding map has."""
+    mesh = jax.sharding.get_abstract_mesh()
+    found = (
+        "which is not bound here"
+        if mesh.empty
+        else f"which is not bound here; the mesh has {mesh.axis_names}"
+    )
+    return ValueError(
+        f"axis_name must name an axis of the mesh, got {axis_name!r}, {found}. Make the optimizer's state and take the "
+        f"steps under `with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ({axis_name!r},))):`, also on one device, or "
+        f"use scape_jax.make_train_step. {in_pmap(axis_name)}"
+    )
+
+
+def warn(message: str) -> None:
+    """Warns at the line of the user's code, however many frames of libraries lie between."""
+    ours = ("scape_jax", "pallas_kernels", "optax", "jax", "flax", "contextlib")
+    callers = list(_frames())
+    depth = next((i for i, frame in enumerate(callers) if _package(frame) not in ours), 1)
+    warnings.warn(message, stacklevel=depth + 1)
+
+
+def _frames() -> Iterator[FrameType]:
+    """Those of the caller and of its callers."""
+    here = inspect.currentframe()
+    frame = here and here.f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+# Summed gradients ------------------------------------------------------------------------------------------------------
+
+
+def warn_summed(axis_name: Any) -> None:
+    warn(
+        "the optimizer got gradients that are already summed over the devices, so the step sends all of them as AdamW's "
+        f"would, and compressing them saves nothing. {two_lines(axis_name)}"
+    )
+
+
+def watch_devices(grads: Any) -> Any:
+    """The gradients of an optimizer without an axis, which warn if they turn out to lie on several devices."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.manual_axes:
+        # In a shard_map, workers may well take steps of their own, as between GASLoC's exchanges.
+        if mesh.size > 1 and any(Path(f.f_code.co_filename).match("jax/_src/pmap.py") for f in _frames()):
+            warn(
+                "an optimizer without axis_name under pmap saves no bytes if the gradients are averaged before it, and "
+                f"lets the replicas drift apart if they are not. {in_pmap(mesh.manual_axes[0])}"
+            )
+        return grads
+    leaves, treedef = jax.tree.flatten(grads)
+    if not leaves or not isinstance(leaves[0], jax.Array):
+        return grads
+    return treedef.unflatten([_watched_p.bind(leaves[0]), *leaves[1:]])
+
+
+def _watched(x: jax.Array) -> jax.Array:
+    if x.sharding.num_devices > 1:
+        warn_summed("data")
+    return x
+
+
+def _watched_lowered(ctx: Any, x: Any) -> list[Any]:
+    # Only now are the devices known: a trace does not see the in_shardings of its jit.
+    if getattr(ctx.module_context.axis_context, "num_devices", 1) > 1:
+        warn_summed("data")
+    return [x]
+
+
+_watched_p = Primitive("on_one_device")
+_watched_p.def_impl(_watched)
+_watched_p.def_abstract_eval(lambda x: x)
+mlir.register_lowering(_watched_p, _watched_lowered)
+batching.defvectorized(_watched_p)
+ad.deflinear2(_watched_p, lambda cotangent, x: [cotangent])
+
+
+def watch_state(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
+    """The new state, which warns if the step's jit is to return each worker's own buffers whole on all."""
+    leaves, treedef = jax.tree.flatten(state)
+    own = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
+    if own:
+        largest = max(own, key=lambda i: leaves[i].nbytes)
+        leaves[largest] = _kept_p.bind(leaves[largest], axis=workers[0])
+    return treedef.unflatten(leaves)
+
+
+def _kept_lowered(ctx: Any, x: Any, *, axis: str) -> list[Any]:
+    # A trace does not see the out_shardings of its jit either, but they stand in the program's head by now.
+    functions = ctx.module_context.module.body.operations
+    main = next((f for f in functions if str(f.attributes["sym_name"]) == '"main"'), None)
+    if main is not None and "res_attrs" in main.attributes:
+        for kind, given in zip(main.type.results, main.attributes["res_attrs"], strict=True):
+            sharding = str(given["sdy.sharding"]) if "sdy.sharding" in given else "{?}"
+            sharding = "".join(
+                re.findall(r"\{.*?\}", sharding)
+            )  # the axes of each dimension; "?" leaves it to XLA
+            if kind == x.type and "?" not in sharding and f'"{axis}"' not in sharding:
+                warn(
+                    f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every "
+                    "worker's own buffers, more than dense training sends. Leave the state's shardings out, or take "
+                    "them from what tx.init returned: jax.tree.map(lambda x: x.sharding, opt_state)."
+                )
+                break
+    return [x]
+
+
+_kept_p = Primitive("on_each_worker")
+_kept_p.def_impl(lambda x, *, axis: x)
+_kept_p.def_abstract_eval(lambda x, *, axis: x)
+mlir.register_lowering(_kept_p, _kept_lowered)
+batching.defvectorized(_kept_p)
+
+
+def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
+    """Warns inside a worker if the pmean of a dense loop was kept."""
+    leaves = jax.tree.leaves(grads)
+    if leaves and jax.lax.axis_size(axes) > 1 and all(is_averaged(x, axes) for x in leaves):
+        warn(
+            f"the gradients were averaged over axis_name={axes[0]!r} before the optimizer, which sends all of them, so "
+            "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself."
+        )
+
+
+# What optax does around the optimizer ----------------------------------------------------------------------------------
+
+_WRAPPERS = {
+    "MultiSteps": (
+        "optax.MultiSteps, which exchanges in every micro-step and has no room for each worker's own sum. Leave it out, "
+        "and give the whole batch to scape_jax.value_and_grad(..., accumulate=k)."
+    ),
+    "flatten": "optax.flatten, which would join the gradients of all workers. Leave it out.",
+    "apply_if_finite": (
+        "optax.apply_if_finite, which cannot take each worker's own gradients. Leave it out: the optimizer skips such steps "
+        "on all workers by itself (skip_nonfinite=True)."
+    ),
+}
+
+
+def check_wrappers() -> None:
+    """Raises ValueError inside a wrapper of optax that cannot work. Only the callers show it to what is wrapped."""
+    for frame in _frames():
+        name = frame.f_code.co_qualname.partition(".")[0]
+        if name in _WRAPPERS and _package(frame) == "optax":
+            raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]}")
+
+
+def check_not_clipped(values: list[Any]) -> None:
+    """Raises ValueError if the gradients (W, ...) were scaled by a norm over those of all workers."""
+    if not any(isinstance(x, jax.core.Tracer) for x in values):
+        _trace_chains()
+    elif mixes_workers(values):
+        raise ValueError(
+            "gradients must reach the optimizer as each worker's own, but they were changed by a figure of all workers' "
+            "together, as optax.clip_by_global_norm does. That is not the norm of their mean, which exists only after the "
+            "exchange. Leave that out, and give the limit to the optimizer as clip_norm= (1.0 by default); it also skips "
+            "steps that are not finite."
+        )
+
+
+def _trace_chains() -> None:
+    """Outside jit, arrays do not tell where they come from, so the surrounding chains are traced to find out."""
+    for frame in _frames():
+        found = frame.f_locals if frame.f_code.co_qualname == "chain.<locals>.update_fn" else {}
+        if not {"update_fns", "fn", "updates", "state", "params"} <= set(found):
+            continue
+
+        def before(updates: Any, found: Any = found) -> None:
+            for fn, state in zip(found["update_fns"], found["state"], strict=True):
+                if fn is found["fn"]:
+                    break
+                updates, _ = fn(updates, state, found["params"], **found.get("extra_args", {}))
+            check_not_clipped([x.value for x in jax.tree.leaves(updates, is_leaf=is_own) if is_own(x)])
+
+        jax.eval_shape(before, found["updates"])
+
+
+# Parameters ------------------------------------------------------------------------------------------------------------
+
+
+def check_gathered(params: Any, specs: Any) -> None:
+    """Warns if a parameter comes in parts of which `make_train_step` is about to put the whole on every device."""
+    for (name, x), spec in zip(named_leaves(params), jax.tree.leaves(specs), strict=True):
+        sharding = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
+        if sharding is not None and not sharding.is_fully_replicated and not axes_in(spec):
+            warn(
+                f"{name!r} is sharded by {getattr(sharding, 'spec', sharding)}, but the step keeps it whole on each device. "
+                "To keep it sharded pass param_specs=, over axes of the mesh other than the workers'."
+            )
+            return
+
+
+_USUAL_RATE = 1e-3
+_SCALE = re.compile(r"(^|/)scale$|norm(?!.*bias)", re.IGNORECASE)
+
+
+def check_resolution(params: Any, learning_rate: Any) -> None:
+    """Warns of parameters in 16 bits for which a step is less than half the distance to the next number.
+
+    learning_rate: the size of a step, a number or a schedule; anything else if it is not known.
+    """
+    narrow = [
+        (name, x) for name, x in named_leaves(params) if jnp.result_type(x) in (jnp.bfloat16, jnp.float16)
+    ]
+    if not narrow:
+        return
+    with jax.ensure_compile_time_eval():
+        if callable(learning_rate):
+            counts = np.unique(np.geomspace(1, 1e7, 64).astype(np.int32)) - 1
+            learning_rate = jnp.max(jax.vmap(learning_rate)(counts))
+    is_known = learning_rate is not None and not isinstance(learning_rate, jax.core.Tracer)
+    rate = float(np.asarray(learning_rate).max()) if is_known else _USUAL_RATE
+    for name, x in narrow:
+        if isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct):
+            size = 1.0 if _SCALE.search(name) else 0.0  # as such leaves begin
+        else:
+            own = np.asarray(x.addressable_data(0) if isinstance(x, jax.Array) else x).reshape(-1)[:4096]
+            size = float(np.median(np.abs(own.astype(np.float32)))) if own.size else 0.0
+        if 0 < rate < size * float(jnp.finfo(x.dtype).eps) / 4:
+            warn(
+                f"{name!r} is stored in {x.dtype}, in which steps of {rate:g} are lost in the rounding of values near "
+                f"{size:g}, so it would not learn. Keep the parameters in float32, and cast them in the model."
+            )
+            return

@@ -1,0 +1,1 @@
+"""`onebit`. Begin at `optimizer.py`, which has the equations."""

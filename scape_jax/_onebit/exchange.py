@@ -1,0 +1,72 @@
+"""The exchange of `onebit`: a bit for each entry to the owners of the rows, and a bit for each entry of the step back."""
+
+import dataclasses
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from scape_jax._core import collectives
+from scape_jax._core.kept import split_rows
+from scape_jax._core.owners import from_owners, to_owners
+from scape_jax._core.worker_types import AxisName
+from scape_jax._onebit.passes import Passes
+
+
+@dataclasses.dataclass(frozen=True)
+class BitExchange:
+    """Settings of the exchange, and the exchange itself."""
+
+    row: int  # B, entries that are rotated together
+    b1: Any  # decay of the momentum in each step
+    momentum: Any  # mu
+    axis_name: AxisName
+
+    def send(
+        self,
+        turns: int,
+        *,
+        passes: Passes,
+        grads: list[jax.Array],
+        factor: jax.Array,
+        residuals: list[jax.Array],
+        m: jax.Array,
+        moves: jax.Array,
+        count: jax.Array,
+        ok: jax.Array,
+    ) -> tuple[list[jax.Array], jax.Array, list[jax.Array], jax.Array]:
+        """One exchange, of one entry in `turns`.
+
+        Args:
+          turns: 1/d.
+          passes: the form in which the work is done.
+          grads, factor: this worker's gradients, and the factor that clips them.
+          residuals: r^n of each leaf, rotated; whole rows of B in any shape.
+          m: the momentum of the rows that this worker owns, likewise.
+          moves: words of `touched`, (W, n): what has a gradient on this worker.
+          count: int32 (), steps taken before.
+          ok: bool (), whether the step is taken; if not, residuals and momentum stay.
+
+        Returns:
+          (new residuals, new momentum, sign(H q) of each leaf, words of what has a gradient on any worker).
+        """
+        num_workers = collectives.axis_size(self.axis_name)
+        stored = residuals, m
+        residuals, m = jax.tree.map(lambda x: x.reshape(-1, self.row), stored)
+        rows = [x.shape[0] for x in residuals]
+        encode = functools.partial(passes.encode, k=self.row // turns)
+        encoded = [encode(r, g, factor, self.b1, count, ok) for r, g in zip(residuals, grads, strict=True)]
+
+        filling = m.shape[0] * num_workers - sum(rows)
+        words = jnp.pad(jnp.concatenate([message for _, message in encoded]), ((0, filling), (0, 0)))
+        arrived, moves = to_owners(words.reshape(num_workers, -1), moves, self.axis_name)
+        arrived = arrived.reshape(num_workers, m.shape[0], -1)
+        # Between two turns of an entry its momentum decays as often as that of an entry sent in every step.
+        m, signs = passes.combine(m, arrived, self.b1**turns, self.momentum, count, ok)
+
+        answers, moves = from_owners(signs.reshape(-1), moves, self.axis_name)
+        of_leaves = split_rows(answers.reshape(-1, signs.shape[1])[: sum(rows)], rows)
+        steps = [passes.decode(x, count, row=self.row) for x in of_leaves]
+        residuals, m = jax.tree.map(lambda x, old: x.reshape(old.shape), ([r for r, _ in encoded], m), stored)
+        return residuals, m, steps, moves

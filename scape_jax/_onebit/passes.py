@@ -1,0 +1,82 @@
+"""Chooses the form of the passes of `onebit`: kernels for GPUs, kernels for CPUs, or plain JAX."""
+
+import functools
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels import IMPLEMENTATIONS, divided_by_xla, one_bit, touched
+from pallas_kernels.one_bit import gpu, reference
+from pallas_kernels.workers.shared_map import is_shared
+from scape_jax._core.exchange import Exchange
+
+_logger = logging.getLogger("scape_jax")
+
+
+class Passes(NamedTuple):
+    """The functions of `one_bit.reference` in one form, for gradients of any shape and floating type.
+
+    survey: gradient -> (a float32 array with the same norm, `touched.flags_of` it).
+    """
+
+    survey: Callable[[jax.Array], tuple[jax.Array, jax.Array]]
+    encode: Callable[..., tuple[jax.Array, jax.Array]]
+    combine: Callable[..., tuple[jax.Array, jax.Array]]
+    decode: Callable[..., jax.Array]
+
+
+def check_implementation(implementation: str | None, row: int, revision: int) -> None:
+    """Raises ValueError if the name is unknown, NotImplementedError if it is that of kernels that these settings lack."""
+    if implementation not in (None, *IMPLEMENTATIONS):
+        raise ValueError(
+            f"implementation must be None or one of {IMPLEMENTATIONS}, got {implementation!r}. None chooses by the device."
+        )
+    if implementation not in (None, "xla") and (reason := _no_kernel(row, revision)):
+        raise NotImplementedError(
+            f"implementation={implementation!r}: there is no kernel for {reason}. Use None."
+        )
+
+
+def passes_of(implementation: str | None, row: int, revision: int, exchange: Exchange) -> Passes:
+    """The passes of a step traced here. Each still chooses where it is lowered, so a wrong guess costs speed only."""
+    if implementation in ("pallas", "triton") or (implementation is None and _fits_gpu(row, revision)):
+        finite = not exchange.skip_nonfinite  # as `Exchange.for_residual`
+        return Passes(
+            functools.partial(gpu.survey, finite=finite, implementation=implementation),
+            functools.partial(gpu.encode, finite=finite, implementation=implementation),
+            functools.partial(gpu.combine, implementation=implementation),
+            functools.partial(gpu.decode, implementation=implementation),
+        )
+    form, flags_of = (reference, touched.flags_of) if implementation == "xla" else (one_bit, one_bit.flags_of)
+
+    def usable(g: jax.Array) -> jax.Array:
+        return exchange.for_residual([g.astype(jnp.float32)])[0]
+
+    return Passes(
+        lambda g: (g.astype(jnp.float32), flags_of(usable(g))),
+        lambda r, g, *scalars, k: form.encode(r, usable(g), *scalars, k=k, with_first=revision > 1),
+        functools.partial(form.combine, with_first=revision > 1),
+        functools.partial(form.decode, with_first=revision > 1),
+    )
+
+
+def _no_kernel(row: int, revision: int) -> str | None:
+    return "revision 1" if revision == 1 else gpu.no_kernel(row)
+
+
+def _fits_gpu(row: int, revision: int) -> bool:
+    # A shard_map knows its devices; outside of one it is JAX's default.
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    if (jax.default_backend() if device is None else device.platform) not in ("gpu", "cuda"):
+        return False
+    if reason := _no_kernel(row, revision) or (None if is_shared() else divided_by_xla()):
+        _log_fallback(reason)
+    return reason is None
+
+
+@functools.cache
+def _log_fallback(reason: str) -> None:
+    _logger.warning("onebit: plain JAX instead of kernels: %s.", reason)

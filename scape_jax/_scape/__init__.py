@@ -1,0 +1,1 @@
+"""SCAPE. Begin at `optimizer.py`; `step.py` chooses among the four forms of a step, `form_*.py`."""

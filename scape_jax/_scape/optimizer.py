@@ -1,0 +1,240 @@
+"""SCAPE: AdamS whose workers exchange only the entries of a shared mask. Source: arXiv 2607.01678, Algorithm 1.
+
+One step of worker n, as computed here (docs/algorithms.md maps the letters):
+
+    mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n             semi-updated first moment
+    e^n  <- mt^n off M_{t-1}, 0 on it                  residual
+    ghat  = mean_n (g^n + e^n / (1-b1)) on M_{t-1}     THE ONLY all-reduce
+    ghat  = clip_by_global_norm(ghat)
+    m_t, u_t = AdamS(ghat, m_{t-1}) on M_{t-1}, 0 off it
+    M_t   = refresh(|mt^n|): each owner selects in its own rows; gathered at the start of the next step
+
+Two things differ from the paper's listing, neither in what is computed. The paper sends mt^n[M] and subtracts
+b1 m_{t-1} from the mean; m_{t-1} is the same on all workers, so sending g + e/(1-b1) gives the same ghat without the
+cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on it), so ONE buffer h holds both.
+
+`plain.scape_step` is the same in a few lines of readable JAX.
+
+`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `form_xla.py`.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from scape_jax._core.adams import BiasCorrection, output_dtypes
+from scape_jax._core.chain import Optimizer, decay_of_leaves
+from scape_jax._core.checks import check_rates
+from scape_jax._core.exchange import Implementation
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.entering import entering
+from scape_jax._scape import sharded as sharded_parameters
+from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions
+from scape_jax._scape.state import init
+from scape_jax._scape.step import take_step
+from scape_jax._scape.types import Emit
+from scape_jax._scape.wire import scape_bytes
+
+
+def scale_by_scape(density: float | None = None, **options: Any) -> optax.GradientTransformationExtraArgs:
+    """The bare SCAPE rule: exchange, error feedback and AdamS; no learning rate, no weight decay.
+
+    Takes the arguments of `scape` except learning_rate, weight_decay and weight_decay_mask. On a skipped step its own
+    state stands still and the update is zero, which is what transformations chained behind it see. `scape` has no such part.
+    """
+    opts = ScapeOptions(**options | {"density": density})
+
+    def update(updates, state, params=None, **extra_args):
+        leaves, treedef = jax.tree.flatten(updates)
+        dtypes = output_dtypes(leaves, treedef, params)
+
+        def leaf(i, kept, u, ok):
+            return kept.put(jnp.zeros(leaves[i].shape, jnp.float32), u, ok).astype(dtypes[i])
+
+        emit = Emit(leaf, update=True, dtypes=dtypes, eta=-1.0, lam=None, theta=[])
+        return take_step(opts, emit, updates, state, extra_args)
+
+    rule = optax.GradientTransformationExtraArgs(functools.partial(init, opts), update)
+    return _entering(rule, opts, None)
+
+
+def _entering(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
+    return entering(
+        tx,
+        opts.axis_name,
+        learning_rate,
+        wire=functools.partial(scape_bytes, opts),
+        final_level=opts.densities.last,
+        final_count=opts.densities.final_count,
+        mask_every=opts.mask_every,
+    )
+
+
+def _with_rates(
+    opts: ScapeOptions, learning_rate: Any, weight_decay: Any, weight_decay_mask: Any
+) -> Optimizer:
+    """theta <- theta - eta (u + lam theta) on top of the rule, in two forms that share everything else.
+
+    `update` returns a dense update tree, as optax wants it. `apply` writes the kept entries into the parameters and
+    decays the rest in the same pass, so no parameter-sized update ever exists.
+    """
+
+    decay_of = functools.partial(decay_of_leaves, weight_decay, weight_decay_mask)
+
+    def rates(params, state):
+        """(eta, lam of each leaf or None). The schedule counts the steps taken, so it waits on a skip."""
+        eta = learning_rate(state.count) if callable(learning_rate) else learning_rate
+        return eta, decay_of(params)
+
+    def update(updates, state, params=None, **extra_args):
+        leaves, treedef = jax.tree.flatten(updates)
+        dtypes = output_dtypes(leaves, treedef, params)
+        eta, lam = rates(params, state)
+        theta = leaves if lam is None else treedef.flatten_up_to(params)
+
+        def leaf(i, kept, u, ok):
+            decay = 0.0 if lam is None else lam[i] * theta[i].astype(jnp.float32)
+            change = kept.add(jnp.broadcast_to(jnp.asarray(decay, jnp.float32), leaves[i].shape), u)
+            # -0.0 is the one number that leaves every parameter bit-equal when added.
+            return jnp.where(ok, -eta * change, -0.0).astype(dtypes[i])
+
+        emit = Emit(leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
+        return take_step(opts, emit, updates, state, extra_args)
+
+    def apply(updates, state, params, **extra_args):
+        theta = jax.tree.structure(updates).flatten_up_to(params)
+        eta, lam = rates(params, state)
+
+        def leaf(i, kept, u, ok):
+            x = theta[i].astype(jnp.float32)
+            if kept.at is None:  # the same operations as in the dense optimizers, for the same bits
+                change = u.reshape(x.shape) + (0.0 if lam is None else lam[i] * x)
+                return jnp.where(ok, x - eta * change, x).astype(theta[i].dtype)
+            decayed = x if lam is None else jnp.where(ok, x - (eta * lam[i]) * x, x)
+            return kept.add(decayed, jnp.where(ok, -eta * u, -0.0)).astype(theta[i].dtype)
+
+        emit = Emit(leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
+        return take_step(opts, emit, updates, state, extra_args)
+
+    if opts.sharded:
+        optimizer = sharded_parameters.optimizer(opts, rates, decay_of)
+    else:
+        optimizer = Optimizer(functools.partial(init, opts), update)
+        optimizer.apply = apply
+    return _entering(optimizer, opts, learning_rate)
+
+
+def scape(
+    learning_rate: optax.ScalarOrSchedule,
+    density: float | None = None,
+    *,
+    b1: float = 0.9,
+    b2: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    weight_decay_mask: Any = None,
+    clip_norm: float | None = 1.0,
+    clip_order: ClipOrder = "before",
+    bias_correction: BiasCorrection = "both",
+    axis_name: AxisName = None,
+    block_size: int | Literal["leaf"] | None = None,
+    codec: Codec = "auto",
+    payload_dtype: Any = "float32",
+    dense: Callable[[str], bool] | None = None,
+    density_warmup_steps: int | None = None,
+    rule: Rule = "paper",
+    staleness_power: float | None = None,
+    skip_nonfinite: bool | Literal["kept"] = True,
+    skip_spike: float | None = None,
+    implementation: Implementation = None,
+    sharded: Any = False,
+    # Accepted, but without a use that another option does not serve better; see ScapeOptions.
+    selection: Literal["block", "leaf"] = "block",
+    mask_every: int | None = None,
+    finite_check: Literal["all", "kept"] = "all",
+    working_dtype: Any = None,
+) -> optax.GradientTransformationExtraArgs:
+    r"""SCAPE with learning rate and decoupled weight decay: AdamS that exchanges only `density` of the entries.
+
+    On the mask M, with e the residual (error feedback) and n the workers,
+
+    .. math::
+      \hat g = \mathrm{clip}\Big(\mathrm{mean}_n\,(g^n + e^n/(1-b_1))\Big), \quad
+      m_t = b_1 m_{t-1} + (1-b_1)\hat g, \quad v_t = b_2 m_{t-1}^2 + (1-b_2)\hat g^2, \quad
+      \theta \leftarrow \theta - \eta\,(m_t/(\sqrt{v_t}+\epsilon) + \lambda\theta)
+
+    and off it only the decay acts. Step 1 exchanges everything.
+
+    Communicated per worker and step (W workers, P parameters, ring algorithms): one all-reduce of d*P values of
+    `payload_dtype` plus the dense leaves and 8 bytes, and one all-gather of the masks' parts: P/8 bytes as a bitmap,
+    2*d*P as 16-bit indices. `scape_jax.wire_bytes` gives the exact counts.
+    State per worker: 4 bytes per parameter, 1 bit + 1/W bit for the masks, 1 byte more with staleness_power > 0.
+
+    Args:
+      learning_rate: number or optax schedule of the step count; the first update uses schedule(0).
+      density: fraction d of the entries exchanged, in (0, 1]; 0.1 by default. 1.0 is dense AdamS.
+      b1: decay of the first moment, in [0, 1).
+      b2: weight of the old moment in the rebuilt second one, in [0, 1).
+      eps: added to the denominator.
+      weight_decay: decoupled, applied to all entries in every step.
+      weight_decay_mask: as in optax.adamw, a tree or a function of the parameters.
+      clip_norm: largest global norm of the averaged gradient (with its residual), which is scaled down to it; None disables
+        clipping.
+      clip_order: "before" clips what enters both m and v; "paper" clips only what enters v, as the paper's listing
+        does, which makes the step larger whenever clipping acts.
+      bias_correction: "both", "none" or "momentum", see `adams_rule`.
+      axis_name: mesh axis (or axes) of the workers; None for one worker.
+      block_size: B, a multiple of 32, 4096 by default: max(1, round(d*B)) entries are kept in every row of B. Leaves smaller
+        than this are dense. "leaf" is the paper's selection, a top-k over each owner's share of a leaf.
+      codec: how masks travel: "bitmap", "index", or "auto" for the cheaper one.
+      payload_dtype: type of the exchanged values, float32 or bfloat16.
+      dense: returns True for the path of each leaf to be exchanged whole, as scalars, vectors, norm scales and biases are.
+      density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense.
+      rule: "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
+        `form_owners.py`); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
+        to them and updates come back, which sends what the all-reduce did, with filling if rows do not divide among the
+        workers. "replay" does so with AdamS, 4/W bytes less. Plain JAX only.
+      staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
+        better at small densities (docs/results.md).
+      skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. "kept" looks only at
+        what is exchanged, which costs no extra read of the gradients; elsewhere a non-finite entry counts as zero, as does
+        one beyond 2^40. False takes the step: what is sent reaches the parameters, the rest counts as zero, and the norm in
+        the stats is NaN.
+      skip_spike: skip a step if the mean loss exceeds its mean over about 20 steps taken by more than this many nats;
+        update() needs the `value` for that, as make_train_step gives it. None disables this.
+      implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
+        elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
+        both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them give axis_name.
+      sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32: float32 parameters and first moments lie with their
+        owners, 8/W bytes a parameter on each worker, and the step takes and returns a copy of the parameters in this type
+        (Algorithm 2). Use it through make_train_step; step.weights(params, opt_state) gives the parameters. Plain JAX only.
+
+    Returns:
+      An ordinary optax transformation. With an axis_name it takes each worker's own gradients: under `jax.set_mesh` those of
+      `scape_jax.value_and_grad`, inside shard_map or pmap the local ones. For optax.inject_hyperparams pass
+      static_args=scape_jax.STATIC_ARGS when you set a static number such as density.
+
+    Raises:
+      ValueError: a setting is outside its range. TypeError: a leaf is not floating-point. NotImplementedError: the named
+        implementation is not for these settings or this device.
+
+    Example:
+      >>> import jax.numpy as jnp, optax, scape_jax
+      >>> tx = scape_jax.scape(1e-3, density=0.1)
+      >>> params = {"w": jnp.ones((64, 128))}
+      >>> state = tx.init(params)
+      >>> updates, state = tx.update({"w": jnp.ones((64, 128))}, state, params)
+      >>> params = optax.apply_updates(params, updates)
+
+    References:
+      SCAPE, arXiv 2607.01678, Algorithm 1. AdamS, arXiv 2505.16363.
+    """
+    given = locals()  # ScapeOptions has the options under the same names
+    opts = ScapeOptions(**{field.name: given[field.name] for field in dataclasses.fields(ScapeOptions)})
+    check_rates(learning_rate, weight_decay)
+    return _with_rates(opts, learning_rate, weight_decay, weight_decay_mask)

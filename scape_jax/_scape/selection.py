@@ -1,0 +1,90 @@
+"""The mask of the next step, M_t: each worker selects the largest |mt^n| in the rows that it owns, by its own values."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from pallas_kernels.bits import pack
+from pallas_kernels.compact import is_computed
+from pallas_kernels.select import select
+from scape_jax._core import collectives
+from scape_jax._core.kept import split_rows
+from scape_jax._core.layout import LeafLayout, grouped
+from scape_jax._scape.types import Leaf, Step
+
+
+def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """int32 (owned rows,): the rows of a worker, and how many entries are kept in each; none behind the last one.
+
+    keeps: int32 (2,), k of a full row and of the last.
+    """
+    row = worker * layout.owned_rows + jnp.arange(layout.owned_rows, dtype=jnp.int32)
+    last = layout.rows - 1
+    return row, jnp.where(row < last, keeps[0], jnp.where(row == last, keeps[1], 0))
+
+
+def owned_part(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 1) -> jax.Array:
+    """(owned rows * B / unit,): the part of `worker` of a leaf, or of words of `unit` entries each; filled up with zeros."""
+    x, size = x.reshape(-1), layout.owned_entries // unit
+    total = size * layout.num_workers
+    x = jnp.pad(x, (0, total - x.shape[0])) if x.shape[0] < total else x
+    return lax.dynamic_slice(x, (worker * size,), (size,))
+
+
+def next_masks(
+    step: Step, select_rows: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
+) -> list[jax.Array | None]:
+    """For each leaf the owned rows of the next mask, packed (1, words); between refreshes the old ones.
+
+    select_rows: see `Form.select`.
+    """
+    if not step.sparse:
+        return [None for _ in step.leaves]
+    worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
+    keeps = jnp.array([[leaf.layout.kept(d)[:2] for d in levels] for leaf in step.sparse], jnp.int32)
+    keeps = keeps[:, step.densities.index_after(step.count + 1)]
+
+    def selected() -> list[jax.Array]:
+        return select_rows(step, keeps, worker)
+
+    if step.opts.mask_every > 1:
+        old = [leaf.next_mask for leaf in step.sparse]
+        rows = iter(lax.cond(step.count % step.opts.mask_every == 0, selected, lambda: old))
+    else:
+        rows = iter(selected())
+    return [next(rows) if leaf.layout.sparse else None for leaf in step.leaves]
+
+
+def select_by(
+    score: Callable[[Step, Leaf, jax.Array], jax.Array],
+) -> Callable[[Step, jax.Array, jax.Array], list[jax.Array]]:
+    """`Form.select` in plain JAX.
+
+    score: (step, leaf, worker) -> of any sign, flat, for the rows that the worker owns. The largest in magnitude are kept.
+    """
+
+    def select_rows(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+        layouts = [leaf.layout for leaf in step.sparse]
+        rows: list[jax.Array] = []
+        turn = jnp.ones((), bool)
+        for group in grouped(layouts, [layout.owned_entries for layout in layouts]):
+            # One group after the other, so that each uses the memory that the last one has freed.
+            first = jnp.where(turn, worker, -1)
+            parts = [candidates(step, step.sparse[i], keeps[i], first) for i in group]
+            scores, k, valid = (jnp.concatenate(x) for x in zip(*parts, strict=True))
+            words = pack(select(scores, k, valid)).reshape(scores.shape[0], -1)
+            rows += [x.reshape(1, -1) for x in split_rows(words, [layouts[i].owned_rows for i in group])]
+            turn = is_computed(words)
+        return rows
+
+    def candidates(step: Step, leaf: Leaf, keeps: jax.Array, worker: jax.Array) -> tuple[Any, Any, Any]:
+        """(scores of the owned rows, (rows, B); how many to keep in each; which entries exist)."""
+        lay = leaf.layout
+        row, k = owned_rows(lay, keeps, worker)
+        valid = row[:, None] * lay.row + jnp.arange(lay.row, dtype=jnp.int32)[None, :] < lay.size
+        return score(step, leaf, worker).reshape(lay.owned_rows, lay.row), k, valid
+
+    return select_rows

@@ -1,0 +1,107 @@
+"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of four forms.
+
+Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. The forms are plain JAX (`form_xla.py`), GPU kernels
+(`form_gpu.py`), CPU kernels (`form_cpu.py`) and updates by the owners of the entries (`form_owners.py`). What they share is
+here: the order of things.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from scape_jax._core.exchange import Control, StepStats, control_of
+from scape_jax._core.worker_types import own_on_workers
+from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
+from scape_jax._scape.form_gpu import KERNELS, takes_kernels
+from scape_jax._scape.form_owners import owners_update
+from scape_jax._scape.form_xla import PLAIN
+from scape_jax._scape.masks import current_masks, masks_at_level
+from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.selection import next_masks
+from scape_jax._scape.state import init
+from scape_jax._scape.types import Emit, Form, Leaf, Step, Updated
+
+
+def take_step(
+    opts: ScapeOptions, emit: Emit, updates: Any, state: Any, extra_args: Mapping[str, Any], scale: Any = None
+) -> tuple[Any, Any]:
+    """One step on this worker's gradients: (a tree of what `emit` asks for, the new state).
+
+    Args:
+      opts, emit: the settings, and the results wanted.
+      updates, state: as given to update().
+      extra_args: of update(), all optional. `value`: this worker's loss, averaged in the same all-reduce (stats.loss).
+        `nonfinite`: float32 () 1 or 0, in place of a check of the gradients. `level`: asserts the density level of this
+        step, which spares the choice at run time. `parts`, `after`: see `Step`.
+      scale: s after the step, if parameters are sharded; see `sharded.py`.
+    """
+    nonfinite, value, parts = (extra_args.get(name) for name in ("nonfinite", "value", "parts"))
+    opts.check(updates, state, functools.partial(init, opts), parts)
+    layouts, treedef = opts.layouts(updates)
+    grads = jax.tree.leaves(updates)
+    form = owners_update(scale) if opts.owners_update else KERNELS if takes_kernels(opts) else PLAIN
+    if form is PLAIN and takes_cpu_kernels(opts, emit, layouts, grads):
+        form = CPU_KERNELS
+    if form in (
+        KERNELS,
+        CPU_KERNELS,
+    ):  # which take bfloat16, too, and check the gradients while they read them
+        control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
+    else:
+        grads = [g.astype(jnp.float32) for g in grads]
+        control = control_of(grads, nonfinite, value, opts.checks_all)
+
+    buffers = {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
+    columns = {}
+    for name, tree in buffers.items():
+        if name in state.per_worker:
+            # Also if init ran in the same shard_map, which types the zeros that it made as equal on all workers.
+            tree = jax.tree.map(lambda x: own_on_workers(x, opts.axis_name), tree)
+        columns[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
+    leaves = [
+        Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
+        for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
+    ]
+    step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
+    emitted, leaves, stats, ok = _run(form, step, extra_args.get("level"))
+
+    new = {
+        name: None if tree is None else treedef.unflatten([getattr(leaf, name) for leaf in leaves])
+        for name, tree in buffers.items()
+    }
+    if scale is not None:
+        new["scale"] = jnp.where(ok, scale, state.scale)
+    count = jnp.where(ok, optax.safe_increment(state.count), state.count)
+    return treedef.unflatten(emitted), state._replace(count=count, stats=stats, **new)
+
+
+def _run(
+    form: Form, step: Step, level: int | None
+) -> tuple[list[jax.Array], list[Leaf], StepStats, jax.Array]:
+    """(the result for each leaf, the leaves with new buffers, statistics, whether the step was taken)."""
+    # Neither depends on the exchange, and the first not even on a gradient: XLA can gather the masks while forward and
+    # backward run, and select the next ones during the all-reduce.
+    masks = current_masks(step, form.gather)
+    selected = next_masks(step, form.select)
+
+    def at_level(index: int) -> Updated:
+        return form.update(step, index, masks_at_level(step, index, masks, form.gather), selected)
+
+    if level is None and step.densities.last > 0:
+        branches = [functools.partial(at_level, i) for i in range(step.densities.last + 1)]
+        emitted, buffers, stats, ok = lax.switch(step.densities.index_after(step.count), branches)
+    else:
+        emitted, buffers, stats, ok = at_level(step.densities.last if level is None else level)
+    leaves = [
+        dataclasses.replace(
+            leaf, **new, next_mask=None if rows is None else jnp.where(ok, rows, leaf.next_mask)
+        )
+        for leaf, new, rows in zip(step.leaves, buffers, selected, strict=True)
+    ]
+    return emitted, leaves, stats, ok

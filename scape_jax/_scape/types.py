@@ -1,0 +1,104 @@
+"""Types shared by the parts of a SCAPE step."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels.workers.replica import Parts
+from scape_jax._core.density import DensityLevels
+from scape_jax._core.exchange import Control, StepStats
+from scape_jax._core.kept import Kept
+from scape_jax._core.layout import LeafLayout
+from scape_jax._scape.options import ScapeOptions
+
+
+@dataclasses.dataclass(frozen=True)
+class Leaf:
+    """One leaf inside a step: its gradient, and this worker's part of the state's fields of the same names.
+
+    Arrays keep the shapes of the state, so that XLA writes into the donated buffers in place.
+    """
+
+    layout: LeafLayout
+    g: jax.Array  # (*shape), this worker's gradient; float32, with kernels perhaps bfloat16
+    h: jax.Array
+    mask: Any  # M_{t-2}, packed: where h holds m
+    next_mask: Any  # the rows of M_{t-1} that this worker selected
+    age: Any = None
+    moment: Any = None
+    master: Any = None
+    second: Any = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Emit:
+    """Result wanted for each leaf: theta - eta (u + lam theta), or the change alone.
+
+    `leaf` makes it in plain JAX; kernels make the same from the other fields.
+    """
+
+    # (leaf number, mask, u on the kept entries, ok) -> the result
+    leaf: Callable[[int, Kept, jax.Array, jax.Array], jax.Array]
+    update: bool  # the change alone
+    dtypes: list[Any]  # of the results
+    eta: Any
+    lam: list[Any] | None  # weight decay of each leaf; None if there is none
+    theta: list[jax.Array]  # may be missing for an update without decay
+
+
+@dataclasses.dataclass(frozen=True)
+class Step:
+    """Settings and inputs of one step, for all its parts."""
+
+    opts: ScapeOptions
+    leaves: list[Leaf]  # in tree order
+    count: jax.Array  # int32 (), steps taken before
+    emit: Emit
+    # With kernels `nonfinite` may be None: they check the gradients while they read them.
+    control: Control
+    stats: StepStats  # of the last step
+    parts: Parts | None  # the devices of this worker, if it spans several
+    # A number computed from the micro-batches. Without it XLA may wait for the masks before these begin.
+    after: jax.Array | None
+
+    @functools.cached_property
+    def sparse(self) -> list[Leaf]:
+        return [leaf for leaf in self.leaves if leaf.layout.sparse]
+
+    @functools.cached_property
+    def densities(self) -> DensityLevels:
+        return self.opts.densities
+
+    @property
+    def number(self) -> jax.Array:
+        """float32 (): t, from 1."""
+        return (self.count + 1).astype(jnp.float32)
+
+    @property
+    def copies(self) -> tuple[int, ...] | None:
+        """On how many devices of this worker each leaf lies."""
+        return None if self.parts is None else self.parts.copies
+
+
+class Updated(NamedTuple):
+    """Results of exchange and update."""
+
+    emitted: list[jax.Array]  # the result for each leaf
+    buffers: list[dict[str, Any]]  # new fields of each `Leaf`, by name
+    stats: StepStats
+    ok: jax.Array  # bool (), whether the step is taken; if not, everything else is as it was
+
+
+class Form(NamedTuple):
+    """The parts in which the forms of a step differ."""
+
+    # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
+    gather: Callable[[Step, str], list[Kept]]
+    # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf.
+    select: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
+    # (step, density level, M_{t-1} at that level, selected rows of M_t) -> exchange and update.
+    update: Callable[[Step, int, list[Kept], list[Any]], Updated]

@@ -1,0 +1,76 @@
+"""What a worker sends in a step of SCAPE, in closed form."""
+
+import dataclasses
+from typing import Any
+
+import jax.numpy as jnp
+
+from scape_jax._core.wire import (
+    CONTROL_BYTES,
+    WireBytes,
+    bytes_of,
+    ring_all_gather_bytes,
+    ring_all_reduce_bytes,
+    ring_reduce_scatter_bytes,
+    step_bytes,
+)
+from scape_jax._scape.masks import own_mask_bytes, resolved_codec
+from scape_jax._scape.options import ScapeOptions
+
+
+@bytes_of("scape")
+def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+    names = {field.name for field in dataclasses.fields(ScapeOptions)}
+    opts = ScapeOptions(**{name: x for name, x in options.items() if name in names})
+    return scape_bytes(opts, params, num_workers=num_workers, step=step)
+
+
+def scape_bytes(opts: ScapeOptions, params: Any, *, num_workers: int, step: int | None = None) -> WireBytes:
+    """See `wire_bytes`."""
+    layouts, _ = opts.layouts(params, num_workers)
+    densities = opts.densities
+    index = densities.last if step is None else densities.index_after(step - 1)
+    density, sparse = densities.levels[index], [lay for lay in layouts if lay.sparse]
+    dense = sum(lay.size for lay in layouts if not lay.sparse)
+    kept = sum(lay.size if index == 0 else lay.kept(density)[2] for lay in sparse)
+    masks = 0
+    # Between refreshes the old mask is used again.
+    if sparse and (step is None or (step - 2) % opts.mask_every == 0):
+        codec = resolved_codec(opts, layouts)
+        # The final codec's gather stands outside the choice of level, so that it can overlap with the backward pass; a
+        # warm-up level whose mask it cannot hold adds a bitmap.
+        masks = own_mask_bytes(layouts, codec, opts.density)
+        if codec == "index" and 0 < index < densities.last:
+            masks += own_mask_bytes(layouts, "bitmap", 1.0)
+    width = jnp.dtype(opts.payload_dtype).itemsize
+    if not opts.owners_update:
+        reduced = (kept + dense) * width + CONTROL_BYTES
+        values = ring_all_reduce_bytes(kept * width, num_workers)
+        return step_bytes(
+            params,
+            num_workers,
+            kept + dense,
+            all_reduce_operand=reduced,
+            all_gather_operand=masks,
+            values_bytes=values,
+            mask_bytes=ring_all_gather_bytes(masks, num_workers),
+            dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
+        )
+    # Sums of the kept entries go to their owners, new values or updates come back. Every owner gets as many places, some of
+    # them filling.
+    places = sum(lay.owned_rows * lay.kept(density)[0] for lay in sparse)
+    sums = num_workers * places * width
+    values = places * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
+    reduced = dense * width + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
+    return step_bytes(
+        params,
+        num_workers,
+        kept + dense,
+        all_reduce_operand=reduced,
+        all_gather_operand=masks + values,
+        values_bytes=ring_reduce_scatter_bytes(sums, num_workers)
+        + ring_all_gather_bytes(values, num_workers),
+        mask_bytes=ring_all_gather_bytes(masks, num_workers),
+        dense_bytes=ring_all_reduce_bytes(reduced, num_workers),
+        reduce_scatter_operand=sums,
+    )

@@ -1,0 +1,334 @@
+"""The whole training step under shard_map, so that a user never writes a PartitionSpec.
+
+Gradients stay local to each worker; the optimizer owns the exchange.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
+
+from pallas_kernels.workers.host_memory import has_host_memory
+from pallas_kernels.workers.model import Rest, divided, replaced
+from pallas_kernels.workers.shared_mesh import Workers, as_workers, check_unshared, devices_of
+from pallas_kernels.workers.start import placed, unshared
+from pallas_kernels.workers.state import numbers_of
+from pallas_kernels.workers.trees import difference
+from scape_jax._core.checks import check_whole_number
+from scape_jax._core.wire import WireBytes
+from scape_jax._core.worker_types import AxisName, axes_of
+from scape_jax._entry import slips
+from scape_jax._entry.preflight import check_equal_on_workers
+from scape_jax._step import bytes_sent
+from scape_jax._step.layout import StepLayout
+from scape_jax._step.program import step_program
+from scape_jax._step.programs import Programs
+from scape_jax._step.worker_step import check_batch
+
+
+class TrainStep:
+    """One training step on all workers; made by `make_train_step`.
+
+    Where its methods take `params` they take the whole model, as `make_train_step` describes it.
+
+    Attributes:
+      workers: the mesh of the workers.
+      mesh: that of their devices, on which all arrays lie; the same unless workers share devices.
+    """
+
+    def __init__(
+        self,
+        loss_fn: Callable[[Any, Any], Any],
+        tx: Any,
+        mesh: Workers | int,
+        axis_name: AxisName,
+        accumulate: int,
+        with_telemetry: bool,
+        offload: bool | Literal["auto"],
+        param_specs: Any,
+        wrt: Any = None,
+        has_aux: bool = False,
+    ):
+        names, mesh = axes_of(axis_name), as_workers(mesh, axis_name)
+        missing = [n for n in names if n not in mesh.axis_names]
+        if missing or not names:
+            raise ValueError(
+                f"axis_name must name the workers' axis of the mesh, got {(*missing, axis_name)[0]!r}; the "
+                f"mesh has {tuple(mesh.axis_names)}. Use one of these; one worker is an axis of size 1."
+            )
+        check_whole_number("accumulate", accumulate, 1, "1 is no accumulation.")
+        check_unshared(mesh, "param_specs", param_specs is not None)
+        check_unshared(mesh, "a second axis of the mesh", len(mesh.axis_names) > 1)
+        self.workers, self.mesh, self.axis_name = mesh, devices_of(mesh), axis_name
+        self.num_workers = int(np.prod([mesh.shape[n] for n in names]))
+        self._param_specs = param_specs
+        self.accumulate = accumulate
+        self.tx = tx
+        self._loss_fn, self._wrt, self._has_aux = loss_fn, wrt, has_aux
+        self._with_telemetry = with_telemetry
+        self._offload = has_host_memory(mesh, offload)
+        self._sharded = getattr(tx, "sharded", None)
+        self._begin(None)
+
+    def _begin(self, layout: StepLayout | None) -> None:
+        """Starts with another model, or with none yet."""
+        self._layout = layout
+        self.__dict__.pop("_programs", None)
+        self._returned: list[int] = []  # ids of the arrays that the last step gave back
+        self._wire: dict[int | None, WireBytes] = {}
+
+    @functools.cached_property
+    def _programs(self) -> Programs:
+        return Programs(self._known("the step").tx, self._program)
+
+    # Public methods ------------------------------------------------------------------------------------------------
+
+    def init(self, params: Any) -> Any:
+        """Checks the parameters and makes the optimizer state, with each worker's buffers on its own devices.
+
+        Args:
+          params: the model, equal on all workers; what is trained of it are floating-point arrays.
+
+        Returns:
+          The optimizer state; per-worker buffers have a leading axis W.
+
+        Raises:
+          TypeError: a leaf is not floating-point. ValueError: workers hold different parameters, or `tx` exchanges nothing.
+        """
+        params, rest = divided(params, self._wrt)
+        layout = self._layout_of(params)
+        if layout is not self._layout:
+            self._begin(layout)
+        specs = layout.state.specs
+        slips.check_gathered(params, layout.param_specs)
+        if self._sharded is None:
+            slips.check_resolution(params, getattr(layout.tx, "learning_rate", None))
+        params = layout.place(params)
+        check_equal_on_workers(params, self.mesh, self.axis_name, layout.param_specs)
+        if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
+            check_equal_on_workers(numbers_of(self._placed(rest)), self.mesh, self.axis_name)
+        state = jax.jit(layout.mapped(self.tx.init, (layout.param_specs,), specs))(params)
+        return jax.device_put(state, layout.state_shardings()) if self._offload else state
+
+    def abstract_state(self, params: Any) -> Any:
+        """ShapeDtypeStructs of what `init` returns, with their shardings, for a checkpoint's restore; nothing is allocated.
+
+        Args:
+          params: arrays or ShapeDtypeStructs.
+        """
+        layout = self._layout_of(divided(params, self._wrt)[0])
+
+        def shard(leaf: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
+
+        return jax.tree.map(shard, layout.state.like, layout.state_shardings())
+
+    def abstract_params(self, params: Any) -> Any:
+        """ShapeDtypeStructs of the model as the step takes it, with their shardings; nothing is allocated."""
+        params, rest = divided(params, self._wrt)
+        layout = self._layout_of(params)
+
+        def lying(x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(self.mesh, spec))
+
+        rest = jax.tree.map(lambda x: lying(x, PartitionSpec()), rest)
+        return rest.join(jax.tree.map(lying, layout.params_like, layout.param_specs))
+
+    def place(self, params: Any) -> Any:
+        """The model as the step takes it: arrays on all workers, if sharded in the type of the working copy.
+
+        Returns them unchanged if they are that already.
+        """
+        trained, rest = divided(params, self._wrt)
+        return self._placed(rest).write(params, self._layout_of(trained).place_copy(trained))
+
+    def weights(self, params: Any, opt_state: Any) -> Any:
+        """The exact model, to evaluate or store: `params` itself, or if sharded with what the owners hold, in float32.
+
+        The latter communicates 4 bytes a parameter.
+        """
+        if self._sharded is None:
+            return params
+        params, rest = divided(params, self._wrt)
+        layout = self._checked(params, opt_state)
+        return rest.join(layout.gather(params, opt_state))
+
+    def __call__(self, params: Any, opt_state: Any, batch: Any) -> tuple[Any, Any, dict[str, jax.Array]]:
+        """One step. The trained parameters and `opt_state` are donated: use the returned ones.
+
+        An nnx.Module is changed in place and returned, so that everything that holds it, or a view of it, goes on with it.
+
+        Args:
+          params: the model, at first as given to `init`.
+          opt_state: as returned by `init` or the previous step.
+          batch: a tree of arrays with a leading global batch axis, divisible by W * accumulate; worker n takes the n-th
+            contiguous part, in `accumulate` micro-batches.
+
+        Returns:
+          (params, opt_state, metrics); metrics are scalars on the devices: loss (mean over all targets), grad_norm,
+          clip_factor, skipped, with has_aux=True the auxiliary values, and with telemetry=True those of `telemetry` and
+          wire_bytes, a Python int.
+
+        Raises:
+          ValueError: the batch does not divide, or parameters or state do not belong to this step. Raised before anything is
+            compiled.
+        """
+        trained, opt_state, rest, batch = self._ready(params, opt_state, batch)
+        if list(map(id, jax.tree.leaves((trained, opt_state)))) != self._returned:
+            trained, opt_state = unshared((trained, opt_state), (rest, batch))
+        trained, opt_state, changes, metrics = self._programs.run(trained, opt_state, rest, batch)
+        self._returned = list(map(id, jax.tree.leaves((trained, opt_state))))
+        if self._with_telemetry:
+            metrics["wire_bytes"] = self.wire_bytes(self._programs.steps_taken).total_bytes
+        return replaced(rest, changes).write(params, trained), opt_state, metrics
+
+    def compile_ahead(
+        self,
+        params: Any,
+        opt_state: Any,
+        batch: Any,
+        *,
+        steps: int | None = None,
+        on_wait: Callable[[], Any] | None = None,
+    ) -> bool:
+        """Compiles the program for the steps after the density warm-up in the background; call it before the first step.
+
+        A sparse method has two programs: one that chooses among the densities of the warm-up, and a faster one for the
+        final density, which is otherwise compiled in the middle of the run. The thread also traces loss_fn.
+
+        Args:
+          params, opt_state, batch: of the next step; only their types and shardings are used.
+          steps: how many steps will be taken; if they do not get past the warm-up, nothing is compiled.
+          on_wait: called without arguments if a step has to wait for the second program.
+
+        Returns:
+          Whether a program is being compiled: not if there is only one, or the warm-up is over already.
+
+        Raises:
+          The errors of a step. What goes wrong in the background is raised by the step that needs the program.
+        """
+        arguments = self._ready(params, opt_state, batch)
+        return self._programs.compile_ahead(arguments, steps, on_wait)
+
+    def lower(
+        self,
+        params: Any,
+        opt_state: Any,
+        batch: Any,
+        *,
+        final: bool = False,
+        platforms: tuple[str, ...] | None = None,
+    ) -> jax.stages.Lowered:
+        """The step's program before XLA compiles it, to be examined or compiled elsewhere; nothing is run.
+
+        Args:
+          params, opt_state, batch: of a step, or their ShapeDtypeStructs with shardings.
+          final: take the program of the final density, without the choice among those of the warm-up.
+          platforms: platforms to compile for, such as ("cuda",); None for that of the mesh.
+
+        Raises:
+          ValueError: the batch does not divide.
+
+        Example:
+          >>> import jax, jax.numpy as jnp, scape_jax
+          >>> mesh = jax.make_mesh((1,), ("data",))
+          >>> loss_fn = lambda params, batch: jnp.mean((batch @ params["w"]) ** 2)
+          >>> step = scape_jax.make_train_step(loss_fn, scape_jax.adams(1e-3, axis_name="data"), mesh)
+          >>> params = {"w": jnp.ones((4, 2))}
+          >>> lowered = step.lower(params, step.init(params), jnp.ones((8, 4)))
+          >>> lowered.compile().memory_analysis().argument_size_in_bytes > 0
+          True
+        """
+        check_batch(batch, self.num_workers, self.accumulate)
+        params, rest = divided(params, self._wrt)
+        layout = self._checked(params, opt_state)
+        level = getattr(layout.tx, "final_level", 0) if final else 0
+        traced = self._program(level or None).trace(params, opt_state, rest, batch)
+        return traced.lower(lowering_platforms=platforms)
+
+    def telemetry(self, opt_state: Any) -> dict[str, jax.Array]:
+        """Figures about masks and residuals, see `scape_jax.telemetry`; {} for dense methods."""
+        layout = self._known("telemetry")
+        layout.state.check(opt_state)
+        return layout.figures(opt_state)
+
+    def wire_bytes(self, step: int | None = None) -> WireBytes:
+        """Bytes that one worker, with all its devices, sends in step number `step` (from 1; None for one after the warm-up).
+
+        Needs `init`, `abstract_state` or one step before. Uses the closed forms of the optimizers in `tx`; if one has none,
+        it counts from the update's jaxpr.
+        """
+        layout = self._known("wire_bytes")
+        tx = layout.tx
+        if not hasattr(tx, "wire"):
+            return bytes_sent.counted(layout, self.num_workers)
+        # Past the warm-up the steps repeat with the period of the mask.
+        first = tx.final_count + 1
+        if step is not None and step > first:
+            step = first + (step - first) % tx.mask_every
+        if step not in self._wire:
+            self._wire[step] = bytes_sent.from_closed_form(tx, layout, self.num_workers, step)
+        return self._wire[step]
+
+    def collective_bytes(self, level: int | None = None) -> dict[str, int]:
+        """Operand bytes of the collectives in the update's jaxpr on one device, see `collective_operand_bytes`.
+
+        Those among the devices of a worker, 8 bytes, are left out.
+        """
+        return bytes_sent.operand_bytes(self._known("collective_bytes"), level)
+
+    # Private methods -----------------------------------------------------------------------------------------------
+
+    def _layout_of(self, params: Any) -> StepLayout:
+        """The layout of this model. That of the first model is kept; the step stays with it until `init` gets another."""
+        if self._layout is not None and self._layout.is_of(params):
+            return self._layout
+        layout = StepLayout(params, self.tx, self.workers, self.axis_name, self._param_specs, self._offload)
+        self._layout = self._layout or layout
+        return layout
+
+    def _known(self, user: str) -> StepLayout:
+        """The layout of the step's model; ValueError if there is none yet."""
+        if self._layout is None:
+            raise ValueError(f"{user} needs the parameters' shapes: call init(params) first.")
+        return self._layout
+
+    def _checked(self, params: Any, opt_state: Any) -> StepLayout:
+        """The layout of the step's model; ValueError if parameters or state do not belong to it."""
+        layout = self._layout or self._layout_of(params)
+        if not layout.is_of(params):
+            raise ValueError(
+                "params must be of the model that this step began with, got those of another: "
+                f"{difference(params, layout.params_like)}. Make a step for each model."
+            )
+        layout.state.check(opt_state)
+        return layout
+
+    def _ready(self, params: Any, opt_state: Any, batch: Any) -> tuple[Any, Any, Rest, Any]:
+        """The arguments of a program, checked and in place: trained parameters, state, rest of the model, batch."""
+        check_batch(batch, self.num_workers, self.accumulate)
+        # A loss function may check a batch whose values are on the host, since compiled code cannot raise an error.
+        check_on_host = getattr(self._loss_fn, "batch_on_host", None)
+        if check_on_host is not None:
+            batch = check_on_host(batch)
+        params, rest = divided(params, self._wrt)
+        layout = self._checked(params, opt_state)
+        return layout.place_copy(params), opt_state, self._placed(rest), batch
+
+    def _placed(self, rest: Rest) -> Rest:
+        whole = NamedSharding(self.mesh, PartitionSpec())
+        return jax.tree.map(lambda x: placed(x, whole), rest)
+
+    def _program(self, level: int | None) -> Any:
+        """The jitted step, which compiles at its first call."""
+        return step_program(
+            self._loss_fn,
+            self._known("the step"),
+            level=level,
+            accumulate=self.accumulate,
+            has_aux=self._has_aux,
+            with_telemetry=self._with_telemetry,
+        )

@@ -1,0 +1,212 @@
+"""One worker in a step: gradients of its own part of the batch, then the optimizer, which exchanges them."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+
+from pallas_kernels.workers.finite import any_nonfinite
+from pallas_kernels.workers.gradients import evaluate
+from pallas_kernels.workers.model import WHOLE, Changes
+from pallas_kernels.workers.replica import Parts
+from pallas_kernels.workers.state import agreed, own_keys
+from pallas_kernels.workers.weights import share_of
+from scape_jax._core import collectives
+from scape_jax._core.chain import applied, step_was_taken
+from scape_jax._core.exchange import communicating_states
+from scape_jax._core.layout import path_name
+from scape_jax._core.worker_types import AxisName, axes_of
+
+
+def check_batch(batch: Any, num_workers: int, accumulate: int) -> None:
+    """Raises ValueError if the leading axes do not divide over workers and micro-batches, or differ."""
+    parts = num_workers * accumulate
+    rows: dict[str, int] = {}
+    for path, leaf in jax.tree_util.tree_flatten_with_path(batch)[0]:
+        name = path_name(path)
+        if not np.ndim(leaf):
+            raise ValueError(
+                f"each leaf of a batch must be an array with a row for each example, got a single value in {name!r}. Use "
+                "numpy.asarray on lists, and leave out what does not belong to the examples."
+            )
+        size = np.shape(leaf)[0]
+        if size == 0 or size % parts:
+            raise ValueError(
+                f"the batch must be divisible by workers * accumulate = {num_workers} * {accumulate} = {parts}, got "
+                f"{size} rows in {name!r}. Use a multiple of {parts}."
+            )
+        rows[name] = size
+    if len(set(rows.values())) > 1:
+        raise ValueError(f"all leaves of a batch must have equally many rows, got {rows}. Cut or pad them.")
+
+
+def loss_and_grads(
+    loss_fn: Callable[[Any, Any], jax.Array],
+    params: Any,
+    batch: Any,
+    accumulate: int,
+    axis_name: AxisName = None,
+) -> tuple[jax.Array, Any]:
+    """Mean loss and mean gradient over the micro-batches; clipping comes later, once, on the average.
+
+    Micro-batches count equally unless `loss_fn` has an attribute `batch_weight`: a function batch -> float32 () or None,
+    which returns the sum of the weights that the loss is divided by. The mean is then over all targets, however they are
+    split, and a part of weight 0 adds nothing.
+
+    Args:
+      loss_fn: (params, batch) -> scalar, the mean over the batch it is given.
+      params: a tree of arrays.
+      batch: a tree of arrays whose leading axis `accumulate` divides.
+      accumulate: micro-batches, one after the other; the memory of one is needed.
+      axis_name: the workers' mesh axis or axes. Loss and gradients are then multiplied by the weight of this worker's batch
+        over the mean one, so that the mean over the workers, which an optimizer takes, is that over all targets.
+        Communicates 4 bytes, before the gradients are computed, and nothing where batches have no weight.
+
+    Returns:
+      (loss, gradients), float32 where there is more than one micro-batch.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> loss_fn = lambda params, batch: jnp.mean(params * batch)
+      >>> loss, grad = scape_jax.loss_and_grads(loss_fn, jnp.float32(2.0), jnp.arange(4.0), 2)
+      >>> float(loss), float(grad)
+      (3.0, 1.5)
+
+      Three targets, one of them in the second micro-batch:
+
+      >>> def masked(params, batch):
+      ...     return jnp.sum(batch["mask"] * params * batch["x"]) / jnp.sum(batch["mask"])
+      >>> masked.batch_weight = lambda batch: jnp.sum(batch["mask"])
+      >>> batch = {"x": jnp.arange(4.0), "mask": jnp.array([1.0, 1.0, 1.0, 0.0])}
+      >>> loss, grad = scape_jax.loss_and_grads(masked, jnp.float32(2.0), batch, 2)
+      >>> float(loss), float(grad)
+      (2.0, 1.0)
+    """
+    share = _shares(loss_fn, batch, axis_name)
+    found = evaluate(loss_fn, params, WHOLE, batch, accumulate=accumulate, share=share)
+    return found.loss, found.grads
+
+
+def _shares(
+    loss_fn: Callable[..., Any], batch: Any, axis_name: AxisName
+) -> Callable[[Any], jax.Array] | None:
+    """A function from a part of this worker's batch to its weight over the mean weight of a worker's batch.
+
+    None if batches have no weights.
+    """
+    weight_of = getattr(loss_fn, "batch_weight", None)
+    return shares(weight_of, mean_weight(weight_of, batch, axis_name))
+
+
+def mean_weight(weight_of: Any, batch: Any, axis_name: AxisName) -> jax.Array | None:
+    """The mean weight of a worker's batch by `weight_of`, a `batch_weight` or None; None if batches have no weights."""
+    if weight_of is None or (weight := weight_of(batch)) is None:
+        return None
+    return collectives.all_sum(jnp.asarray(weight, jnp.float32), axis_name) / collectives.axis_size(axis_name)
+
+
+def shares(weight_of: Any, mean: jax.Array | None) -> Callable[[Any], jax.Array] | None:
+    """`_shares` from that mean."""
+    if mean is None:
+        return None
+    return jax.tree_util.Partial(lambda mean, part: share_of(weight_of(part), mean), mean)
+
+
+def optimizer_step(
+    tx: optax.GradientTransformation,
+    params: Any,
+    opt_state: Any,
+    grads: Any,
+    loss: jax.Array,
+    *,
+    level: int | None,
+    parts: Parts | None = None,
+    accumulate: int = 1,
+) -> tuple[Any, Any, dict[str, jax.Array]]:
+    """(params, opt_state, metrics) after a step on this worker's gradients and loss.
+
+    Args:
+      level: density level of this step; None lets the program choose it by the step count.
+      parts: the devices of this worker, if it spans several; all arrays are then parts.
+      accumulate: number of micro-batches that the gradients come from.
+    """
+    options = {"value": loss, "level": level, "parts": parts, "after": loss if accumulate > 1 else None}
+    extra: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    if getattr(tx, "apply", None) is not None:
+        new_params, new_state = tx.apply(grads, opt_state, params, **extra)
+    else:
+        # Checked before the chain, whose parts before the exchange may hide that a gradient is not finite.
+        extra |= {"nonfinite": any_nonfinite(jax.tree.leaves(grads))}
+        update = optax.with_extra_args_support(tx).update
+        updates, new_state = update(grads, opt_state, params, **extra)
+        new_params, new_state = applied(params, updates, opt_state, new_state)
+    stats = communicating_states(new_state)[0].stats._asdict()
+    return new_params, new_state, {name: value for name, value in stats.items() if value is not None}
+
+
+def worker_step(
+    loss_fn: Callable[[Any, Any], Any],
+    tx: optax.GradientTransformation,
+    update: Callable[..., tuple[Any, Any, dict[str, jax.Array]]],
+    axis_name: AxisName,
+    waits: Any,
+    params: Any,
+    opt_state: Any,
+    rest: Any,
+    batch: Any,
+    *,
+    accumulate: int,
+    has_aux: bool,
+    frozen: Sequence[bool],
+) -> tuple[Any, Any, Changes, dict[str, jax.Array]]:
+    """(params, opt_state, changes of the rest, metrics) after one step of one worker on its part of the batch.
+
+    Args:
+      update: an `optimizer_step`.
+      waits: a tree like opt_state, True for arrays that lie in host memory.
+      params, rest: the model, as `divided` takes it apart.
+      frozen: for each parameter whether `tx` makes no use of its gradient.
+    """
+    sharded = getattr(tx, "sharded", None)
+    weights = params if sharded is None else sharded.weights(params, opt_state)
+    workers = axes_of(axis_name)
+    found = evaluate(
+        loss_fn,
+        weights,
+        own_keys(rest, lax.axis_index(workers)),
+        batch,
+        accumulate=accumulate,
+        has_aux=has_aux,
+        share=_shares(loss_fn, batch, axis_name),
+        frozen=frozen,
+    )
+    params, new_state, metrics = update(
+        params, _fetched(opt_state, waits, found.grads), found.grads, found.loss
+    )
+    if taken := sorted(found.aux.keys() & {*metrics, "wire_bytes"}):
+        raise ValueError(
+            f"auxiliary values must not have the names of the step's own metrics, got {taken[0]!r}. Give it another name."
+        )
+    aux, changes = agreed((found.aux, found.changes), workers)
+    if jax.tree.leaves(changes):
+        # Statistics of a batch that is not finite would stay in the model for good.
+        ok = step_was_taken(opt_state, new_state)
+        old = [None if new is None else x for x, new in zip(jax.tree.leaves(rest), changes, strict=True)]
+        changes = jax.tree.map(lambda new, old: jnp.where(ok, new, old), changes, old)
+    return params, new_state, changes, aux | metrics
+
+
+def _fetched(opt_state: Any, waits: Any, grads: Any) -> Any:
+    """The state on the device. Without the barrier XLA would fetch it at once, and hold it during forward and backward."""
+
+    def fetch(x: jax.Array, on_host: bool) -> jax.Array:
+        if not on_host:
+            return x
+        x, _ = lax.optimization_barrier((x, grads))
+        return jax.device_put(x, jax.memory.Space.Device)
+
+    return jax.tree.map(fetch, opt_state, waits)
