@@ -1,17 +1,8 @@
 """GASLoC for JAX: workers train alone for some steps, then average over a random graph (arXiv 2606.11081)."""
 
-from gasloc_jax._adapt import AdaptiveLocalSteps
-from gasloc_jax._baselines import NoLoCoState, dadam, diloco, local_dadam, local_gossip, local_sgd, noloco
-from gasloc_jax._fragments import layers_are_stacked
-from gasloc_jax._gasloc import GaslocState, NesterovGossipState, gasloc, nesterov_gossip
-from gasloc_jax._graphs import Graph, Pool
-from gasloc_jax._inputs import make_mesh
-from gasloc_jax._local_step import LocalStep, make_local_step
-from gasloc_jax._make_round import make_round
-from gasloc_jax._outer import STATIC_ARGS, OuterOptimizer
-from gasloc_jax._payload import Payload, make_payload
-from gasloc_jax._round import Round
-from gasloc_jax._topology import (
+from gasloc_jax._gossip.graphs import Graph, Pool
+from gasloc_jax._gossip.payload import Payload, make_payload
+from gasloc_jax._gossip.topology import (
     Topology,
     complete,
     exponential,
@@ -20,8 +11,25 @@ from gasloc_jax._topology import (
     random_ring,
     ring,
 )
-from gasloc_jax._with_gossip import with_gossip
-from gasloc_jax._worker_round import RoundState
+from gasloc_jax._make_round import make_round
+from gasloc_jax._outer.base import STATIC_ARGS, OuterOptimizer
+from gasloc_jax._outer.baselines import (
+    NoLoCoState,
+    dadam,
+    diloco,
+    local_dadam,
+    local_gossip,
+    local_sgd,
+    noloco,
+)
+from gasloc_jax._outer.gasloc import GaslocState, NesterovGossipState, gasloc, nesterov_gossip
+from gasloc_jax._round.adapt import AdaptiveLocalSteps
+from gasloc_jax._round.fragments import layers_are_stacked
+from gasloc_jax._round.inputs import make_mesh
+from gasloc_jax._round.local_step import LocalStep, make_local_step
+from gasloc_jax._round.round import Round
+from gasloc_jax._round.worker_round import RoundState
+from gasloc_jax._with_gossip.wrapper import with_gossip
 from gasloc_jax.swarm._onlooker import Onlooker
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._status import Status

@@ -8,11 +8,11 @@ import optax
 from jax.sharding import Mesh
 
 from gasloc_jax._checks import check_one_of, check_transformation, check_whole_number
-from gasloc_jax._fragments import Fragments, layers_are_stacked
-from gasloc_jax._local_step import LocalStep, on_island
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._round import Round
-from gasloc_jax._worker_round import WorkerRound
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.fragments import Fragments, layers_are_stacked
+from gasloc_jax._round.local_step import LocalStep, on_island
+from gasloc_jax._round.round import Round
+from gasloc_jax._round.worker_round import WorkerRound
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._swarm import Swarm
 from pallas_kernels.workers.host_memory import has_host_memory

@@ -4,8 +4,8 @@ With q the decoded messages, the pull on member i is
 
     sum_j w_j (q_j - q_i)
 
-which turns its proposal y_i into GASLoC's z_i, as in `_mix`. Both q are always of the same round. A peer's older proposal
-in place of its current one would pull back by all that was learned since, and outer momentum would multiply that.
+which turns its proposal y_i into GASLoC's z_i, as in `_gossip/mix.py`. Both q are always of the same round. A peer's older
+proposal in place of its current one would pull back by all that was learned since, and outer momentum would multiply that.
 """
 
 import functools
@@ -16,10 +16,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gasloc_jax._fragments import Fragments
-from gasloc_jax._payload import Payload
-from gasloc_jax._pieces import Pieces
-from gasloc_jax._spice import CHUNK, Sparse
+from gasloc_jax._gossip.payload import Payload
+from gasloc_jax._gossip.pieces import Pieces
+from gasloc_jax._gossip.spice import CHUNK, Sparse
+from gasloc_jax._round.fragments import Fragments
 from gasloc_jax.swarm._transfers import Form
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from gasloc_jax._graphs import Graph
+from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax.swarm import _roster
 from gasloc_jax.swarm._access import LEASE_SECS
 from gasloc_jax.swarm._arrivals import Arrival, Arrivals

@@ -8,7 +8,7 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 
-from gasloc_jax._graphs import Graph
+from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax.swarm._status import Status
 
 _SLACK = 0.15  # of a round: a member that would be late by less than this takes all its steps

@@ -20,11 +20,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gasloc_jax._graphs import Graph
-from gasloc_jax._inputs import check_batches, steps_of_workers
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._round import Round
-from gasloc_jax._worker_round import RoundState, WorkerRound
+from gasloc_jax._gossip.graphs import Graph
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.inputs import check_batches, steps_of_workers
+from gasloc_jax._round.round import Round
+from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
 from gasloc_jax.swarm._codec import Codec, Offer
 from gasloc_jax.swarm._member import Member

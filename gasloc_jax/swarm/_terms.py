@@ -6,9 +6,9 @@ from typing import Any
 
 import jax
 
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._spice import CHUNK, Sparse
-from gasloc_jax._worker_round import WorkerRound
+from gasloc_jax._gossip.spice import CHUNK, Sparse
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.worker_round import WorkerRound
 from pallas_kernels.workers.trees import named_leaves
 
 PROTOCOL = "1"

@@ -13,7 +13,7 @@ import optax
 
 import gasloc_jax
 import scape_jax
-from gasloc_jax._fragments import Fragments
+from gasloc_jax._round.fragments import Fragments
 from scape_gasloc.config._problems import did_you_mean
 
 

@@ -11,9 +11,9 @@ import optax
 
 import gasloc_jax
 import scape_jax
-from gasloc_jax._gasloc import mixed_chain
-from gasloc_jax._mix import Mixer
-from gasloc_jax._spice import CHUNK
+from gasloc_jax._gossip.mix import Mixer
+from gasloc_jax._gossip.spice import CHUNK
+from gasloc_jax._outer.gasloc import mixed_chain
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.train._sharing import mesh_for

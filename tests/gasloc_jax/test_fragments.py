@@ -8,7 +8,7 @@ import pytest
 
 import gasloc_jax as gj
 from gasloc_jax import reference as ref
-from gasloc_jax._fragments import Fragments
+from gasloc_jax._round.fragments import Fragments
 from tests.gasloc_jax.side_by_side import (
     SHAPES,
     gradient_of,

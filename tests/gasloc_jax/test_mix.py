@@ -10,9 +10,9 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
-from gasloc_jax import _pieces
-from gasloc_jax._mix import Mixer
-from gasloc_jax._worker_round import with_axis, without_axis
+from gasloc_jax._gossip import pieces as _pieces
+from gasloc_jax._gossip.mix import Mixer
+from gasloc_jax._round.worker_round import with_axis, without_axis
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax import _topology
-from gasloc_jax._graphs import Graph
+from gasloc_jax._gossip import topology as _topology
+from gasloc_jax._gossip.graphs import Graph
 
 TOPOLOGIES = {
     "random_pairs": gj.random_pairs(seed=3),

@@ -11,10 +11,10 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from gasloc_jax._given import is_raw_key, with_own_keys
-from gasloc_jax._own_step import OwnStep
-from gasloc_jax._preflight import axes_of_collectives
-from gasloc_jax._worker_round import with_axis, without_axis
+from gasloc_jax._round.preflight import axes_of_collectives
+from gasloc_jax._round.worker_round import with_axis, without_axis
+from gasloc_jax._with_gossip.given import is_raw_key, with_own_keys
+from gasloc_jax._with_gossip.own_step import OwnStep
 from pallas_kernels.workers.replica import axes_in, only
 from pallas_kernels.workers.retraced import constant_specs, in_workers
 from pallas_kernels.workers.state import agreed, is_key

@@ -19,9 +19,9 @@ import jax.numpy as jnp
 import optax
 
 from gasloc_jax._checks import check_momentum, check_one_of, check_rate, check_transformation
-from gasloc_jax._mix import Mixer, make_mixer
-from gasloc_jax._outer import OuterOptimizer, make_outer, once_on_cpu
-from gasloc_jax._topology import Topology
+from gasloc_jax._gossip.mix import Mixer, make_mixer
+from gasloc_jax._gossip.topology import Topology
+from gasloc_jax._outer.base import OuterOptimizer, make_outer, once_on_cpu
 
 
 class GaslocState(NamedTuple):

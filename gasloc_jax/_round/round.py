@@ -13,14 +13,14 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_narrow
-from gasloc_jax._elastic import resized_state
-from gasloc_jax._inputs import check_batches, runs_one_at_a_time, steps_of_workers
-from gasloc_jax._layout import Layout
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._own_state import OwnState, one_worker
-from gasloc_jax._programs import Programs
-from gasloc_jax._readers import Readers
-from gasloc_jax._worker_round import RoundState, WorkerRound
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.elastic import resized_state
+from gasloc_jax._round.inputs import check_batches, runs_one_at_a_time, steps_of_workers
+from gasloc_jax._round.layout import Layout
+from gasloc_jax._round.own_state import OwnState, one_worker
+from gasloc_jax._round.programs import Programs
+from gasloc_jax._round.readers import Readers
+from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from pallas_kernels.workers.model import Rest, divided
 from pallas_kernels.workers.replica import Replica, is_spec
 from pallas_kernels.workers.shared_mesh import Workers, devices_of

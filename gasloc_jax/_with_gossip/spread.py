@@ -10,8 +10,8 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from gasloc_jax._given import is_array, spec_of, with_own_keys
-from gasloc_jax._worker_round import dropped_if_nonfinite, with_axis, without_axis
+from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
+from gasloc_jax._with_gossip.given import is_array, spec_of, with_own_keys
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import axes_in, only
 from pallas_kernels.workers.start import placed

@@ -12,10 +12,10 @@ import jax.numpy as jnp
 import optax
 
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
-from gasloc_jax._gasloc import GaslocState, mixed_chain
-from gasloc_jax._mix import make_mixer
-from gasloc_jax._outer import OuterOptimizer, make_outer, once_on_cpu
-from gasloc_jax._topology import Topology, complete
+from gasloc_jax._gossip.mix import make_mixer
+from gasloc_jax._gossip.topology import Topology, complete
+from gasloc_jax._outer.base import OuterOptimizer, make_outer, once_on_cpu
+from gasloc_jax._outer.gasloc import GaslocState, mixed_chain
 
 
 def diloco(

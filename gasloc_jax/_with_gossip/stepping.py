@@ -10,18 +10,18 @@ import numpy as np
 import optax
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
-from gasloc_jax import _carried
-from gasloc_jax._carried import Form, GossipState
-from gasloc_jax._chained import UnboundAxis, is_outer_state
 from gasloc_jax._checks import check_hyperparams
-from gasloc_jax._fragments import Fragments
-from gasloc_jax._given import spec_of
-from gasloc_jax._inputs import runs_one_at_a_time
-from gasloc_jax._local_step import LocalStep
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._round import Round
-from gasloc_jax._spread import Spread, as_array, inner_spec, mesh_of
-from gasloc_jax._worker_round import RoundState, WorkerRound
+from gasloc_jax._gossip.chained import UnboundAxis, is_outer_state
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.fragments import Fragments
+from gasloc_jax._round.inputs import runs_one_at_a_time
+from gasloc_jax._round.local_step import LocalStep
+from gasloc_jax._round.round import Round
+from gasloc_jax._round.worker_round import RoundState, WorkerRound
+from gasloc_jax._with_gossip import carried as _carried
+from gasloc_jax._with_gossip.carried import Form, GossipState
+from gasloc_jax._with_gossip.given import spec_of
+from gasloc_jax._with_gossip.spread import Spread, as_array, inner_spec, mesh_of
 from pallas_kernels.workers.replica import make_replica
 from pallas_kernels.workers.start import placed, unshared
 from pallas_kernels.workers.trees import difference

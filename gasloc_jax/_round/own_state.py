@@ -9,8 +9,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from gasloc_jax._local_step import InnerState
-from gasloc_jax._worker_round import RoundState
+from gasloc_jax._round.local_step import InnerState
+from gasloc_jax._round.worker_round import RoundState
 from pallas_kernels.workers.model import WHOLE, Rest
 from pallas_kernels.workers.trees import difference, kind_of, named_leaves
 

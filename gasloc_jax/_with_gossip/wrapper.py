@@ -8,13 +8,13 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from gasloc_jax import _carried
 from gasloc_jax._checks import check_transformation, check_whole_number
-from gasloc_jax._given import batch_specs, put, spec_of, split_given
-from gasloc_jax._inputs import steps_of_workers
-from gasloc_jax._own_step import OwnStep, result_of
-from gasloc_jax._step_program import step_program
-from gasloc_jax._stepping import Stepping
+from gasloc_jax._round.inputs import steps_of_workers
+from gasloc_jax._with_gossip import carried as _carried
+from gasloc_jax._with_gossip.given import batch_specs, put, spec_of, split_given
+from gasloc_jax._with_gossip.own_step import OwnStep, result_of
+from gasloc_jax._with_gossip.step_program import step_program
+from gasloc_jax._with_gossip.stepping import Stepping
 
 
 def with_gossip(

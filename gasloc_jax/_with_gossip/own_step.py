@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from gasloc_jax._carried import Form, children_of, is_object, split
-from gasloc_jax._given import Given, is_array
-from gasloc_jax._worker_round import check_same_types
+from gasloc_jax._round.worker_round import check_same_types
+from gasloc_jax._with_gossip.carried import Form, children_of, is_object, split
+from gasloc_jax._with_gossip.given import Given, is_array
 from pallas_kernels.workers.state import is_key
 
 

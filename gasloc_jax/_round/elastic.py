@@ -16,7 +16,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from gasloc_jax._worker_round import RoundState
+from gasloc_jax._round.worker_round import RoundState
 from pallas_kernels.workers.resized import resized
 from pallas_kernels.workers.state import is_key, own_keys
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from jax.sharding import NamedSharding, PartitionSpec
 
-from gasloc_jax._worker_round import RoundState
+from gasloc_jax._round.worker_round import RoundState
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import Replica, only, state_specs
 from pallas_kernels.workers.shared_mesh import Workers, devices_of

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from gasloc_jax._checks import check_momentum
-from gasloc_jax._payload import Payload
+from gasloc_jax._gossip.payload import Payload
 from pallas_kernels import masked
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows

@@ -9,9 +9,9 @@ import numpy as np
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from gasloc_jax._layout import Layout
-from gasloc_jax._local_step import InnerState
-from gasloc_jax._worker_round import RoundState, without_axis
+from gasloc_jax._round.layout import Layout
+from gasloc_jax._round.local_step import InnerState
+from gasloc_jax._round.worker_round import RoundState, without_axis
 from pallas_kernels.workers.replica import Parts
 from pallas_kernels.workers.state import agreed, exact_mean, of_one
 

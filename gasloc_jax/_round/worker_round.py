@@ -13,9 +13,9 @@ import optax
 from jax import lax
 
 from gasloc_jax._checks import path_name
-from gasloc_jax._fragments import Fragments
-from gasloc_jax._local_step import InnerState, LocalStep
-from gasloc_jax._outer import OuterOptimizer, any_nonfinite, once_on_cpu
+from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, once_on_cpu
+from gasloc_jax._round.fragments import Fragments
+from gasloc_jax._round.local_step import InnerState, LocalStep
 from pallas_kernels.workers.model import Rest
 from pallas_kernels.workers.trees import named_leaves
 from pallas_kernels.workers.weights import share_of

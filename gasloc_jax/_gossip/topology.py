@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from gasloc_jax._checks import check_whole_number
-from gasloc_jax._graphs import Graph, Graphs, Pool, graph_of, seeded_permutation
+from gasloc_jax._gossip.graphs import Graph, Graphs, Pool, graph_of, seeded_permutation
 
 
 @dataclasses.dataclass(frozen=True)

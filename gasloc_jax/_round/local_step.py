@@ -10,7 +10,7 @@ import optax
 from jax.tree_util import Partial
 
 from gasloc_jax._checks import check_whole_number, reads_loss
-from gasloc_jax._preflight import NO_GRADIENTS
+from gasloc_jax._round.preflight import NO_GRADIENTS
 from pallas_kernels.workers.gradients import Evaluated, evaluate
 from pallas_kernels.workers.model import WHOLE, Rest, replaced
 from pallas_kernels.workers.weights import share_of, weighted

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from gasloc_jax._carried import is_object, nodes_of
+from gasloc_jax._with_gossip.carried import is_object, nodes_of
 from pallas_kernels.workers.replica import axes_in
 from pallas_kernels.workers.start import place, placed
 from pallas_kernels.workers.state import is_key, own_keys

@@ -16,14 +16,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gasloc_jax._disagreement import (
+from gasloc_jax._gossip.disagreement import (
     gap_at_random,
     gap_in_turn,
     growth_at_random,
     growth_in_turn,
     left_until_agreement,
 )
-from gasloc_jax._payload import Payload
+from gasloc_jax._gossip.payload import Payload
 
 _MASK = 0xFFFFFFFF
 
@@ -214,7 +214,7 @@ class Pool:
 
         For rules that are linear where nobody drifts: each worker holds n numbers for a parameter, the parameter among them,
         and s <- carried s + mixed (s - mix(s)), where at least one column of `mixed` is not 0. Exact for graphs in turn and
-        for random pairs, an estimate for a small pool of rings; `_disagreement` derives it.
+        for random pairs, an estimate for a small pool of rings; `disagreement.py` derives it.
 
         Args:
           carried, mixed: float (n, n).

@@ -12,10 +12,10 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from gasloc_jax._checks import reads_loss
-from gasloc_jax._layout import Layout
-from gasloc_jax._outer import OuterOptimizer
-from gasloc_jax._preflight import check_collectives
-from gasloc_jax._worker_round import RoundState, WorkerRound
+from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._round.layout import Layout
+from gasloc_jax._round.preflight import check_collectives
+from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from pallas_kernels.workers.axis import alike
 from pallas_kernels.workers.host_memory import HOST
 from pallas_kernels.workers.model import Rest

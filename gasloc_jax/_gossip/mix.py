@@ -18,12 +18,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from gasloc_jax._chained import num_workers_of
-from gasloc_jax._graphs import Graph, Pool
-from gasloc_jax._payload import Payload, make_payload
-from gasloc_jax._pieces import Pieces, piece_sizes
-from gasloc_jax._spice import Sparse, sparse
-from gasloc_jax._topology import Topology, check_topology, random_pairs
+from gasloc_jax._gossip.chained import num_workers_of
+from gasloc_jax._gossip.graphs import Graph, Pool
+from gasloc_jax._gossip.payload import Payload, make_payload
+from gasloc_jax._gossip.pieces import Pieces, piece_sizes
+from gasloc_jax._gossip.spice import Sparse, sparse
+from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
 from pallas_kernels.workers import gloo
 from pallas_kernels.workers.axis import is_simulated

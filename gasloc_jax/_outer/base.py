@@ -9,12 +9,12 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from gasloc_jax._chained import warn_if_chained
 from gasloc_jax._checks import check_floating
-from gasloc_jax._graphs import Pool
-from gasloc_jax._mix import Mixer
-from gasloc_jax._pieces import piece_sizes
-from gasloc_jax._spice import CHUNK, Sparse, check_positions
+from gasloc_jax._gossip.chained import warn_if_chained
+from gasloc_jax._gossip.graphs import Pool
+from gasloc_jax._gossip.mix import Mixer
+from gasloc_jax._gossip.pieces import piece_sizes
+from gasloc_jax._gossip.spice import CHUNK, Sparse, check_positions
 from pallas_kernels.compact.reference import materialize
 from pallas_kernels.workers import finite
 from pallas_kernels.workers.trees import difference

@@ -1,0 +1,1 @@
+"""Who averages with whom, and in which form the numbers travel. It knows no outer optimizer."""

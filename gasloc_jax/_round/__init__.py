@@ -1,0 +1,1 @@
+"""Rounds: local steps on every worker, then an outer optimizer. Begin at `worker_round.py`."""
