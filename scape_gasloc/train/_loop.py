@@ -13,7 +13,6 @@ from scape_gasloc.train._hardware import memory_in_use, peak_share
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
 from scape_gasloc.train._live_report import LiveReport
 from scape_gasloc.train._log import RunLog
-from scape_gasloc.train._member import MemberRounds
 from scape_gasloc.train._run import Outcome, Run
 from scape_gasloc.train._state import State, Trouble, save
 from scape_gasloc.train._validation import record_validation, validate
@@ -35,9 +34,6 @@ class Loop:
         self._checkpoints, self._writer = checkpoints, writer
         self._began = began - state.totals["secs"]
         self._first_step = state.step
-        self._member = state.method if isinstance(state.method, MemberRounds) else None
-        if self._member is not None:
-            self._member.on_wait = run.watchdog.waiting
         self._guard = Guard(run.setup.mesh)
         self._report = LiveReport(run.held.files) if is_first() else None
         self._log = RunLog(
@@ -94,9 +90,9 @@ class Loop:
                     if not self._log.skipped_in_row and self._trouble() is None:
                         self._save()
                         save_is_due = False
-            if self._member is not None and state.step < total and not self._run.stop.here():
+            if state.step < total and not self._run.stop.here():
                 before = state.step
-                caught_up = self._member.catch_up(state.params, state.opt_state, state.step)
+                caught_up = self._method.between_advances(state.params, state.opt_state, state.step)
                 state.params, state.opt_state, state.step = caught_up
                 if state.step > before:
                     self._run.progress.jumped()
@@ -122,8 +118,7 @@ class Loop:
         state, method = self._state, self._method
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
-        # A member's first round may be its only one.
-        is_edge = state.step == self._config.run.steps or (self._member and before == self._first_step)
+        is_edge = state.step == self._config.run.steps or (method.logs_first and before == self._first_step)
         if _passed(self._config.log.every, before, state.step) or is_edge:
             telemetry = method.telemetry(state.opt_state) if self._config.log.telemetry else {}
             known = {**state.bytes_so_far, **sent.line, **method.times(), **telemetry}
@@ -195,10 +190,10 @@ class Loop:
         """Saves the state. Returns the final evaluation if all steps were taken, else how the run ended."""
         state, stop, folder = self._state, self._run.stop, self._run.folder
         self._log.flush()
-        if self._member is not None and state.step == self._config.run.steps and trouble is None:
-            state.params, state.opt_state = self._member.finish(state.params, state.opt_state)
-        elif self._member is not None:
-            self._member.leave()  # so that nobody waits for it while it saves
+        if state.step == self._config.run.steps and trouble is None:
+            state.params, state.opt_state = self._method.finish(state.params, state.opt_state)
+        else:
+            self._method.leave()  # so that nobody waits for it while it saves
         self._save()
         self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk
         self._run.watchdog.doing("evaluation")

@@ -33,9 +33,10 @@ def first_batch(slot: int, batches_per_epoch: int) -> int:
 
 
 class MemberRounds(Rounds):
-    """The `Method` of a member. The loop also calls `enter` at its start, `catch_up` after each round, and `finish`."""
+    """The `Method` of a member."""
 
     _round: gasloc_jax.SwarmRound
+    logs_first = True
 
     def __init__(self, setup: Setup):
         super().__init__(setup)
@@ -46,14 +47,17 @@ class MemberRounds(Rounds):
         self._step, self._bytes_told, self.in_flight = 0, 0, 0
         self._fates: collections.Counter[str] = collections.Counter()
         self._secs: dict[str, float] = {}
-        self.on_wait: Callable[[], Any] = lambda: None  # is called before each wait for other members
+        self.on_wait: Callable[[], Any] = lambda: None
 
     def begin(self, params: Any) -> tuple[Any, Any]:
         self._figures.start()
         return split(gasloc_jax.Round.init(self._round, params))  # which does not join yet
 
-    def enter(self, params: Any, opt_state: Any, note: Callable[[str], Any]) -> None:
+    def enter(
+        self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
+    ) -> None:
         """Joins the swarm; see `SwarmRound.join`."""
+        self.on_wait = on_wait
         self._swarm.note = lambda text: note(f"swarm: {text}")
         self._round.join(opt_state._replace(params=params))
         if (me := self._swarm.status) is not None:
@@ -90,7 +94,7 @@ class MemberRounds(Rounds):
         """Leaves out the count of updates, so that the logged learning rate goes by the step."""
         return [{k: x for k, x in record.items() if k != "updates"} for record in super().collect(window)]
 
-    def catch_up(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
+    def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
         """Takes the swarm's model if it is ahead; returns the state and its step."""
         self.on_wait()
         before = self._swarm.round

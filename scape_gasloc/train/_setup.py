@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
-import importlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
@@ -96,6 +94,7 @@ class Setup:
     schedule: Schedule
     tx: Any
     step: Any
+    method: ClassVar[Any]  # set by _state.py
 
     @property
     def parameters(self) -> int:
@@ -133,11 +132,6 @@ class Setup:
     @property
     def batch_axes(self) -> tuple[str, ...]:
         return batch_axes(self.mesh)
-
-    @functools.cached_property
-    def method(self) -> Any:
-        """Kept for programs written before `State.method`, which the trainer uses."""
-        return importlib.import_module("scape_gasloc.train._state").make_method(self)
 
 
 def batch_axes(mesh: Mesh) -> tuple[str, ...]:

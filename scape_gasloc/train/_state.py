@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -79,6 +80,11 @@ def make_method(setup: Setup) -> Method:
     method: Method = in_rounds(setup) if setup.in_rounds else DataParallel(setup)
     vars(setup)["method"] = method  # that of the newest state, for programs written before `State.method`
     return method
+
+
+# For programs written before `State.method`, which the trainer uses. The methods import Setup, so it cannot name them.
+Setup.method = functools.cached_property(make_method)
+Setup.method.__set_name__(Setup, "method")
 
 
 def _make_loader(setup: Setup) -> BatchLoader:

@@ -28,7 +28,6 @@ from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.train import _live_report
 from scape_gasloc.train._loop import Loop
-from scape_gasloc.train._member import MemberRounds
 from scape_gasloc.train._run import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State, Trouble, restore, start
@@ -118,14 +117,13 @@ def _attempt(
         if saved_summary:
             note(f"{folder} is finished at step {total}; a larger --run.steps goes on with it.")
             return Outcome(folder, total, json.loads(saved_summary) if is_first() else None, 0)
-        if isinstance(state.method, MemberRounds):
-            stack.callback(state.method.leave)
-            try:
-                state.method.enter(state.params, state.opt_state, note)
-            except (ValueError, OSError):
-                if not resume and is_first():
-                    runs.discard(folder)
-                raise
+        stack.callback(state.method.leave)
+        try:
+            state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
+        except (ValueError, OSError):
+            if not resume and is_first():
+                runs.discard(folder)
+            raise
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
             if is_first():

@@ -42,6 +42,8 @@ class Method(Protocol):
     """The name of an advance: step or round."""
     in_flight: int
     """How many advances the host may be ahead of the devices; 0 if each returns when it is done."""
+    logs_first: bool = False
+    """Whether the first advance gets a line of metrics, since it may be the only one."""
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         """Raises ValueError if a run cannot go on from `step`. From now on `note` gets messages for the user."""
@@ -108,8 +110,28 @@ class Method(Protocol):
     def set_state(self, state: Mapping[str, Any]) -> None:
         """Restores what `get_state` returned."""
 
+    # The rest is for workers who train with others that come and go.
 
-class DataParallel:
+    def enter(
+        self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
+    ) -> None:
+        """Is called before the first advance. `on_wait` is to be called before each wait for others."""
+        return None
+
+    def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
+        """The state and the step to go on from, which may be a later one."""
+        return params, opt_state, step
+
+    def finish(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+        """The state that is saved and evaluated once all steps are taken."""
+        return params, opt_state
+
+    def leave(self) -> None:
+        """Is called, perhaps twice, when no more advances follow."""
+        return None
+
+
+class DataParallel(Method):
     """All workers hold the same parameters and exchange in every step, which is a scape_jax.TrainStep."""
 
     unit = "step"
@@ -148,7 +170,6 @@ class DataParallel:
         return self._setup.step(params, opt_state, batch)
 
     def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
-
         # While the density falls, the steps need another program than afterwards. Compiled at the same time as the first,
         # the second program does not interrupt the run.
         two = self._setup.step.compile_ahead(

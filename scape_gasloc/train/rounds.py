@@ -29,10 +29,10 @@ from scape_gasloc.evaluate import evaluate_each
 from scape_gasloc.train._pace import Pace
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._worker_figures import WorkerFigures, own_bits, skipped_steps
-from scape_gasloc.train.method import Sent, resize_workers
+from scape_gasloc.train.method import Method, Sent, resize_workers
 
 
-class Rounds:
+class Rounds(Method):
     """The `Method` of an outer optimizer.
 
     `params` holds the parameters of every worker, (W, *shape), and `opt_state` the rest of a gasloc_jax.RoundState.

@@ -151,7 +151,7 @@ def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
     config = member(corpus, swarm__name="ada")
     state = start(build(config), lambda text: None)
     with state.loader, contextlib.closing(state.method._swarm):
-        state.method.enter(state.params, state.opt_state, lambda text: None)
+        state.method.enter(state.params, state.opt_state, lambda text: None, lambda: None)
         other = settings.update(config, {"run.steps": 12, "run.folder": "bob", "swarm.name": "bob"})
         with pytest.raises(ValueError, match=r"against ada, run\.steps is 12 here and 10 there"):
             trained(other, tmp_path / "bob")
