@@ -29,7 +29,7 @@ MAY_IMPORT = {
 
 # The folders of `scape_gasloc`, each above those that it may import; `scape_gasloc` itself holds what all of them use.
 ROOMS = (
-    "commands", "simulate", "train", "evaluate", "prepare", "text", "checkpoint", "data", "config", "launch", "report",
+    "commands", "simulate", "train", "evaluate", "prepare", "text", "checkpoint", "data", "report", "config", "launch",
     "distributed", "network", "models",
 )  # fmt: skip
 

@@ -9,6 +9,7 @@ from scape_gasloc._files import Place
 from scape_gasloc._here import quoted
 from scape_gasloc.checkpoint._leaves import as_saved, by_path, changed, differences, like, shapes
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._stored_settings import completed
 
 _ITEMS = ("params", "opt_state")
@@ -101,7 +102,7 @@ class Saved:
         keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if owes else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
         divided = max(before[:2]) > 1 or max(now[:2]) > 1
-        if before != now and divided and (owes or config.optimizer.name in ("scape", "onebit")):
+        if before != now and divided and (owes or OPTIMIZERS[config.optimizer.name].has_rows):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
                 "devices a worker its state is of their parts. Go on with these, or start from its parameters: "

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from scape_gasloc import config as settings
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.simulate.compiled_memory import CompiledMemory, compiled_memory
 from scape_gasloc.train._hardware import device_of, usable_share
@@ -27,7 +28,7 @@ def variants(config: settings.Config, workers: int) -> dict[str, dict[str, Any]]
     in_rounds = config.outer.name != "none"
     columns: dict[str, dict[str, Any]] = {CONFIGURED: {}} | SMALLER
     shares = config.mesh.workers_per_device > 1
-    if in_rounds or shares or config.optimizer.name != "scape":
+    if in_rounds or shares or not OPTIMIZERS[config.optimizer.name].takes("sharded"):
         del columns["sharded"], columns["and offloaded"]
     if config.model.build().remat:
         del columns["recomputing"]

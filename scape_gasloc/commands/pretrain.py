@@ -50,6 +50,7 @@ from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands._command import print_anywhere, program
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._join import call_off
@@ -139,13 +140,14 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     if folder is None:
         base = _with_models_shape(base, rest)
     assert __doc__
+    optimizers = ", ".join(f"{name} ({kind.summary})" for name, kind in OPTIMIZERS.items())
     with settings.gathered():  # reports everything that is wrong on the command line in one error
         config = tyro.cli(
             settings.Config,
             default=base,
             args=rest,
             prog=program(),
-            description=f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.",
+            description=f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}.",
             config=(tyro.conf.FlagConversionOff,),  # flags are spelled --model.remat True or False
             use_underscores=True,
         )

@@ -19,6 +19,7 @@ from scape_gasloc.config._fields import Settings, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._outer_section import OuterConfig
 from scape_gasloc.config._problems import require
 from scape_gasloc.config._sections import (
@@ -71,6 +72,12 @@ class Config(Settings):
                 self._check_without_rounds()
             else:
                 self._check_rounds()
+        if self.mesh.sound and self.optimizer.sound:
+            require(
+                self.mesh.devices_of_worker <= 1 or not OPTIMIZERS[self.optimizer.name].needs_whole_matrices,
+                f"optimizer.name {self.optimizer.name} works on whole matrices, but mesh.fsdp or mesh.tensor divides them. "
+                "Set both to 1, or choose another optimizer.",
+            )
         if self.swarm.sound and outer.sound and run.sound and self.link.sound and self.swarm.is_on:
             self.swarm.check_rounds(outer, run.rollbacks)
             require(

@@ -6,16 +6,17 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
 from scape_gasloc.config._fields import Settings
+from scape_gasloc.config._optimizers import OPTIMIZERS, Kind, names_taking
 from scape_gasloc.config._problems import require
 
-OptimizerName = Literal[
-    "scape", "adams", "adamw", "topk_adamw", "topk_adams", "demo", "sparseloco", "onebit", "distributed_lion"
-]
-_DENSE = ("adams", "adamw")
+if TYPE_CHECKING:
+    OptimizerName = str
+else:
+    OptimizerName = Literal[tuple(OPTIMIZERS)]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,9 +26,7 @@ class OptimizerConfig(Settings):
     section: ClassVar[str] = "optimizer"
 
     name: OptimizerName = "scape"
-    """scape; adams and adamw behind a dense all-reduce; topk_*: top-k of the raw gradient with error feedback; demo: DeMo;
-    sparseloco: SparseLoCo with one local step; onebit: signs to the owners of the entries and back; distributed_lion:
-    a majority vote on the signs of each worker's Lion."""
+    """The optimizer, which also decides what the workers exchange in a step; `train --help` lists them."""
     density: float = 0.1
     """Fraction of the entries that is exchanged in a step, in (0, 1]; sparsity = 1 - density. onebit: 1, 0.5, 0.25 ..."""
     b1: float = 0.9
@@ -86,12 +85,16 @@ class OptimizerConfig(Settings):
     sizes takes width / 8 and no decay."""
 
     @property
+    def _kind(self) -> Kind:
+        return OPTIMIZERS[self.name]
+
+    @property
     def is_sparse(self) -> bool:
-        return self.name not in _DENSE
+        return self._kind.compresses
 
     @property
     def has_density(self) -> bool:
-        return self.is_sparse and self.name != "distributed_lion"
+        return self._kind.takes("density")
 
     @property
     def offload_wanted(self) -> bool | Literal["auto"]:
@@ -112,23 +115,18 @@ class OptimizerConfig(Settings):
         )
 
     def check(self) -> None:
-        scape = functools.partial(scape_jax.scape, 0.0)
-        self._accepted_by(scape, "b1", "b2", "mask_every")
-        if self.name == "scape":
-            self._accepted_by(scape, "staleness_power")
-        else:
-            self._at_least(0, staleness_power="0 is usual.")
-        if self.name == "onebit":
-            onebit = functools.partial(scape_jax.onebit, 0.0)
-            self._accepted_by(onebit, "density", "block_size", when=" with optimizer.name onebit")
-            self._at_least(0, linger="0 disables it.")
-            require(
-                not self.linger or self.revision > 1,
-                "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Leave it out.",
-            )
-        else:
-            self._accepted_by(scape, "density")
-            self._at_least(32, block_size="4096 is usual.")
+        # A setting that this optimizer does not have must still be one that SCAPE could take.
+        keys = ("b1", "b2", "mask_every", "density", "block_size", "staleness_power")
+        own = [key for key in keys if self._kind.takes(key)]
+        when = "" if self._kind.build is scape_jax.scape else f" with optimizer.name {self.name}"
+        self._accepted_by(functools.partial(self._kind.build, 0.0), *own, when=when)
+        others = [key for key in keys if key not in own and key != "block_size"]
+        self._accepted_by(functools.partial(scape_jax.scape, 0.0), *others)
+        self._at_least(0, linger="0 disables it.")
+        require(
+            not (self._kind.takes("linger") and self.linger) or self.revision > 1,
+            "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Leave it out.",
+        )
         self._at_least(
             0,
             weight_decay="0 disables decay.",
@@ -149,17 +147,18 @@ class OptimizerConfig(Settings):
             "two out.",
         )
         self._fractions("density_warmup_fraction")
-        in_jax = self.name == "scape" and self.implementation in ("auto", "xla")
+        in_jax = self.implementation in ("auto", "xla")
         require(
-            not self.sharded or in_jax,
-            f"optimizer.sharded needs optimizer.name scape and implementation auto or xla, got {self.name} and "
-            f"{self.implementation}. Leave it out for the others.",
+            not self.sharded or (self._kind.takes("sharded") and in_jax),
+            f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
+            f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
+        plain = in_jax and self.clip_order == "before" and not self.staleness_power
         require(
-            self.rule == "paper" or (in_jax and self.clip_order == "before" and not self.staleness_power),
-            f"optimizer.rule {self.rule} needs optimizer.name scape, implementation auto or xla, clip_order before and "
-            f"staleness_power 0, got {self.name}, {self.implementation}, {self.clip_order} and {self.staleness_power}. Set "
-            "these, or leave the rule out.",
+            self.rule == "paper" or (self._kind.takes("rule") and plain),
+            f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, implementation auto or xla, "
+            f"clip_order before and staleness_power 0, got {self.name}, {self.implementation}, {self.clip_order} and "
+            f"{self.staleness_power}. Set these, or leave the rule out.",
         )
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from scape_gasloc._files import ABOUT, Place, on_disk, place
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report.progress import amount, duration, lost, quantity, spread
@@ -53,8 +54,8 @@ class RunResults:
     def label(self) -> str:
         """Name of the folder, with optimizer and density unless it contains them."""
         optimizer = self.config["optimizer"]
-        dense = optimizer["name"] in ("adams", "adamw")
-        density = "" if dense else f" d={optimizer['density']:g}"
+        kind = OPTIMIZERS.get(optimizer["name"])
+        density = f" d={optimizer['density']:g}" if kind is None or kind.takes("density") else ""
         outer = self.config.get("outer", {}).get("name", "none")
         details = (
             f"{optimizer['name']}{density}" if outer == "none" else f"{outer} of {optimizer['name']}{density}"

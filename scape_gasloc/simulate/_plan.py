@@ -64,7 +64,7 @@ class Plan:
 
     def predict_own(self) -> Prediction:
         """Predicts a step by the method that the settings name."""
-        name = self.config.optimizer.name.removeprefix("topk_")
+        name = self.config.optimizer.name
         return self._predict(configured(self.config), name, self.workers, None, self.config.outer.delay)
 
     def _predict(

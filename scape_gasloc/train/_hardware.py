@@ -14,6 +14,7 @@ except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
 from scape_gasloc import models
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._problems import did_you_mean
 
 
@@ -43,13 +44,7 @@ UTILISATION = (
 )
 _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all parameters reach
 
-# Bytes that an update reads and writes for each parameter in float32, at least: gradient, state and parameters. Those of
-# SCAPE at d = 0.1 and onebit are what their compiled programs move (docs/gpu.md). DeMo and SparseLoCo also store what they
-# send, and its sum, in full. Distributed Lion reads gradient and momentum before the vote and after it.
-# The outer optimizer moves anchor, momentum, received values and parameters.
-_UPDATE_BYTES = {
-    "adamw": 28.0, "adams": 20.0, "scape": 27.6, "demo": 36.0, "sparseloco": 44.0, "onebit": 27.0, "distributed_lion": 28.0
-}  # fmt: skip
+# Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
 
 
@@ -100,6 +95,6 @@ def flops_per_token(model: models.Config, length: int) -> float:
 
 
 def update_secs(device: Device, optimizer: str, parameters: int) -> float:
-    """Seconds of one update by the optimizer of this `optimizer.name` (without "topk_"), or by the "outer" optimizer."""
-    moved = _OUTER_BYTES if optimizer == "outer" else _UPDATE_BYTES[optimizer]
+    """Seconds of one update by the optimizer of this `optimizer.name`, or by the "outer" optimizer."""
+    moved = _OUTER_BYTES if optimizer == "outer" else OPTIMIZERS[optimizer].update_bytes
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)

@@ -14,17 +14,12 @@ import jax
 from pallas_kernels import decoder
 from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._available_memory import available_bytes, device_bytes
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
 
 _TRUSTED = 0.8  # share of the memory that recommended settings may take, since the estimate is not exact
-_STATE_BYTES_PER_PARAMETER = {
-    "scape": 4.25, "adams": 4, "adamw": 8, "topk_adams": 8, "topk_adamw": 12, "demo": 4, "sparseloco": 12, "onebit": 4,
-    "distributed_lion": 4,
-}  # fmt: skip
-# The part of these that is the same on all workers.
-_COMMON_BYTES_PER_PARAMETER = {"scape": 0.25, "adams": 4, "adamw": 8, "topk_adams": 4, "topk_adamw": 8}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,10 +85,7 @@ def _shared(
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
     islands = workers // members
-    state, common = (
-        _state_bytes_per_parameter(config, on_gpu=False),
-        _COMMON_BYTES_PER_PARAMETER.get(optimizer.name, 0),
-    )
+    state, common = _state_bytes_per_parameter(config, on_gpu=False), OPTIMIZERS[optimizer.name].common_bytes
     state_of_island = int(parameters * (common + members * (state - common)))
     # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
     busy_islands, computing = (islands, workers) if together else (1, 1)
@@ -143,15 +135,14 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
     optimizer, workers = config.optimizer, config.mesh.data
     replays = optimizer.rule != "paper"
     ages = optimizer.staleness_power > 0 or replays
-    size = _STATE_BYTES_PER_PARAMETER[optimizer.name] + ages
-    if optimizer.name == "onebit":
-        size += 4 / workers  # the moment of the rows that a worker owns
+    kind = OPTIMIZERS[optimizer.name]
+    size = kind.state_bytes + kind.owned_bytes / workers + ages
     # What can be offloaded: the residual, and with an owner for each row also the moments and masters of these rows.
     offloadable = 4.0
     if optimizer.sharded or replays:
         offloadable += (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
         size = offloadable + 0.25 + ages / workers
-    if optimizer.offload != "off" and on_gpu and optimizer.name == "scape" and config.outer.name == "none":
+    if optimizer.offload != "off" and on_gpu and kind.takes("sharded") and config.outer.name == "none":
         size -= offloadable
     return size
 

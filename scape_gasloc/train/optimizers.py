@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,7 @@ import optax
 
 import scape_jax
 from scape_gasloc.config import Config, OptimizerConfig, path_predicate
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train.schedules import Schedule
 
 
@@ -53,78 +55,18 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
 
 def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> optax.GradientTransformationExtraArgs:
     o = config.optimizer
-    common: dict[str, Any] = dict(
-        b1=o.b1,
-        b2=o.b2,
-        eps=o.eps,
-        weight_decay=o.weight_decay,
+    arguments = dataclasses.asdict(o) | dict(
         weight_decay_mask=decay_mask(o),
         clip_norm=o.clip_norm or None,
         axis_name=axis_name,
-        skip_nonfinite=o.skip_nonfinite,
         skip_spike=o.skip_spike or None,
-    )
-    payload_dtype = jnp.dtype(o.payload_dtype)
-    if o.name == "adamw":
-        return scape_jax.adamw(schedule, payload_dtype=payload_dtype, **common)
-    if o.name == "adams":
-        return scape_jax.adams(
-            schedule, payload_dtype=payload_dtype, bias_correction=o.bias_correction, **common
-        )
-    if o.name == "topk_adamw" or o.name == "topk_adams":
-        return scape_jax.topk(
-            schedule,
-            o.density,
-            optimizer="adamw" if o.name == "topk_adamw" else "adams",
-            bias_correction=o.bias_correction,
-            block_size=o.block_size,
-            **common,
-        )
-    if o.name == "onebit":
-        return scape_jax.onebit(
-            schedule,
-            o.density,
-            block_size=o.block_size,
-            dense=path_predicate(o.dense),
-            density_warmup_steps=density_warmup_steps(config),
-            revision=o.revision,
-            linger=o.linger,
-            implementation=None if o.implementation == "auto" else o.implementation,
-            **common,
-        )
-    if o.name == "distributed_lion":
-        del common["eps"]
-        return scape_jax.distributed_lion(schedule, **common)
-    if o.name == "sparseloco":
-        return scape_jax.sparseloco(schedule, o.density, block_size=o.block_size, **common)
-    if o.name == "demo":
-        of_adam = ("b1", "b2", "eps")  # DeMo has no such moments
-        return scape_jax.demo(
-            schedule,
-            o.density,
-            block_size=o.block_size,
-            payload_dtype=payload_dtype,
-            **{key: value for key, value in common.items() if key not in of_adam},
-        )
-    return scape_jax.scape(
-        schedule,
-        o.density,
-        **common,
-        clip_order=o.clip_order,
-        bias_correction=o.bias_correction,
-        selection=o.selection,
-        block_size=o.block_size,
-        codec=o.codec,
-        payload_dtype=payload_dtype,
+        payload_dtype=jnp.dtype(o.payload_dtype),
         dense=path_predicate(o.dense),
         density_warmup_steps=density_warmup_steps(config),
-        mask_every=o.mask_every,
-        rule=o.rule,
-        staleness_power=o.staleness_power,
-        finite_check=o.finite_check,
         implementation=None if o.implementation == "auto" else o.implementation,
-        sharded=o.sharded,
     )
+    kind = OPTIMIZERS[o.name]
+    return kind.build(schedule, **{name: x for name, x in arguments.items() if kind.takes(name)})
 
 
 def decay_mask(config: OptimizerConfig) -> Callable[[Any], Any]:

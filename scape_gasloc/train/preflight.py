@@ -16,6 +16,7 @@ from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._files import place
 from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config
+from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
@@ -80,8 +81,8 @@ def missing_kernel(config: Config) -> str | None:
     if name in ("auto", "xla"):
         return None
     asked = f"optimizer.implementation: {name} "
-    if config.optimizer.name not in ("scape", "onebit"):
-        return f"{asked}is for onebit and for scape, this run has {config.optimizer.name}. Leave it at auto."
+    if not OPTIMIZERS[config.optimizer.name].takes("implementation"):
+        return f"{asked}is for {names_taking('implementation')}, this run has {config.optimizer.name}. Leave it at auto."
     if platform != "gpu":
         return f"{asked}needs CUDA devices, this run has {platform} devices. Leave it at auto."
     try:
