@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import scape_jax
+from scape_gasloc.config._muon import muon
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,6 +49,7 @@ OPTIMIZERS = {
     "onebit": Kind(scape_jax.onebit, "one bit per parameter", 4, 27, owned_bytes=4, has_rows=True),
     "adamw": Kind(scape_jax.adamw, "dense AdamW", 8, 28, common_bytes=8, compresses=False),
     "adams": Kind(scape_jax.adams, "dense AdamS", 4, 20, common_bytes=4, compresses=False),
+    "muon": Kind(muon, "dense Muon", 4.5, 20, common_bytes=4.5, compresses=False, needs_whole_matrices=True),
     "topk_adamw": Kind(_topk_adamw, "AdamW on top-k gradients with error feedback", 12, 28, common_bytes=8),
     "topk_adams": Kind(_topk_adams, "the same with AdamS", 8, 20, common_bytes=4),
     "demo": Kind(scape_jax.demo, "DeMo", 4, 36),

@@ -56,6 +56,8 @@ CASES = {
         ["residual", "momentum", "mu", "count"],
     ),
     "distributed_lion": ({**SCAPE, "optimizer.name": "distributed_lion"}, 3, ["momentum", "count"]),
+    "muon": ({**SCAPE, "optimizer.name": "muon"}, 2, ["mu", "nu"]),
+    "muon in rounds": ({**ROUNDS, "optimizer.name": "muon"}, 4, ["mu", "trace"]),
     "gasloc": ({**ROUNDS, "optimizer.offload": "on"}, 6, ["trace", "m", "round"]),
     "fragments in flight": ({**ROUNDS, **INT8}, 4, ["residual", "anchor"]),
     "spice": (
