@@ -9,14 +9,14 @@ import scape_gasloc
 from scape_gasloc import commands
 
 _DOES = {
-    "train": "trains a language model, or goes on with a run",
+    "train": "trains a language model, or resumes a run",
     "prepare": "makes token files from your text",
     "generate": "writes text with a trained model",
     "evaluate": "scores trained models",
     "export": "saves a trained model for transformers",
-    "import": "checks a model of transformers and tells how to train it",
-    "plan": "tells time and memory of a run before it starts",
-    "compare": "shows several runs in one table and picture",
+    "import": "checks a model of transformers and prints the command to train it",
+    "plan": "predicts time and memory of a run before it starts",
+    "compare": "shows several runs in one table and plot",
     "launch": "runs a command in several workers on this machine",
     "swarm": "shows the members of a running swarm, or exports their mean model",
 }
@@ -30,7 +30,7 @@ def main() -> None:
         for command, does in _DOES.items():
             print(f"  {command:<10}{does}")
         print(
-            "\nscape-gasloc COMMAND --help lists the options. The shortest start: scape-gasloc train --config demo"
+            "\nscape-gasloc COMMAND --help lists the options. To try it, run scape-gasloc train --config demo"
         )
     elif name == "--version":
         print(scape_gasloc.__version__)
@@ -41,7 +41,7 @@ def main() -> None:
         near = difflib.get_close_matches(name, _DOES, 1) or ["train"]
         known = ", ".join(_DOES)
         print(
-            f"error: the command must be one of {known}, got {name!r}. Did you mean {near[0]}?",
+            f"error: there is no command {name!r}. Did you mean {near[0]}? The commands are {known}.",
             file=sys.stderr,
         )
         sys.exit(2)

@@ -1,4 +1,4 @@
-"""Commands of messages, as they exist where the user is: a checkout has scripts, an installed package has `scape-gasloc`."""
+"""Commands of messages, as they work where the user is: `scape-gasloc` is in PATH only in an activated environment."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ _CHECKOUT = Path(__file__).resolve().parents[1]
 
 def here(text: str) -> str:
     """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
-    python = _python()
-    if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
-        return re.sub(r"\bpython (?=scripts/)", lambda found: f"{python} ", text)
     installed = shutil.which("scape-gasloc")
-    in_path = installed is not None and Path(installed).parent == Path(sys.executable).parent
-    start = "scape-gasloc" if in_path else f"{python} -m scape_gasloc"
-    text = re.sub(
-        rf"\bpython scripts/({'|'.join(NAMES)})\.py\b", lambda found: f"{start} {NAMES[found[1]]}", text
-    )
+    if installed is None or Path(installed).parent != Path(sys.executable).parent:
+        text = re.sub(
+            rf"\bscape-gasloc(?= ({'|'.join(NAMES.values())})\b)",
+            lambda _: f"{_python()} -m scape_gasloc",
+            text,
+        )
+    if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
+        return text
     return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)
 
 

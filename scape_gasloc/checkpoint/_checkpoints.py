@@ -310,7 +310,7 @@ class Checkpoints:
         except Exception as error:  # a damaged file can make the layers below raise anything
             others = [other for other in self.steps if other != step]
             advice = (
-                f"Move that folder away to go on from step {others[-1]}."
+                f"Move that folder away to resume from step {others[-1]}."
                 if others
                 else "There is no other one."
             )

@@ -72,7 +72,7 @@ def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], s
         )
     raise ValueError(
         f"a whole checkpoint is needed in {folder}, got none: the run ended before its first. Go on with it: "
-        + here(f"python scripts/pretrain.py --resume {quoted(folder.parent)}.")
+        + here(f"scape-gasloc train --resume {quoted(folder.parent)}.")
     )
 
 

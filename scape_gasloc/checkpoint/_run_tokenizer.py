@@ -47,7 +47,7 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
     source = tokens_here(config.data.sources[0], config.data.cache)
     if source != "stdlib" and not (Path(source) / "train.tokens").is_file():
         raise ValueError(
-            f"a run must have a tokenizer, got none in {folder} and no token files in {source}, which would name it. "
+            f"the run in {folder} has no tokenizer, and its token files in {source}, which would name one, are gone. "
             f"{_GIVE_ONE}"
         )
     return tokenizer_of(source)
@@ -70,7 +70,7 @@ def _copy(source: str, to: Path) -> str:
 
 
 def _copy_prepared(source: Path, to: Path) -> str:
-    """Does the same for a folder of scripts/prepare_data.py.
+    """Does the same for a folder of scape-gasloc prepare.
 
     Copies the files without reading them, which may need a package that training does not.
     """

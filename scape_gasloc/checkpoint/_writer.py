@@ -56,7 +56,7 @@ def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> No
     if isinstance(error, FileNotFoundError):
         advice = "bring it back"
     text = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]
-    resume = f"then go on with --resume {quoted(folder)}."
+    resume = f"then continue with --resume {quoted(folder)}."
     if isinstance(error, TakenOver):
         return NotWritten(f"this process no longer trains in {folder}: {text}.")
     if isinstance(error, BucketError):
@@ -64,9 +64,7 @@ def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> No
     what = f"the run's folder {folder}"
     if isinstance(folder, BucketPath):
         what = f"the temporary folder {tempfile.gettempdir()} (TMPDIR), through which files go to {folder},"
-    return NotWritten(
-        f"{what} must be there and writable, with space left, got: {text}. {last}; {advice}, {resume}"
-    )
+    return NotWritten(f"{what} cannot be written: {text}. {last}; {advice}, {resume}")
 
 
 class _Errors(logging.Filter):

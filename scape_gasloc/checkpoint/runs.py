@@ -36,21 +36,20 @@ def new_folder(config: Config) -> Place:
         if (folder / CONFIG_FILE).exists():
             raise ValueError(
                 f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume "
-                f"{quoted(folder)} to go on with it, or another folder."
+                f"{quoted(folder)} to continue it, or another folder."
             )
         if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
             raise ValueError(
-                f"run.folder must be a folder, got {folder}, which is {_kind(folder)}. Name another, or remove it."
+                f"run.folder must be a folder, but {folder} is {_kind(folder)}. Name another, or remove it."
             )
         if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
             raise ValueError(
-                f"run.folder must have no {CHECKPOINT_FOLDER} yet, got {folder} with some. The run keeps its own there: "
-                "name another folder."
+                f"{folder} already has a folder {CHECKPOINT_FOLDER}/, which a new run would overwrite. Name another "
+                "--run.folder."
             )
         if (folder / KEPT_FOLDER).exists():
             raise ValueError(
-                f"run.folder must have no {KEPT_FOLDER} yet, got {folder} with one. The run keeps its own there: name "
-                "another folder."
+                f"{folder} already has a folder {KEPT_FOLDER}/, which a new run would overwrite. Name another --run.folder."
             )
     else:
         folder = _numbered(config.run.name)
@@ -112,8 +111,8 @@ def latest(note: Callable[[str], Any] = print) -> Path:
     found = sorted(saved, key=lambda path: path.stat().st_mtime)
     if not found:
         raise ValueError(
-            f"this needs a run with a checkpoint, got none in {ROOT}/. Name the run's folder, or start one: "
-            + here("python scripts/pretrain.py --config demo.")
+            f"no run in {ROOT}/ has a checkpoint. Name the run's folder, or start one: "
+            + here("scape-gasloc train --config demo.")
         )
     folder, begun = found[-1].parents[1], found[-1].stat().st_mtime
     for other in sorted(ROOT.glob(f"*/{CONFIG_FILE}")):
@@ -129,7 +128,7 @@ def load_config(folder: str | Place) -> Config:
         if isinstance(folder, BucketPath):
             folder.names()  # raises if the bucket itself is missing
         raise ValueError(
-            f"a run's folder must hold {CONFIG_FILE}, got {folder}. Give the folder printed at its start."
+            f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     config = _stored_settings.read(folder / CONFIG_FILE)
     return update(

@@ -1,6 +1,6 @@
 """The commands: `scape-gasloc NAME`, or `python scripts/FILE.py` in a checkout.
 
-Each module parses its flags and leaves the work to the folders below it in the README's layout.
+Each module parses its flags and leaves the work to the folders below it (docs/architecture.md).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compares runs in one picture and one table.
 
-    python scripts/compare.py runs/demo-1 runs/demo-2 --out compare.png
+    scape-gasloc compare runs/demo-1 runs/demo-2 --out compare.png
 
 Writes compare.png and compare.html.
 """

@@ -1,9 +1,9 @@
 """Scores trained models on tasks of lm-eval, side by side, and on held-out tokens.
 
-    python scripts/evaluate.py runs/demo-1 --tasks stdlib                    # needs no network
-    python scripts/evaluate.py runs/llama-1 runs/llama-2 exported --tasks scape16 --out table.json
-    python scripts/evaluate.py runs/demo-1 --tokens data/mine/validation.tokens
-    python scripts/evaluate.py runs/demo-1 --tasks my_task --include my_tasks
+    scape-gasloc evaluate runs/demo-1 --tasks stdlib                    # needs no network
+    scape-gasloc evaluate runs/llama-1 runs/llama-2 exported --tasks scape16 --out table.json
+    scape-gasloc evaluate runs/demo-1 --tokens data/mine/validation.tokens
+    scape-gasloc evaluate runs/demo-1 --tasks my_task --include my_tasks
 
 MODELS are folders of runs, of which the newest checkpoint counts, or of Hugging Face models. --tasks takes lm-eval's names,
 and:

@@ -1,7 +1,7 @@
 """Writes a trained model in Hugging Face format, for transformers and whatever else reads that.
 
-    python scripts/export_hf.py runs/demo-1 --out exported
-    python scripts/export_hf.py runs/gasloc-demo-1 --out exported --worker 3 --dtype bfloat16
+    scape-gasloc export runs/demo-1 --out exported
+    scape-gasloc export runs/gasloc-demo-1 --out exported --worker 3 --dtype bfloat16
 
 Takes the run's newest whole checkpoint, and from a run in rounds the mean of its workers, or one of them. The folder then
 holds config.json, generation_config.json, model.safetensors and the tokenizer's files:
@@ -61,7 +61,7 @@ def check_out(out: Place, flag: str) -> None:
     if (out / trained.CHECKPOINT_FOLDER).exists():
         raise ValueError(f"{flag} must not be a run's folder, got {out}. Name a new one.")
     if out.exists() and not out.is_dir():
-        raise ValueError(f"{flag} must be a folder, got {out}, which is a file. Name another.")
+        raise ValueError(f"{flag} must be a folder, but {out} is a file. Name another.")
 
 
 def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"]) -> None:

@@ -1,8 +1,8 @@
 """Generates text with a trained model, and prints each token as soon as it is there.
 
-    python scripts/generate.py                                         # the newest run
-    python scripts/generate.py runs/demo-1 --prompt "def read_lines(" --tokens 400
-    python scripts/generate.py exported --prompt "import " --temperature 0
+    scape-gasloc generate                                         # the newest run
+    scape-gasloc generate runs/demo-1 --prompt "def read_lines(" --tokens 400
+    scape-gasloc generate exported --prompt "import " --temperature 0
 
 FOLDER is that of a run or of a Hugging Face model (Llama, GPT-2). --temperature 0 always takes the likeliest token.
 Otherwise tokens are drawn from the --top-k likeliest, and of these from the smallest set with a total probability of

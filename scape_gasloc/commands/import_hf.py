@@ -1,7 +1,7 @@
-"""Checks a Hugging Face model, and prints the command that goes on training it.
+"""Checks a Hugging Face model, and prints the command that continues its training.
 
-    python scripts/import_hf.py FOLDER
-    python scripts/pretrain.py --config demo --checkpoint.parameters_from FOLDER
+    scape-gasloc import FOLDER
+    scape-gasloc train --config demo --checkpoint.parameters_from FOLDER
 
 Reads Llama and GPT-2 models with config.json and .safetensors files. Nothing is converted or copied: training, generation
 and evaluation read the folder itself. The check reads all of it and names what does not fit: a missing tensor or one of
@@ -62,8 +62,10 @@ def main(settings: Settings) -> None:
         table.add_row("tokenizer", f"cannot be read: {error}")
     console = Console(markup=False, emoji=False)
     console.print(table)
-    console.print("Go on training it, on token files made with its tokenizer:")
-    train = f"python scripts/pretrain.py --config {_nearest(config)} {trained.FLAG} {quoted(folder)} --data.source TOKENS"
+    console.print("To continue its training, on token files made with its tokenizer:")
+    train = (
+        f"scape-gasloc train --config {_nearest(config)} {trained.FLAG} {quoted(folder)} --data.source TOKENS"
+    )
     console.print(f"    {here(train)}", soft_wrap=True, highlight=False)
 
 

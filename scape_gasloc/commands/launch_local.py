@@ -1,8 +1,8 @@
 """Runs a command in several workers on this machine, each behind its own link of a known speed.
 
-    python scripts/launch_local.py --workers 2 --bandwidth 100mbit -- \\
-        python scripts/pretrain.py --config gasloc-demo --run.steps 60
-    python scripts/launch_local.py --workers 4 --link 3=10mbit -- python -c "import socket; print(socket.gethostname())"
+    scape-gasloc launch --workers 2 --bandwidth 100mbit -- \\
+        scape-gasloc train --config gasloc-demo --run.steps 60
+    scape-gasloc launch --workers 4 --link 3=10mbit -- python -c "import socket; print(socket.gethostname())"
 
 Each line of output begins with the worker's number. The first worker that fails ends all others, and its exit code becomes
 the launcher's. Ctrl-C and SIGTERM are passed on to the workers; a second one ends them at once. No processes or links remain
@@ -77,7 +77,7 @@ def main(arguments: list[str] | None = None) -> int:
                     "a command must follow --, got none. Write: launch_local.py --workers 4 -- COMMAND"
                 )
             if shutil.which(command[0]) is None:
-                raise ValueError(f"the command must be a program, got {command[0]!r}, which is none in PATH.")
+                raise ValueError(f"there is no program {command[0]!r} in PATH. Check its name.")
             cluster = Cluster(
                 options.workers,
                 bandwidth=options.bandwidth,

@@ -1,10 +1,10 @@
-"""Plans a run: the time of a step by its method and by alternatives, which to take, how they scale, and the memory needed.
+"""Predicts the step time and the memory of a run, with its own method and with others, and recommends one.
 
-    python scripts/plan.py --config llama1p8b --workers 64 --bandwidth 400gbit
-    python scripts/plan.py --config llama1p8b --workers 64 --bandwidth 25gbit --tokens-per-sec 9000 --optimizer.density 0.01
-    python scripts/plan.py --config llama500m --workers 64 --bandwidth 100gbit --latency 5us --curve --out runs/plan
+    scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 400gbit
+    scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 25gbit --tokens-per-sec 9000 --optimizer.density 0.01
+    scape-gasloc plan --config llama500m --workers 64 --bandwidth 100gbit --latency 5us --curve --out runs/plan
 
-Nothing is trained and no parameter allocated: bytes are the libraries' closed forms, and times are simulated. The speed of a
+Nothing is trained and no parameter allocated: bytes come from formulas, and times from a simulation. The speed of a
 worker is measured (--tokens-per-sec, --step-secs) or estimated from a device's data sheet. Settings of a run may follow,
 such as --data.global_batch 512. --curve writes scaling.md, scaling.json and scaling.png. --paper adds the published step
 times of SCAPE, with predictions made from the dense ones. --measured comm.json compares predictions with the cells that
@@ -53,7 +53,7 @@ class Settings:
     workers: int | None = None
     """Number of workers, each with one device; for the memory, --mesh.workers_per_device lets them share."""
     bandwidth: str | None = None
-    """Rate of each worker's link, written as for tc: 100mbit, 400gbit."""
+    """Bandwidth of each worker's link, such as 100mbit or 400gbit."""
     latency: str = "5us"
     """Latency of a message, such as 5us or 20ms."""
     tokens_per_sec: float | None = None
@@ -77,7 +77,7 @@ class Settings:
     curve_workers: tuple[int, ...] = (4, 8, 16, 32, 64, 128, 256, 512, 1024)
     """Numbers of workers for --curve."""
     measured: pathlib.Path | None = None
-    """A comm.json of bench_comm.py: compare predictions with its cells, instead of planning."""
+    """Instead of planning, compare predictions with the measurements in this comm.json of scripts/bench/comm.py."""
     out: pathlib.Path = pathlib.Path("runs/plan")
     """Folder for the files of --curve."""
 
@@ -132,7 +132,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.curve:
         report.write_scaling(
             options.out, plan, [own, *alternatives], text, workers=sorted(options.curve_workers),
-            links=str(options.bandwidth), command=here(f"python scripts/plan.py {shlex.join(arguments)}"),
+            links=str(options.bandwidth), command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
             with_paper=options.paper,
         )  # fmt: skip
         console.print(

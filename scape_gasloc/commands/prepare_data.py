@@ -1,10 +1,10 @@
-"""Makes token files for scripts/pretrain.py from text of any size: files, folders, or data sets of the Hugging Face hub.
+"""Makes token files for scape-gasloc train from text of any size: files, folders, or data sets of the Hugging Face hub.
 
-    python scripts/prepare_data.py --source stdlib --tokenizer train:8000 --out data/stdlib-8k
-    python scripts/prepare_data.py --source ~/notes --files '*.md' --separator '\\n\\n' --out data/notes
-    python scripts/prepare_data.py --source corpus.jsonl.zst --column content --tokenizer gpt2 --out data/corpus
-    python scripts/prepare_data.py --source openwebtext --tokenizer gpt2 --out data/openwebtext
-    python scripts/pretrain.py --config demo --data.source data/notes --model.vocab_size 257
+    scape-gasloc prepare --source stdlib --tokenizer train:8000 --out data/stdlib-8k
+    scape-gasloc prepare --source ~/notes --files '*.md' --separator '\\n\\n' --out data/notes
+    scape-gasloc prepare --source corpus.jsonl.zst --column content --tokenizer gpt2 --out data/corpus
+    scape-gasloc prepare --source openwebtext --tokenizer gpt2 --out data/openwebtext
+    scape-gasloc train --config demo --data.source data/notes --model.vocab_size 257
 
 After Ctrl-C, a kill or a crash, the same command continues and repeats a few seconds of work at most. The files have the
 same bytes as without a break, with any number of --workers. Input that is no text is replaced or left out, counted, and
@@ -102,7 +102,7 @@ def main(settings: Settings) -> int:
     except (ValueError, ImportError, RuntimeError, OSError) as error:
         raise SystemExit(f"{error}") from error
     if manifest is None:
-        console.print("Stopped. What is done is kept: the same command goes on from here.")
+        console.print("Stopped. What is done is kept: the same command resumes from here.")
         return 130
     for split, part in manifest["parts"].items():
         console.print(
@@ -118,7 +118,7 @@ def main(settings: Settings) -> int:
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
     source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]
-    train = f"python scripts/pretrain.py --config demo --data.source {source} --model.vocab_size {size}"
+    train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
     console.print(here(train), soft_wrap=True, markup=False)
     return 0
 

@@ -1,33 +1,25 @@
 """Trains a language model with little communication between its workers.
 
-    python scripts/pretrain.py --config demo
-    python scripts/pretrain.py --config scape-demo --optimizer.density 0.01 --mesh.data 4 --run.steps 100
-    python scripts/pretrain.py --config llama500m --optimizer.density 0.01 --mesh.data 32
-    python scripts/pretrain.py --config gasloc-demo --outer.local_steps 30 --outer.topology random_ring
-    python scripts/pretrain.py --config scape-demo --outer.name gasloc --mesh.worker 2 --mesh.data 4
-    python scripts/pretrain.py --config gasloc-demo --swarm.join 127.0.0.1:7447
-    python scripts/pretrain.py --resume runs/demo-1
-    python scripts/pretrain.py --config demo --checkpoint.parameters_from FOLDER
+    scape-gasloc train --config demo
+    scape-gasloc train --config scape-demo --optimizer.density 0.01 --mesh.data 4 --run.steps 100
+    scape-gasloc train --config gasloc-demo --outer.local_steps 30
+    scape-gasloc train --resume runs/demo-1
 
-The last command starts from the parameters of another run, or of a Hugging Face model, whose shape it takes too. A
-configuration (--config) is a set of defaults. --config-file FILE.json (or .yaml) changes some of them, and every setting can
-be set by its dotted name on top; --config demo --help lists them all. Results go to a new folder in runs/: config.json,
-metrics.jsonl, tensorboard/, checkpoints/, summary.json, report.html. --resume [FOLDER] goes on with a run (without FOLDER:
-the newest) from its newest checkpoint, with its settings. --run.folder, --resume and --data.source also take s3://BUCKET/NAME
-and gs://BUCKET/NAME.
+--config NAME chooses a set of defaults. --config-file FILE (JSON or YAML) changes some of them, and flags with dotted names,
+listed below, override both. The results go to a new folder in runs/.
 
-To train with several processes, start the same command once for each of them, with a --run.folder that all of them see: by
-srun, mpirun or a local launcher, with the environment variables JAX_COORDINATOR_ADDRESS (host:port of process 0),
-JAX_NUM_PROCESSES and JAX_PROCESS_ID, or with --coordinator HOST:PORT --processes N --process I. Each process has an equal
-share of the workers; only process 0 prints and writes. If a process does not start within --start-timeout SECS (300), or
-differs in settings, code or versions, all others name it and end. With --processes 1 each process trains for itself.
+Ctrl-C or SIGTERM saves a checkpoint after the current step and ends the run; a second one ends it at once. --resume FOLDER
+resumes a run from its newest checkpoint with its own settings, and --resume alone resumes the newest run. --run.folder,
+--resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
 
-Ctrl-C or SIGTERM ends the run after the current step or round with a checkpoint; a second one ends it at once. With several
-processes, a signal to any of them ends all after the same step. While the first step is compiled, the first signal ends the
-run at once, since nothing is lost by that.
-Exit codes: 0 done; 1 nothing was finite, or too many steps in a row were skipped; 2 wrong settings, or memory or data are
-missing; 74 the run's folder cannot be written; 75 a process was lost, did not start or hung, --resume goes on; 130 after
-Ctrl-C; 143 after SIGTERM.
+To train on several machines, start the same command on each, with a --run.folder that all of them see. Under srun and mpirun
+the processes find each other. Otherwise add --coordinator HOST:PORT --processes N --process I, or set
+JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID. They wait for each other for --start-timeout SECS, 300 by
+default. With --processes 1 each process trains on its own.
+
+The exit code is 0 when the run is done, 1 if too many steps were skipped, 2 for wrong settings or missing memory or data, 74
+if the run's folder cannot be written, 75 if a process was lost or hung (resume the run), 130 after Ctrl-C and 143 after
+SIGTERM.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Shows the members of a running swarm, or exports their mean model. It changes nothing in the swarm.
 
-    python scripts/swarm.py 127.0.0.1:7447
-    python scripts/swarm.py 127.0.0.1:7447 --export exported
+    scape-gasloc swarm 127.0.0.1:7447
+    scape-gasloc swarm 127.0.0.1:7447 --export exported
 
 In a terminal the table stays live until Ctrl-C; elsewhere it is printed once. The export has Hugging Face's format. For it
 each member sends its parameters at the end of its round, 4 bytes each.

@@ -65,7 +65,7 @@ class Config(Settings):
             require(
                 self.schedule.start_step < max(1, run.steps),
                 f"schedule.start_step must be below run.steps = {run.steps}, got {self.schedule.start_step}. Give the "
-                "step from which the run goes on, and more --run.steps.",
+                "step from which the run resumes, and more --run.steps.",
             )
         if self.mesh.sound and outer.sound and run.sound:
             if outer.name == "none":

@@ -18,7 +18,7 @@ class LinkConfig(Settings):
     section: ClassVar[str] = "link"
 
     bandwidth: str | tuple[str, ...] = ""
-    """Rate of each worker's link, such as 100mbit, or one rate for each worker. Empty simulates nothing."""
+    """Bandwidth of each worker's link, such as 100mbit, or one for each worker. Without it nothing is simulated."""
     latency: str = "0s"
     """Time that a message travels, such as 20ms."""
     step_secs: float = 0.0

@@ -26,63 +26,71 @@ class OptimizerConfig(Settings):
     section: ClassVar[str] = "optimizer"
 
     name: OptimizerName = "scape"
-    """The optimizer, which also decides what the workers exchange in a step; `train --help` lists them."""
+    """The optimizer, which also decides what the workers send in a step. `scape-gasloc train --help` describes each."""
     density: float = 0.1
-    """Fraction of the entries that is exchanged in a step, in (0, 1]; sparsity = 1 - density. onebit: 1, 0.5, 0.25 ..."""
+    """Fraction of its entries that a worker sends in a step: 0.1 sends a tenth, and 1 sends all. onebit takes 1, 0.5, 0.25
+    and so on."""
     b1: float = 0.9
     """Decay of the first moment."""
     b2: float = 0.95
-    """Decay of the second moment. distributed_lion: of its momentum, published with 0.99."""
+    """Decay of the second moment. For distributed_lion it is the decay of the momentum, which its paper sets to 0.99."""
     eps: float = 1e-8
     """Added to the root of the second moment."""
     weight_decay: float = 0.1
     """Decoupled weight decay, multiplied by the learning rate."""
     clip_norm: float = 1.0
-    """Maximum global norm of the averaged gradient. 0 disables clipping."""
+    """Largest global norm of the gradient: of the workers' mean, or of each worker's own for onebit, demo, sparseloco and
+    distributed_lion. 0 disables clipping."""
     clip_order: Literal["before", "paper"] = "before"
-    """Clip before the moment is rebuilt, or where the paper's listing does."""
+    """before clips the gradient for both of SCAPE's moments, as the authors' code does. paper clips it only for the second
+    moment, as the paper's listing does."""
     bias_correction: Literal["both", "none", "momentum"] = "both"
     """Which moments are bias-corrected."""
     selection: Literal["block", "leaf"] = "block"
-    """Choose the kept entries per block of entries, or per leaf as in the paper."""
+    """Whether SCAPE selects the top entries in each block, or in each worker's share of a parameter array as the paper
+    does."""
     block_size: int = 4096
-    """Entries per block."""
+    """Entries in a block, the unit in which entries are selected or rotated. Smaller parameter arrays are sent whole."""
     codec: Literal["auto", "bitmap", "index"] = "auto"
     """Encoding of the masks. auto takes the smaller one."""
     payload_dtype: Literal["float32", "bfloat16"] = "float32"
     """Dtype of the exchanged values."""
     density_warmup_fraction: float = 0.0
-    """Fraction of the run in which the density falls from 1 to its value."""
+    """Fraction of the run in which the density falls from 1 to its final value."""
     mask_every: int = 1
     """Choose a new mask every n steps."""
     rule: Literal["paper", "replay", "replay_adam"] = "paper"
-    """replay (scape): entries that waited take all AdamS steps that they missed at once; replay_adam: the Adam steps."""
+    """SCAPE's update rule. With replay, an entry that was not sent for a while takes all the AdamS steps that it missed at
+    once; with replay_adam, the Adam steps."""
     revision: Literal[1, 2] = 2
-    """Version of onebit. Runs begun by the first release continue with 1, which also moves parameters without a gradient."""
+    """Version of onebit's update rule. Runs begun by the first release resume with 1, which also moves parameters that have
+    no gradient."""
     staleness_power: float = 0.0
-    """Divide the gradient of an entry that waited t steps by t**power in the second moment."""
+    """In SCAPE's second moment, divide the gradient of an entry that was last sent t steps ago by t to this power."""
     skip_nonfinite: bool = True
     """Skip a step on all workers if any gradient is not finite."""
     skip_spike: float = 0.0
     """Skip a step on all workers if the loss exceeds its recent mean by more than this many nats. 0 disables this."""
     finite_check: Literal["all", "kept"] = "all"
-    """Check all gradients for that. kept (scape) checks only those sent, which costs nothing; others count as zero."""
+    """all checks every gradient entry for NaN and infinity. With kept, SCAPE checks only those that it sends, which costs
+    nothing, and treats others that are not finite as zero."""
     implementation: Literal["auto", "xla", "pallas", "triton"] = "auto"
-    """The update of scape or onebit in plain JAX (xla) or by GPU kernels. auto uses GPU or CPU kernels where they fit."""
+    """How scape and onebit compute their update: xla is plain JAX, pallas and triton are GPU kernels, and auto uses GPU or
+    CPU kernels where they fit."""
     sharded: bool = False
-    """Keep parameters and moments in float32 with one worker each, and a bfloat16 copy on all (scape only)."""
+    """Divide SCAPE's float32 parameters and moments among the workers, and give every worker a bfloat16 copy."""
     offload: Literal["off", "auto", "on"] = "off"
-    """Keep each worker's own state in host memory between steps, and with outer.name the outer optimizer's state during
+    """Keep each worker's own optimizer state in host memory between steps, and the outer optimizer's state during local
     steps. auto does so if the devices support it."""
     dense: tuple[str, ...] = ("norm", "bias", "scale")
-    """Leaves whose path contains one of these words are always exchanged in full."""
+    """Parameters whose path contains one of these words are always sent whole."""
     no_decay: tuple[str, ...] = ("norm", "bias", "scale")
-    """Leaves whose path contains one of these words have no weight decay."""
+    """Parameters whose path contains one of these words have no weight decay."""
     linger: int = 0
-    """onebit: rows and columns go on moving for this many steps after a gradient. 3 helps rare tokens."""
+    """For how many steps after its last gradient onebit still updates a row or column of a matrix. 3 helps rare tokens."""
     embedding_factor: float = 1.0
-    """The token embedding learns and decays at this many times the learning rate, and a tied head with it. The ladder of
-    sizes takes width / 8 and no decay."""
+    """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. Our scaling study
+    uses width / 8 and no decay for the embedding."""
 
     @property
     def _kind(self) -> Kind:

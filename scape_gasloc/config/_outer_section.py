@@ -33,39 +33,42 @@ class OuterConfig(Settings):
     section: ClassVar[str] = "outer"
 
     name: OuterName = "none"
-    """Outer optimizer. none: mesh.data workers that exchange in every step."""
+    """The outer optimizer of training in rounds. With none there are no rounds, and the mesh.data workers exchange in every
+    step."""
     topology: Literal["random_pairs", "random_ring", "ring", "exponential", "complete"] | None = None
-    """Which workers exchange in a round. None: random_pairs, or complete for diloco and local_sgd."""
+    """Which workers average with each other in a round. The default is random_pairs, or complete for diloco and
+    local_sgd."""
     local_steps: int | tuple[int, ...] = 10
-    """Inner steps of a round: H, or a list with one for each worker."""
+    """Inner steps in a round (H), or a list with one number for each worker."""
     learning_rate: float = _RATE
-    """Outer learning rate (gasloc, diloco, noloco, local_dadam). docs/gossip.md says which fits the length of a round."""
+    """Outer learning rate of gasloc, diloco, noloco and local_dadam. docs/gossip.md says which one suits the length of a
+    round."""
     momentum: float | None = None
-    """Outer momentum. None: 0.9 for gasloc and diloco, 0.5 for noloco, none for local_dadam."""
+    """Outer momentum. The default is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"
-    """Dtype of the exchanged values. All but float32 keep a residual. int4, int2 and int1 need a complete topology."""
+    """Type in which values are sent. All but float32 use error feedback. int4, int2 and int1 need the complete topology."""
     fragments: int = 1
     """Divide the model by layer into this many parts, and exchange one of them in a round."""
     delay: int = 0
     """Apply an exchange this many steps into the next round. 0 applies it at once."""
     drift_weight: Literal["uniform", "steps"] = "uniform"
-    """steps: weight a worker's drift by the steps that it took."""
+    """With steps, a worker's pseudo-gradient is weighted by the number of steps that it took."""
     adapt: bool = False
     """Choose each worker's steps from measured times: the fastest takes local_steps, the others what fits into its time."""
     fewest_steps: int = 1
-    """Minimum number of steps of a worker (adapt)."""
+    """Smallest number of inner steps that outer.adapt gives a worker."""
     measure: bool | None = None
-    """Time local steps and exchange of every round, for local_secs and exchange_secs in the metrics. The host then waits
-    for the devices twice a round and sends nothing ahead. None: unless there is an outer.delay, whose overlap timing would
-    end."""
+    """Time the local steps and the exchange of every round, for local_secs and exchange_secs in the metrics. The host then
+    waits for the devices twice a round. By default this is on, unless outer.delay overlaps the two."""
     leaving_drift: Literal["merge", "drop"] = "merge"
-    """When a run goes on with fewer workers, merge keeps the mean of all, drop the parameters of those that stay."""
+    """When a run resumes with fewer workers, merge keeps the mean of all workers' parameters, and drop keeps the parameters
+    of those that stay."""
     evaluate_workers: bool = True
     """At an evaluation also measure the validation loss of every single worker."""
     peers: int = 2
     """Neighbours of a worker in a random_ring, half of them on each side."""
     payload_density: float = 1.0
-    """Below 1 gasloc is SPICE: a message has this fraction of the parameters, those that have moved most."""
+    """Fraction of the parameters in a message, those that have moved most. Below 1, gasloc becomes SPICE."""
 
     @property
     def momentum_in_use(self) -> float:

@@ -20,20 +20,21 @@ class RunConfig(Settings):
     name: str = "demo"
     """Name of the run; also the start of its folder's name."""
     folder: str = ""
-    """Folder of the results. Empty: the first free one of runs/NAME-1, runs/NAME-2, ..."""
+    """Folder for the results. The default is the first free one of runs/NAME-1, runs/NAME-2 and so on."""
     steps: int = 100
-    """Optimizer steps; with an outer optimizer the nominal inner steps of each worker."""
+    """Number of optimizer steps. In rounds, these are the inner steps of a worker that takes all of them."""
     seed: int = 0
     """Seed of the parameters and of the order of the data."""
     compare_every: int = 1000
-    """Compare what must be equal on all devices every n steps, at 4 bytes a leaf and device. 0 disables this."""
+    """Check every n steps that the devices' copies of the parameters are still equal, by a checksum of each array. 0
+    disables this."""
     most_skipped: int = 100
-    """Maximum number of steps or rounds in a row that may be skipped, for gradients that are not finite or by
-    optimizer.skip_spike. After it the run goes back (run.rollbacks), or saves and ends with exit code 1. 0 allows any
+    """Largest number of steps or rounds in a row that may be skipped, for gradients that are not finite or by
+    optimizer.skip_spike. After that the run rolls back (run.rollbacks), or saves and ends with exit code 1. 0 allows any
     number."""
     rollbacks: int = 0
-    """How often a run may go back to its last checkpoint from before too many skipped steps, and on with the data after
-    them."""
+    """How often a run may roll back to its last checkpoint from before too many skipped steps. It then continues with the
+    data after those steps."""
     hang_secs: float = 120.0
     """End a run with exit code 75, and print its threads' stacks, if it makes no progress for this many seconds and for 20
     of its own longest recent steps. 0 disables this."""
@@ -63,7 +64,7 @@ class RunConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class DataConfig(Settings):
-    """What is read and in which portions."""
+    """The training data and the size of a batch."""
 
     section: ClassVar[str] = "data"
     paths: ClassVar[tuple[str, ...]] = ("source", "cache")
@@ -78,7 +79,8 @@ class DataConfig(Settings):
     shuffle_near: int = 0
     """Shuffle each sequence among this many neighbours, for slow disks. 0 shuffles among all."""
     cache: str = ""
-    """Folder for the token files of a built-in corpus. Empty: $XDG_CACHE_HOME/scape-gasloc, or else ./data."""
+    """Folder for the token files of the built-in text. The default is $XDG_CACHE_HOME/scape-gasloc if that variable is set,
+    and else ./data."""
     global_batch: int = 16
     """Sequences per optimizer step, of all workers together."""
     accumulate: int = 1
@@ -120,7 +122,7 @@ class ScheduleConfig(Settings):
     section: ClassVar[str] = "schedule"
 
     name: Literal["cosine", "constant", "wsd"] = "cosine"
-    """cosine; constant; wsd: constant, then linear decay."""
+    """Shape of the schedule after the warm-up. wsd is constant, and then decays linearly."""
     learning_rate: float = 3e-4
     """Peak learning rate."""
     end_learning_rate: float = 3e-5
@@ -130,7 +132,8 @@ class ScheduleConfig(Settings):
     decay_fraction: float = 0.2
     """Fraction of the run in the final decay (wsd)."""
     start_step: int = 0
-    """Begin the schedule after this step, with a warm-up from end_learning_rate: for a run that goes on with more steps."""
+    """Begin the schedule after this step, with a warm-up from end_learning_rate. This is for a finished run that is resumed
+    with more steps."""
     end_step: int = 0
     """End the schedule with this step, and keep the learning rate from then on. 0 ends it with run.steps."""
     warmup_from: float = 0.0
@@ -163,13 +166,14 @@ class MeshConfig(Settings):
     section: ClassVar[str] = "mesh"
 
     data: int = 1
-    """Workers that average their gradients."""
+    """Number of data-parallel workers, which exchange their gradients in every step."""
     worker: int = 1
-    """Islands of mesh.data workers each, joined by outer.name over slow links; each then counts as one worker."""
+    """Number of islands that train in rounds (outer.name). Each has mesh.data workers, and counts as one worker of the outer
+    optimizer."""
     fsdp: int = 1
-    """Devices that share a worker's parameters and its sequences."""
+    """Number of devices over which a worker's parameters and sequences are sharded."""
     tensor: int = 1
-    """Devices that share each matrix of a worker, and take the same sequences."""
+    """Number of devices over which each matrix of a worker is split (tensor parallelism)."""
     platform: Literal["auto", "cpu", "gpu", "tpu"] = "auto"
     """Which devices to use. auto uses what JAX finds."""
     workers_per_device: int = 0
@@ -225,7 +229,7 @@ class EvalConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class CheckpointConfig(Settings):
-    """What is kept to go on from."""
+    """Checkpoints, and the parameters that a run starts from."""
 
     section: ClassVar[str] = "checkpoint"
     paths: ClassVar[tuple[str, ...]] = ("parameters_from",)
@@ -237,7 +241,8 @@ class CheckpointConfig(Settings):
     keep_every: int = 0
     """Also keep the checkpoints of every n-th step. 0 disables this."""
     parameters_from: str = ""
-    """Start from the parameters (only) in this other run's newest checkpoint, or of this Hugging Face model."""
+    """Folder of another run or of a Hugging Face model, from whose parameters this run starts. It also takes the shape of a
+    Hugging Face model."""
     parameters_worker: int | None = None
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 
@@ -258,7 +263,7 @@ class CheckpointConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class LogConfig(Settings):
-    """What is written down."""
+    """Metrics and where they go."""
 
     section: ClassVar[str] = "log"
 
@@ -269,7 +274,7 @@ class LogConfig(Settings):
     tensorboard: bool = True
     """Write TensorBoard files next to metrics.jsonl."""
     trackers: tuple[str, ...] = ()
-    """Also send the figures to these: wandb, or MODULE:FUNCTION for one of your own."""
+    """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for one of your own."""
 
     def check(self) -> None:
         self._at_least(1, every="1 writes a record for each step.")

@@ -41,7 +41,7 @@ class SwarmConfig(Settings):
     wait_for: int = 1
     """Members to wait for before the swarm's first round."""
     max_age: int = 2
-    """Rounds by which a proposal may be late. A member that lags by more takes the others' model."""
+    """Rounds by which a peer's parameters may be late. A member that lags by more takes the others' model."""
     patience: float = 0.3
     """Longest wait for a peer, as a share of the time of a round's local steps."""
     wait_secs: float = 0.0

@@ -26,7 +26,7 @@ from scape_gasloc.config._sections import (
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
-# Folder that a configuration reads -> --source and --tokenizer of scripts/prepare_data.py that make it.
+# Folder that a configuration reads -> --source and --tokenizer of scape-gasloc prepare that make it.
 _TEXTS = {
     "data/openwebtext-gpt2": ("openwebtext", "gpt2"),
     "data/slimpajama-6b-llama": ("slimpajama6b", _LLAMA),

@@ -210,7 +210,7 @@ def load(path: pathlib.Path) -> FastTokenizer:
             text = _from_pair(folder / vocabulary, folder / merges)
             return FastTokenizer({FILE: text.encode()} | settings, str(folder))
     raise ValueError(
-        f"a tokenizer's folder must hold {FILE}, or vocab.json and merges.txt, got {folder} without. Save a fast "
+        f"there is no tokenizer in {folder}: it has neither {FILE} nor vocab.json and merges.txt. Save a fast "
         "tokenizer there with transformers' save_pretrained."
     )
 

@@ -51,9 +51,7 @@ def open_documents(tokens: TokenFile, path: str | os.PathLike[str] | None = None
     """
     path = tokens.path.with_suffix(".documents") if path is None else pathlib.Path(path)
     if not path.exists():
-        raise FileNotFoundError(
-            here(f"no index of documents at {path}. Make one by python scripts/prepare_data.py.")
-        )
+        raise FileNotFoundError(here(f"no index of documents at {path}. Make one with scape-gasloc prepare."))
     with open(path, "rb") as file:
         block = file.read(HEADER_BYTES)
     again = "Prepare the data again."

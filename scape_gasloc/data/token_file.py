@@ -203,7 +203,7 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
     """
     path = pathlib.Path(path)
     if not path.exists():
-        raise FileNotFoundError(here(f"no token file at {path}. Make one by python scripts/prepare_data.py."))
+        raise FileNotFoundError(here(f"no token file at {path}. Make one with scape-gasloc prepare."))
     if not path.is_file():
         raise ValueError(f"a token file must be a regular file, got {path}. Name the file itself.")
     header = _read_header(path)
@@ -242,7 +242,7 @@ def _unpack(block: bytes, path: str) -> TokenHeader:
         raise ValueError(
             f"a token file must start with {_MAGIC!r}, got {block[: len(_MAGIC)]!r} in {path}, which is another kind of "
             + here(
-                "file. Make token files by python scripts/prepare_data.py, or scape_gasloc.data.token_file.write_tokens."
+                "file. Make token files with scape-gasloc prepare, or scape_gasloc.data.token_file.write_tokens."
             )
         )
     again = "Write the file again."

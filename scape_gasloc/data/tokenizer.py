@@ -132,7 +132,7 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         "byte";
         "gpt2", or OWNER/NAME for another tokenizer on the hub;
         a tokenizer.json, or a folder with one or with GPT-2's vocab.json and merges.txt;
-        a folder that scripts/prepare_data.py made, or a run's folder, for the tokenizer that was used there;
+        a folder that scape-gasloc prepare made, or a run's folder, for the tokenizer that was used there;
         such a folder in a bucket.
     """
     spec = expand(os.fspath(spec))
@@ -168,7 +168,7 @@ def tokenizer_of(source: str | os.PathLike[str]) -> Tokenizer:
     path = folder / "train.tokens"
     if not path.exists():
         raise ValueError(
-            f"{path} must exist, because it names the tokenizer of the run. Restore the token files, or name the tokenizer "
+            f"{path} is missing, and it names the tokenizer of the run. Restore the token files, or name the tokenizer "
             "yourself."
         )
     return get_tokenizer(open_tokens(path, verify=False).tokenizer_name)

@@ -258,7 +258,9 @@ def end(text: str, code: int = EXIT_CODE) -> None:
     when = "Start all again" if code == EXIT_CODE else "Start all again when that is mended"
     try:
         print(
-            f"error: {text}. {when}: --resume goes on from the last checkpoint.", file=sys.stderr, flush=True
+            f"error: {text}. {when}: --resume continues from the last checkpoint.",
+            file=sys.stderr,
+            flush=True,
         )
     finally:
         os._exit(code)

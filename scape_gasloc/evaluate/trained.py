@@ -27,7 +27,7 @@ from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
 from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
 
 FLAG = "--checkpoint.parameters_from"
-"""The option of scripts/pretrain.py that also takes the folder of a Hugging Face model."""
+"""The option of scape-gasloc train that also takes the folder of a Hugging Face model."""
 __getattr__ = elsewhere(__name__)
 
 
@@ -129,14 +129,14 @@ def run_config(folder: Place) -> Config:
     """Returns the settings of a run that has checkpoints."""
     if not folder.is_dir():
         raise ValueError(
-            f"a model's folder is needed, got {folder}, which is not a folder. Name a run such as runs/demo-1."
+            f"there is no folder {folder}. Name that of a run, such as runs/demo-1, or of a Hugging Face model."
         )
     # A bucket has no empty folders.
     is_run = isinstance(folder, BucketPath) and (folder / "config.json").is_file()
     if not is_run and not (folder / CHECKPOINT_FOLDER).is_dir():
         raise ValueError(
-            f"a model's folder must hold checkpoints/ (a run) or *.safetensors (Hugging Face), got {folder} without either. "
-            "Name one that does."
+            f"there is no model in {folder}: it has neither checkpoints/, as a run does, nor *.safetensors, as a Hugging "
+            "Face model does. Name another folder."
         )
     return runs.load_config(folder)
 

@@ -37,6 +37,6 @@ def sent(interface: str = LINK) -> Callable[[], Sent]:
     if interface not in interfaces():
         raise ValueError(
             f"bytes are counted on {interface}, got {', '.join(interfaces()) or 'no interface'}. Start by "
-            + here("python scripts/launch_local.py on Linux, which gives each worker one.")
+            + here("scape-gasloc launch on Linux, which gives each worker one.")
         )
     return lambda: interfaces()[interface]

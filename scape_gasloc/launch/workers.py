@@ -76,7 +76,7 @@ def stopped_by_hand() -> Iterator[None]:
         yield
     except SystemExit as end:
         if end.code in (130, 143):
-            print("\nstopped; what is finished is kept, and the same command goes on", file=sys.stderr)
+            print("\nstopped; what is finished is kept, and the same command resumes", file=sys.stderr)
         raise
 
 

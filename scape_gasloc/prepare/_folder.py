@@ -29,7 +29,9 @@ def lock(out: pathlib.Path) -> Iterator[pathlib.Path]:
     work = out / WORK
     for path in (out, *out.parents):
         if path.exists() and not path.is_dir():
-            raise ValueError(f"--out must be a folder, got {out}, where {path} is a file. Use another name.")
+            raise ValueError(
+                f"the folder {out} cannot be made, because {path} is a file. Name another --out."
+            )
     work.mkdir(parents=True, exist_ok=True)
     folder = os.open(out, os.O_RDONLY)
     try:
@@ -37,7 +39,7 @@ def lock(out: pathlib.Path) -> Iterator[pathlib.Path]:
             fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             raise ValueError(
-                f"{out} must have one writer, got a second. Wait for the other call, or use another --out."
+                f"another process is preparing data in {out}. Wait until it has ended, or use another --out."
             ) from error
         work.mkdir(exist_ok=True)  # Another process may have removed it just before it released the lock.
         yield work

@@ -59,7 +59,7 @@ def problem(settings: Settings, source: Source, notes: Notes, documents: dict[An
     empty = next(split for split, count in documents.items() if not count)
     separator = _separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
     return (
-        f"both parts must have documents, got none of {total} for {empty}. Use a larger --validation-fraction, or cut long "
+        f"none of the {total} documents went to the {empty} part. Use a larger --validation-fraction, or cut long "
         f"text files into documents by --separator '{separator or _EMPTY_LINE}'."
     )
 

@@ -258,7 +258,7 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
         names = os.listdir(path.parent) if path.parent.is_dir() else []
         similar = difflib.get_close_matches(path.name, names, n=1)
         raise ValueError(
-            f"--source must be a file or folder that is there, got {path}. "
+            f"there is no file or folder {path}. "
             f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
         )
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))

@@ -1,4 +1,4 @@
-"""The settings of scripts/prepare_data.py."""
+"""The settings of scape-gasloc prepare."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Settings:
     """A file or folder of text, source code, JSON, tables (.csv, .tsv) or parquet, compressed or not.
     Or stdlib, openwebtext, slimpajama6b, fineweb-10bt, or the name of another data set on the Hugging Face hub."""
     out: pathlib.Path
-    """The folder for the token files, which is then --data.source of scripts/pretrain.py."""
+    """The folder for the token files, which is then --data.source of scape-gasloc train."""
     tokenizer: str = "byte"
     """byte, gpt2, OWNER/NAME on the hub, a folder with a tokenizer.json, or train:32000 to train one of that many ids."""
     column: str = "text"

@@ -69,7 +69,7 @@ def read_run(folder: str | Place) -> RunResults:
     config = folder / CONFIG_FILE
     if not config.is_file():
         raise ValueError(
-            f"a run's folder must hold {CONFIG_FILE}, got {folder}. Give the folder printed by pretrain.py."
+            f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     summary = folder / SUMMARY_FILE
     return RunResults(

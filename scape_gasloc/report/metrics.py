@@ -126,7 +126,7 @@ def _records(path: Place) -> Iterator[tuple[dict[str, Any], int]]:
             record = json.loads(line)
         except json.JSONDecodeError as error:
             raise ValueError(
-                f"{path} line {number} is not valid JSON ({error}). Remove the line to go on."
+                f"{path} line {number} is not valid JSON ({error}). Remove the line to continue."
             ) from None
         yield {key: _number(value) for key, value in record.items()}, offset
 

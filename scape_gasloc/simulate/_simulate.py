@@ -7,7 +7,7 @@
 
 Every message is followed over its sender's and its receiver's link (scape_gasloc/network). Workers that differ are
 followed one by one, which shows how long each waits for others (_run.py). Bytes are the libraries' closed forms
-(_methods.py). `compare` checks all this against measurements; scripts/plan.py prints it before a run.
+(_methods.py). `compare` checks all this against measurements; scape-gasloc plan prints it before a run.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def compare(
         inner step, which its bytes show.
       params: parameters of the measured model or their ShapeDtypeStructs.
       workers: W.
-      network: everything but the bandwidth. The default `SOCKETS` is gloo over the links of scripts/launch_local.py.
+      network: everything but the bandwidth. The default `SOCKETS` is gloo over the links of scape-gasloc launch.
       machine: costs of messages, and whether masks are gathered during the compute; other values come from the cell.
 
     Raises:

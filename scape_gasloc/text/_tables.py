@@ -61,7 +61,7 @@ def table_of(head: str, complete: bool, column: str, name: str) -> Table:
     if (table := layout(head, complete, column)) is not None:
         return table
     raise Refused(
-        f"a table must have the text in a column {column!r}, got {_names(head)[:200]} in {name}. Use --column NAME, or "
+        f"{name} has no column {column!r}, only {_names(head)[:200]}. Use --column NAME, or "
         "--column 2 for the second column of a table without names."
     )
 

@@ -38,7 +38,7 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
     column, or text and source code.
     """
     if not folder.is_dir():
-        raise ValueError(f"a source must be an existing file or folder, got {folder}. Check its name.")
+        raise ValueError(f"there is no file or folder {folder}. Check its name.")
     names = sorted(path.relative_to(folder).as_posix() for path in _files(folder))
     if pattern:
         chosen = [name for name in names if fnmatch.fnmatchcase(name.lower(), pattern.lower())]
@@ -64,7 +64,7 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             f" (it has {', '.join(f'{count} of {suffix}' for suffix, count in common)})" if common else ""
         )
         raise ValueError(
-            f"a source must have text, got {folder} without {missing}{others}. Choose files by --files '*.log'."
+            f"no text was found in {folder}, which is without {missing}{others}. Choose files by --files '*.log'."
         )
     return chosen
 
@@ -98,7 +98,7 @@ def kind_of(path: pathlib.Path, column: str, separator: str = "", encoding: str 
         start = file.read(64)
     if start.startswith(b"version ") and b"git-lfs" in start:
         raise Refused(
-            f"{path} must be the file itself, got the pointer that Git LFS puts in its place. Run `git lfs pull` there."
+            f"{path} is only the pointer that Git LFS puts in the place of a file. Run `git lfs pull` there."
         )
     if start.startswith(b"PAR1") or (suffix == PARQUET and not packing):
         return "parquet"

@@ -22,9 +22,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
     lines, source = [], lacking_source(config)
     if source is not None and source in _TEXTS:
         text, tokenizer = _TEXTS[source]
-        command = here(
-            f"python scripts/prepare_data.py --source {text} --tokenizer {tokenizer} --out {source}"
-        )
+        command = here(f"scape-gasloc prepare --source {text} --tokenizer {tokenizer} --out {source}")
         if not all(map(importlib.util.find_spec, ("datasets", "tokenizers"))):
             command = f"{quoted(sys.executable)} -m {install('data')} && {command}"
         lines += [
@@ -41,7 +39,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
             for key, value in trial.items()
             if value != now[key]
         ]
-        command = " ".join([here("python scripts/pretrain.py"), *map(shlex.quote, arguments), *flags])
+        command = " ".join([here("scape-gasloc train"), *map(shlex.quote, arguments), *flags])
         text = "" if source is None else ", on the built-in text"
         lines += [f"To try {_STEPS} short steps on this machine{text}:", f"    {command}"]
     return "\n".join(lines)

@@ -150,7 +150,7 @@ class Loop:
             back = f"the checkpoint of step {saved[-1]}: --resume" if saved else "a new run"
             raise ValueError(
                 f"replicas must be equal after step {self._state.step}, but {problem}. This state was not saved. Check that "
-                f"device, leave its node out, and go on from {back}."
+                f"device, leave its node out, and continue from {back}."
             )
 
     def _save(self) -> None:

@@ -111,11 +111,11 @@ def _attempt(
         if state.step > total:
             raise ValueError(
                 f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
-                "Use a larger --run.steps to go on."
+                "Use a larger --run.steps to continue."
             )
         saved_summary = from_first(lambda: _text(files / report.SUMMARY_FILE)) if state.step == total else ""
         if saved_summary:
-            note(f"{folder} is finished at step {total}; a larger --run.steps goes on with it.")
+            note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
             return Outcome(folder, total, json.loads(saved_summary) if is_first() else None, 0)
         stack.callback(state.method.leave)
         try:

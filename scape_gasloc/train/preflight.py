@@ -61,17 +61,16 @@ def missing_data(config: Config) -> str | None:
     if source is None:
         return None
     folder, missing, vocabulary = place(source), _missing_in(source), config.model.build().vocab_size
-    lacks = f"{missing[0]} is missing" if len(missing) == 1 else "both are missing"
     out, copy = (
         (quoted(folder), "") if isinstance(folder, Path) else ("FOLDER", f" Then copy FOLDER to {folder}.")
     )
     return (
-        f"data: {folder} must hold train.tokens and validation.tokens, but {lacks}.\n    "
+        f"there is no {' and no '.join(missing)} in {folder}, which --data.source names.\n    "
         + here(
-            f"Make them from your text: python scripts/prepare_data.py --source TEXT --out {out}, with a --tokenizer "
+            f"Make the token files from your text: scape-gasloc prepare --source TEXT --out {out}, with a --tokenizer "
         )
         + f"of at most {vocabulary} ids.{copy}\n    "
-        "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in bytes."
+        "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in text."
     )
 
 
@@ -119,8 +118,8 @@ def require_same_tokens(config: Config, data: Data) -> None:
     advice = "Give every host the same files by --data.source."
     if python:
         advice = here(
-            "The built-in text is the source code of each host's own Python. Prepare it once, by python "
-            "scripts/prepare_data.py --source stdlib --out FOLDER, and give every host that folder by --data.source."
+            "The built-in text is the source code of each host's own Python. Prepare it once, by "
+            "scape-gasloc prepare --source stdlib --out FOLDER, and give every host that folder by --data.source."
         )
     raise ValueError(
         f"the token files must be the same in all processes, but differ in {numbered(others)}: process 0 has {found[0]}, "

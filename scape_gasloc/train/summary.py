@@ -114,7 +114,7 @@ def resume_hint(folder: Place) -> str:
     """The command that goes on with the run, started by this Python."""
     count = jax.process_count()
     where = f", in all {count} processes" if count > 1 else ""
-    return here(f"to go on{where}: python scripts/pretrain.py --resume {quoted(folder)}")
+    return here(f"to resume{where}: scape-gasloc train --resume {quoted(folder)}")
 
 
 _ROUNDS = (

@@ -236,7 +236,7 @@ def test_what_else_lies_in_the_folder_is_left_alone(bucket):
     with runs.held(bucket) as held:
         assert not list(held.files.iterdir())
     (bucket / "checkpoints/5000/model.pt").write_bytes(b"of another trainer")
-    with pytest.raises(ValueError, match="must have no checkpoints yet"):
+    with pytest.raises(ValueError, match="already has a folder checkpoints/"):
         runs.new_folder(update(Config(), {"run.folder": str(bucket)}))
     assert bucket.names() == ["big.tar", "checkpoints/5000/model.pt"]
 
@@ -260,7 +260,7 @@ def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
 def test_errors_name_the_cause(bucket, monkeypatch):
     with pytest.raises(OSError, match=r"s3://no-such-bucket/run cannot be used: .*does not exist$"):
         runs.new_folder(update(Config(), {"run.folder": "s3://no-such-bucket/run"}))
-    with pytest.raises(ValueError, match=r"must hold config\.json, got s3://"):
+    with pytest.raises(ValueError, match=r"no run in s3://"):
         runs.load_config(bucket)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another")
     _buckets._opened.cache_clear()

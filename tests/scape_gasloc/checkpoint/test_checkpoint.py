@@ -233,7 +233,7 @@ def test_damaged_checkpoint_is_one_clear_error(tmp_path):
             file.write_bytes(b"damaged" * (1 + file.stat().st_size // 7))
     with (
         Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"checkpoints/10 must be whole.*go on from step 5"),
+        pytest.raises(ValueError, match=r"checkpoints/10 must be whole.*resume from step 5"),
     ):
         checkpoints.restore(params, opt_state, CONFIG)
 

@@ -68,7 +68,7 @@ def test_a_run_without_one_finds_it_from_its_own_folder(project, monkeypatch):
 def test_what_to_do_where_it_is_lost(project):
     config, folder = new_run()
     shutil.rmtree("data")
-    with pytest.raises(ValueError, match=r"must have a tokenizer, got none in .* Give .* by --tokenizer"):
+    with pytest.raises(ValueError, match=r"has no tokenizer, and its token files .* Give .* by --tokenizer"):
         _run_tokenizer.of_run(config, folder)
 
 

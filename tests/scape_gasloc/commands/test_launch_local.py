@@ -305,7 +305,7 @@ def test_jax_joins_over_the_links(trace, why_not):
     [
         ([], "a command must follow --"),
         (["--link", "1mbit", "--", "true"], "--link must be WORKER=BANDWIDTH, got '1mbit'"),
-        (["--", "no-such-program"], "must be a program, got 'no-such-program'"),
+        (["--", "no-such-program"], "no program 'no-such-program'"),
     ],
 )
 def test_wrong_commands(trace, arguments, message):

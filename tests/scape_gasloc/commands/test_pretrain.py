@@ -61,7 +61,7 @@ def interrupted(arguments, number, cwd):
     told += process.communicate(timeout=200)[0]
     assert "Traceback" not in told
     step, program, go_on = re.search(
-        r"saved step (\d+); to go on: (\S+)(?: -m scape_gasloc)? train (.*)", told
+        r"saved step (\d+); to resume: (\S+)(?: -m scape_gasloc)? train (.*)", told
     ).groups()
     # What is named belongs to the same Python, whether its environment is activated or not.
     assert Path(shutil.which(program)).parent.samefile(Path(sys.executable).parent)
@@ -101,7 +101,7 @@ def test_large_model_says_what_is_missing_before_compiling(capsys, tmp_path, mon
     assert re.search(r"memory: 8 workers on one CPU need about [\d.]+ [GT]B, 16 GB are available", told)
     assert re.search(r"needs a machine with 8 GPUs of [\d.]+ GB or more.\n", told)
     assert "Here it cannot fit" in told and "both are missing" in told
-    assert "data/slimpajama-6b-llama must hold train.tokens and validation.tokens" in told
+    assert "no train.tokens and no validation.tokens in data/slimpajama-6b-llama" in told
     assert "prepare --source TEXT" in told and "at most 32000 ids" in told
     assert not (tmp_path / "runs").exists()
 
@@ -165,7 +165,7 @@ def test_large_model_in_a_process_of_its_own(tmp_path):
     [
         (["--config", "demmo"], "Did you mean 'demo'"),
         (["--config", "nope"], "got 'nope'. Use one of these."),
-        (["--resume", "nowhere"], "must hold config.json, got nowhere"),
+        (["--resume", "nowhere"], "no run in nowhere"),
         (["--resume", "nowhere", "--config", "demo"], "leave --config out"),
         (["--config", "tiny", "--config-file", "absent.json"], "no settings file at absent.json"),
         (
@@ -181,7 +181,7 @@ def test_large_model_in_a_process_of_its_own(tmp_path):
             ],
             "needs 512 devices, this process has 8 (cpu). JAX had already started",
         ),
-        (["--config", "tiny", "--data.source", "absent"], "absent must hold train.tokens"),
+        (["--config", "tiny", "--data.source", "absent"], "validation.tokens in absent"),
     ],
 )
 def test_refusals_exit_with_two(arguments, message, capsys, tmp_path, monkeypatch):

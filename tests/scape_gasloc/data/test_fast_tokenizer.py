@@ -209,7 +209,7 @@ def test_a_name_is_looked_up_in_the_hubs_cache(tmp_path, monkeypatch):
 
 
 def test_a_folder_without_a_tokenizer(tmp_path):
-    with pytest.raises(ValueError, match=f"must hold tokenizer.json, .* got {tmp_path} without"):
+    with pytest.raises(ValueError, match=f"no tokenizer in {tmp_path}: it has neither"):
         get_tokenizer(tmp_path)
 
 

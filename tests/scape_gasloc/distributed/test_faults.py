@@ -88,7 +88,7 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
     run.processes[1].send_signal(signal.SIGTERM)
     assert run.codes(20) == [143, 143], run.told(0) + run.told(1)
     saved, told = finished(run.folder), run.told(0)
-    assert f"saved step {saved[-1]}; to go on, in all 2 processes" in told
+    assert f"saved step {saved[-1]}; to resume, in all 2 processes" in told
     assert saved == ([saved[-1]] if where["checkpoint.every"] == 0 else list(range(1, saved[-1] + 1)))
     assert len(set(re.findall(r"validation loss .* \((.*) tokens\)", told))) == int("eval.every" in where)
 
@@ -144,7 +144,7 @@ def test_a_folder_that_vanishes_is_one_clear_error(corpus, start):
     run.wait(lambda: len(sealed(run.folder)) > 0)
     run.folder.rename(run.folder.with_name("elsewhere"))
     assert run.codes(60) == [74, 74], run.told(0) + run.told(1)
-    assert "must be there and writable" in run.told(0) and "Traceback" not in run.told(0) + run.told(1)
+    assert "cannot be written: " in run.told(0) and "Traceback" not in run.told(0) + run.told(1)
 
 
 @long
@@ -176,4 +176,4 @@ def test_a_folder_that_can_only_be_read(corpus, start, tmp_path):
     )
     assert found.returncode == 74, found.stderr
     told = found.stderr.splitlines()[-1]
-    assert "must be there and writable" in told and "The last checkpoint is that of step 5" in told
+    assert "cannot be written: " in told and "The last checkpoint is that of step 5" in told

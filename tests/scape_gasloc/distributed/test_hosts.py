@@ -221,9 +221,7 @@ def test_a_run_that_one_host_cannot_see_is_called_off(corpus, tmp_path):
     """The other one does not wait for it for five minutes."""
     trained(tmp_path, arguments_of(corpus, ADAMS), two(tmp_path))
     codes, told = ended(tmp_path, ["--resume", "run"], two(tmp_path, second={"shared": None}))
-    assert (
-        codes == [2, 2] and "process 1 on host1 cannot start: a run's folder must hold config.json" in told[0]
-    )
+    assert codes == [2, 2] and "process 1 on host1 cannot start: there is no run in" in told[0]
 
 
 @contextlib.contextmanager

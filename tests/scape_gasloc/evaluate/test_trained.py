@@ -169,8 +169,8 @@ def test_import_says_what_is_there_and_what_is_wrong(exported, tmp_path, capsys)
 
 def test_folders_that_hold_no_model(run, exported, tmp_path):
     for folder, message in [
-        (tmp_path / "none", "a model's folder is needed, got .*none, which is not a folder"),
-        (tmp_path, r"must hold checkpoints/ \(a run\) or \*.safetensors"),
+        (tmp_path / "none", "there is no folder .*none"),
+        (tmp_path, r"neither checkpoints/, .* nor \*.safetensors"),
     ]:
         with pytest.raises(ValueError, match=message):
             trained.load(folder)

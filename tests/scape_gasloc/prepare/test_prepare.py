@@ -114,7 +114,7 @@ def test_a_tree_is_read_in_the_order_of_names_and_of_one_kind(tmp_path):
     assert all_texts(tmp_path / "out") == [f"text of {name}\n" for name in ("a.md", "b/x.txt", "c.py")]
     write(tree, "data.jsonl", TEXTS)
     assert _sources.local(tree, "text", "", 999).names == ["data.jsonl"]
-    with pytest.raises(ValueError, match=r"must have text, got .* without a file .*log"):
+    with pytest.raises(ValueError, match=r"no text was found in .* without a file .*log"):
         _sources.local(tree, "text", "", 999, "*.log")
 
 
@@ -330,7 +330,7 @@ def test_a_folder_of_another_call_is_left_alone(tmp_path):
 def test_one_writer_at_a_time(tmp_path):
     with (
         _prepared_folder.lock(tmp_path / "out"),
-        pytest.raises(ValueError, match=r"one writer, got a second"),
+        pytest.raises(ValueError, match=r"another process is preparing"),
     ):
         run(write(tmp_path, "a.jsonl", TEXTS), tmp_path / "out")
 
@@ -446,7 +446,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path, capsys, monkeypatch):
         assert signal.getsignal(signal.SIGINT) == signal.SIG_DFL
     finally:
         signal.signal(signal.SIGINT, before)
-    assert "the same command goes on from here" in capsys.readouterr().out
+    assert "the same command resumes from here" in capsys.readouterr().out
     assert prepare.State.load(tmp_path / "out/.unfinished/state.json").read > 0
 
 

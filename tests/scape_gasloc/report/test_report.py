@@ -182,7 +182,7 @@ def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
 
 
 def test_folder_without_a_run(tmp_path):
-    with pytest.raises(ValueError, match=r"must hold config.json"):
+    with pytest.raises(ValueError, match=r"has no config.json"):
         report.read_run(tmp_path)
 
 
@@ -204,7 +204,7 @@ def test_compare_prints_one_table_and_one_picture(tmp_path, capsys, monkeypatch)
 
 def test_compare_refuses_clearly(tmp_path, capsys):
     assert command.main([str(tmp_path / "absent")]) == 2
-    assert "must hold config.json" in capsys.readouterr().err
+    assert "has no config.json" in capsys.readouterr().err
     assert command.main([str(make_run(tmp_path / "a")), "--out", "picture.jpg"]) == 2
     assert "--out must end in .png" in capsys.readouterr().err
 

@@ -66,11 +66,9 @@ def test_a_tree_of_tables_or_of_json(tmp_path):
 
 def test_names_that_lead_nowhere(tmp_path):
     (tmp_path / "notes.txt").write_text("a")
-    with pytest.raises(ValueError, match=r"that is there, got .*note.txt. Did you mean .*/notes.txt\?"):
+    with pytest.raises(ValueError, match=r"no file or folder .*note.txt. Did you mean .*/notes.txt\?"):
         run(tmp_path / "note.txt", tmp_path / "out")
-    with pytest.raises(
-        ValueError, match=r"--out must be a folder, got .*notes.txt/x, where .*notes.txt is a file"
-    ):
+    with pytest.raises(ValueError, match=r"notes.txt/x cannot be made, because .*notes.txt is a file"):
         run(tmp_path / "notes.txt", tmp_path / "notes.txt" / "x")
 
 

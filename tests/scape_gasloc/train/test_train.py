@@ -416,9 +416,9 @@ def test_a_runs_folder_that_is_none(tmp_path):
     (tmp_path / "link").symlink_to("gone")
     (tmp_path / "other" / "tokenizer").mkdir(parents=True)
     for name, message in (
-        ("file", "file, which is a file"),
-        ("link", "link, which is a link to gone"),
-        ("other", "must have no tokenizer yet, got .*other with one"),
+        ("file", "file is a file"),
+        ("link", "link is a link to gone"),
+        ("other", "other already has a folder tokenizer/"),
     ):
         config = settings.update(settings.preset("tiny"), {"run.folder": str(tmp_path / name)})
         with pytest.raises(ValueError, match=message):
@@ -448,9 +448,9 @@ def test_newest_run_is_the_one_saved_last(tmp_path, monkeypatch):
 
 def test_nothing_to_resume(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ValueError, match="needs a run with a checkpoint, got none"):
+    with pytest.raises(ValueError, match="no run in runs/ has a checkpoint"):
         runs.latest()
-    with pytest.raises(ValueError, match=r"must hold config.json"):
+    with pytest.raises(ValueError, match=r"has no config.json"):
         runs.load_config(tmp_path)
 
 
