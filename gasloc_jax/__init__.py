@@ -26,6 +26,7 @@ from gasloc_jax._outer.gasloc import GaslocState, NesterovGossipState, gasloc, n
 from gasloc_jax._round.adapt import AdaptiveLocalSteps
 from gasloc_jax._round.fragments import layers_are_stacked
 from gasloc_jax._round.inputs import make_mesh
+from gasloc_jax._round.local_step import InnerState as _InnerState
 from gasloc_jax._round.local_step import LocalStep, make_local_step
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState
@@ -34,6 +35,7 @@ from gasloc_jax.swarm._onlooker import Onlooker
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
+from pallas_kernels import _moved
 from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
 from pallas_kernels.workers.traffic import traffic
@@ -81,3 +83,9 @@ __all__ = [
     "traffic",
     "with_gossip",
 ]
+
+_moved.found_by_pickle(
+    __name__,
+    "_adapt _baselines _gasloc _graphs _local_step _payload _topology _worker_round",
+    [*map(globals().get, __all__), _InnerState],
+)

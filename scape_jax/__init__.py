@@ -1,5 +1,6 @@
 """AdamS and SCAPE for optax: sparse data-parallel training with one small all-reduce a step (arXiv 2607.01678)."""
 
+from pallas_kernels import _moved
 from pallas_kernels.workers.heap import keep_heap
 from pallas_kernels.workers.replica import make_replica
 from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
@@ -75,3 +76,10 @@ __all__ = [
     "value_and_grad",
     "wire_bytes",
 ]
+
+_moved.found_by_pickle(
+    __name__,
+    "_adams _all_reduce _baselines _demo _distributed_lion _exchange _onebit _owner_step _scape _scape_state _sparseloco "
+    "_topk _wire",
+    map(globals().get, __all__),
+)

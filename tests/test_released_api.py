@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import pickle
 import subprocess
 import sys
 from typing import Any
@@ -59,6 +60,24 @@ def test_a_lost_parameter_is_found():
 @pytest.mark.parametrize("kind", list(LISTS))
 def test_settings_presets_and_commands(kind: str):
     assert set(RELEASED[kind]) <= LISTS[kind]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "scape_jax._adams.ScaleByAdamSState _all_reduce.AllReduceState _baselines.AllReduceState _baselines.TopKState",
+        "scape_jax._demo.DemoState _distributed_lion.DistributedLionState _exchange.StepStats _topk.TopKState",
+        "scape_jax._onebit.OneBitState _onebit.LingeringOneBitState _sparseloco.SparseLoCoState _wire.WireBytes",
+        "scape_jax._scape.ScaleByScapeState _scape_state.ScaleByScapeState _owner_step.ShardedScapeState",
+        "gasloc_jax._baselines.NoLoCoState _gasloc.GaslocState _gasloc.NesterovGossipState _local_step.InnerState",
+        "gasloc_jax._worker_round.RoundState _graphs.Graph _topology.Topology",
+    ],
+)
+def test_a_pickled_state_finds_its_class(names: str):
+    """People keep optimizer states by pickle, which names the private module that a class had in their release."""
+    package, _, rest = names.partition(".")
+    for module, name in (word.split(".") for word in rest.split()):
+        assert pickle.loads(f"c{package}.{module}\n{name}\n.".encode()).__name__ == name
 
 
 def test_scripts():
