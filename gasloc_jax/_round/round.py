@@ -128,7 +128,7 @@ class Round:
         """A state of another number of workers, converted for those of this round; between two rounds, as at a restart.
 
         The mean over the workers of the parameters stays, to a rounding: workers that join start at it, and the drift of
-        those that leave, the last ones, goes to those that stay. See gasloc_jax/_elastic.py for the other fields.
+        those that leave, the last ones, goes to those that stay. See `elastic.py` for the other fields.
         Communicates what the arrays' shardings ask for, once.
 
         Args:

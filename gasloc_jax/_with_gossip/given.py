@@ -12,24 +12,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from gasloc_jax._with_gossip.carried import is_object, nodes_of
 from pallas_kernels.workers.replica import axes_in
 from pallas_kernels.workers.start import place, placed
-from pallas_kernels.workers.state import is_key, own_keys
+from pallas_kernels.workers.state import is_raw_key
 from pallas_kernels.workers.trees import path_name
 
 
 def is_array(x: Any) -> bool:
     return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
-
-
-def is_raw_key(x: Any) -> bool:
-    """Whether it is like a key of jax.random.PRNGKey, which no type tells from other numbers."""
-    return not is_key(x) and x.shape == (2,) and x.dtype == np.uint32
-
-
-def with_own_keys(x: Any, worker: jax.Array) -> Any:
-    """An array as a worker gets it: a key of either kind becomes one of its own."""
-    if is_raw_key(x):
-        return jax.random.key_data(own_keys(jax.random.wrap_key_data(x, impl="threefry2x32"), worker))
-    return own_keys(x, worker)
 
 
 def spec_of(x: Any) -> PartitionSpec:

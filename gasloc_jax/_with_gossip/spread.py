@@ -11,11 +11,11 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
-from gasloc_jax._with_gossip.given import is_array, spec_of, with_own_keys
+from gasloc_jax._with_gossip.given import is_array, spec_of
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import axes_in, only
 from pallas_kernels.workers.start import placed
-from pallas_kernels.workers.state import agreed
+from pallas_kernels.workers.state import agreed, own_key
 
 
 def mesh_of(leaves: Sequence[Any], axis_name: str) -> Mesh:
@@ -100,7 +100,7 @@ class Spread:
 
     def _make_spread(self, specs: tuple[PartitionSpec, ...]) -> Any:
         def own(leaves: list[jax.Array]) -> list[jax.Array]:
-            return with_axis([with_own_keys(x, lax.axis_index(self.axis_name)) for x in leaves])
+            return with_axis([own_key(x, lax.axis_index(self.axis_name)) for x in leaves])
 
         results = [self.sharding(spec) for spec in specs]
         fn = mapped(own, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False)

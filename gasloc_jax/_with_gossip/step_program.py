@@ -13,11 +13,10 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._round.worker_round import with_axis, without_axis
-from gasloc_jax._with_gossip.given import is_raw_key, with_own_keys
 from gasloc_jax._with_gossip.own_step import OwnStep
 from pallas_kernels.workers.replica import axes_in, only
 from pallas_kernels.workers.retraced import constant_specs, in_workers
-from pallas_kernels.workers.state import agreed, is_key
+from pallas_kernels.workers.state import agreed, is_key, is_raw_key, own_key
 from pallas_kernels.workers.user_mesh import on_mesh, over_workers
 
 
@@ -46,9 +45,7 @@ def step_program(
 
         def of_one_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
             worker, leaves = lax.axis_index(axis_name), without_axis(leaves)
-            values = [
-                x if spec else with_own_keys(x, worker) for x, spec in zip(values, of_values, strict=True)
-            ]
+            values = [x if spec else own_key(x, worker) for x, spec in zip(values, of_values, strict=True)]
             _check_alone(traced_once.trace(consts, leaves, values).jaxpr, axis_name)
             leaves, result = traced_once(consts, leaves, values)
             is_one = lambda x: not x.shape or is_raw_key(x)  # noqa: E731

@@ -13,6 +13,11 @@ def is_key(x: Any) -> bool:
     return jnp.issubdtype(getattr(x, "dtype", jnp.float32), jax.dtypes.prng_key)
 
 
+def is_raw_key(x: Any) -> bool:
+    """Whether an array is like a key of jax.random.PRNGKey, which no type tells from other numbers."""
+    return x.dtype == jnp.uint32 and x.shape == jax.eval_shape(lambda: jax.random.PRNGKey(0)).shape
+
+
 def split_keys(tree: Any) -> tuple[Any, Any]:
     """(the tree to go on with, the tree to use now), as in `key, now = jax.random.split(key)` for each key in it."""
 
@@ -34,6 +39,13 @@ def own_keys(tree: Any, worker: jax.Array) -> Any:
         return jnp.where(worker == 0, key, jax.vmap(fold)(key.reshape(-1)).reshape(key.shape))
 
     return jax.tree.map(lambda x: own(x) if is_key(x) else x, tree)
+
+
+def own_key(x: Any, worker: jax.Array) -> Any:
+    """`own_keys` of one array, which may also be a raw key."""
+    if is_raw_key(x):
+        return jax.random.key_data(own_keys(jax.random.wrap_key_data(x), worker))
+    return own_keys(x, worker)
 
 
 def agreed(tree: Any, axes: tuple[str, ...]) -> Any:

@@ -6,10 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers.state import is_key
+from pallas_kernels.workers.state import is_key, is_raw_key
 from pallas_kernels.workers.trees import path_name
 from scape_jax._core.boxes import is_box
 
@@ -126,11 +125,6 @@ def _is_node(x: Any) -> bool:
 
 def _is_whole(x: Any) -> bool:
     return _is_node(x) or is_box(x)
-
-
-def is_raw_key(x: Any) -> bool:
-    """Whether it looks like a key of jax.random.PRNGKey."""
-    return x.dtype == jnp.uint32 and x.shape == jax.eval_shape(lambda: jax.random.PRNGKey(0)).shape
 
 
 def _role(x: Any, may_be_batch: bool) -> Role:

@@ -12,16 +12,14 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from pallas_kernels.workers.gradients import UNWEIGHTED
 from pallas_kernels.workers.model import WHOLE, Changes, Rest, divided, divided_together
-from pallas_kernels.workers.state import is_key, own_keys
-from scape_jax._step.arguments import Arguments, is_raw_key
+from pallas_kernels.workers.state import is_key, is_raw_key, own_key, own_keys
+from scape_jax._step.arguments import Arguments
 
 
 def _own_key(x: Any, number: jax.Array, jaxpr: Any, variable: Any) -> Any:
     """A constant of the jaxpr, with other bits for each number if it is a key."""
-    if is_key(x):
-        return own_keys(x, number)
-    if getattr(x, "ndim", 0) == 1 and is_raw_key(x) and _becomes_a_key(jaxpr, variable):
-        return jax.random.key_data(own_keys(jax.random.wrap_key_data(x), number))
+    if is_key(x) or (getattr(x, "ndim", 0) == 1 and is_raw_key(x) and _becomes_a_key(jaxpr, variable)):
+        return own_key(x, number)
     return x
 
 

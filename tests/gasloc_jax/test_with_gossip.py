@@ -130,6 +130,15 @@ def test_a_train_state_with_statistics_and_a_key(make_key, explicit):
         assert_close(mean.batch_stats, jax.tree.map(lambda x: x.mean(0), stats))
 
 
+def test_a_raw_key_of_another_generator_is_no_batch():
+    """MaxText's generator has keys of four numbers, which two workers could share out as rows."""
+    with jax.default_prng_impl("rbg"), jax.set_mesh(mesh_of(False, data=2)):
+        draw = lambda state, key: (state | {"w": jax.random.normal(key, (3,))}, 0.0)  # noqa: E731
+        step = gj.with_gossip(draw, gj.local_sgd("data"), H)
+        state, _ = step(step.init({"w": jnp.zeros(3)}), jax.random.PRNGKey(0))
+    assert not np.array_equal(*on_host(state.inner["w"]))
+
+
 def linen_loop():
     step = gj.with_gossip(own.linen_step, OUTERS["int8"](), H)
     held = {"state": step.init(own.linen_state(jax.random.key(1)))}
