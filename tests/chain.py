@@ -26,7 +26,7 @@ import numpy as np
 import tyro
 
 from scape_gasloc.data.token_file import open_tokens
-from scripts.bench._link_bench import provenance
+from scripts.bench._lib.common import provenance
 
 ROOT = Path(__file__).parents[1]
 NEEDED = ("torch", "transformers", "lm_eval")

@@ -64,12 +64,12 @@ def surface() -> dict[str, Any]:
             found[module] = names_of(module)
         except ImportError:  # of an extra that is not installed
             continue
-    scripts = [path.relative_to(ROOT).as_posix() for path in (ROOT / "scripts").rglob("[a-z]*.py")]
+    scripts = [path.relative_to(ROOT).as_posix() for path in (ROOT / "scripts").rglob("*.py")]
     return found | {
         "settings": sorted(dotted(Config())),
         "presets": sorted(PRESETS),
         "commands": sorted(NAMES.values()),
-        "scripts": sorted(scripts),
+        "scripts": sorted(path for path in scripts if "/_" not in path),
     }
 
 

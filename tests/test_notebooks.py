@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scripts.bench import _hosts
+from scripts.bench._lib import hosts as _hosts
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment
 

@@ -1,1 +1,1 @@
-"""Measurements: what docs/results.md shows, and runs that are disturbed on purpose."""
+"""Measurements: what docs/benchmarks/ shows, and runs that are disturbed on purpose."""

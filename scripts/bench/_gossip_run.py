@@ -18,7 +18,7 @@ from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
-from scripts.bench._small_task import BYTES, folded, text, validation_loss
+from scripts.bench._lib.small_task import BYTES, folded, text, validation_loss
 from scripts.bench.gossip import Task
 
 

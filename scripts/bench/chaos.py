@@ -39,10 +39,11 @@ from rich.console import Console
 from scape_gasloc.checkpoint import _integrity, finished
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
-from scripts.bench import _swarm_chaos, _swarm_chaos_report
 from scripts.bench._chaos_report import markdown
-from scripts.bench._link_bench import provenance, save, write_report
-from scripts.bench._processes import POLL_SECS, Group, last_step, losses
+from scripts.bench._lib.common import provenance, save, write_report
+from scripts.bench._lib.processes import POLL_SECS, Group, last_step, losses
+from scripts.bench._swarm import chaos as _swarm_chaos
+from scripts.bench._swarm import chaos_report as _swarm_chaos_report
 
 SIGNALS = {"kill one": signal.SIGKILL, "stop one": signal.SIGSTOP, "terminate one": signal.SIGTERM}
 ON_FILES = ("cut a file", "flip a bit")

@@ -30,8 +30,8 @@ from scape_gasloc.commands import _command
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train import State, build, save, start
 from scape_gasloc.train.mesh import prepare_devices
-from scripts.bench._link_bench import provenance
-from scripts.bench._link_bench import save as save_result
+from scripts.bench._lib.common import provenance
+from scripts.bench._lib.common import save as save_result
 
 _PROCESS = pathlib.Path("/proc/self")
 _WARM_UP = 50  # steps after which the memory no longer grows by itself

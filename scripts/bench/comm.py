@@ -23,9 +23,9 @@ from rich.console import Console
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
-from scripts.bench import _comm_report as report
-from scripts.bench import _link_bench as bench
-from scripts.bench._comm_worker import Task
+from scripts.bench._lib import common as bench
+from scripts.bench._links import comm_report as report
+from scripts.bench._links.comm_worker import Task
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -109,7 +109,7 @@ def main(settings: Settings) -> dict[str, Any]:
         for mbit in settings.speeds
         if not any((c["method"], c["bandwidth"]) == (method, mbit * 1e6) for c in result["cells"])
     ]
-    with bench.start(settings.workers, "bench._comm_worker", settings, Task, console) as workers:
+    with bench.start(settings.workers, "bench._links.comm_worker", settings, Task, console) as workers:
         made_by = bench.provenance("bench/comm")
         result |= workers.ready[0] | made_by
         for method in dict.fromkeys(method for method, _ in wanted):

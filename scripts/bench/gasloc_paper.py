@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from scape_gasloc.commands import _command
 from scripts.bench._gossip_run import Run, train
-from scripts.bench._study import Row, Study
+from scripts.bench._lib.study import Row, Study
 
 RATE: Row = {"rate": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)}
 MOMENTUM: Row = {"momentum": (0.0, 0.2, 0.4, 0.6, 0.7, 0.8, 0.9)}

@@ -39,7 +39,7 @@ from scape_gasloc.report import log_ticks
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.schedules import make_schedule
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 
 EVAL_ROWS = 32  # sequences of an evaluation batch
 

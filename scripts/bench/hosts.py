@@ -28,9 +28,9 @@ from scape_gasloc._files import Place, names_below, place
 from scape_gasloc.checkpoint import finished
 from scape_gasloc.commands import _command
 from scape_gasloc.report import SUMMARY_FILE
-from scripts.bench import _hosts
-from scripts.bench._link_bench import provenance, save
-from scripts.bench._processes import Group, losses
+from scripts.bench._lib import hosts as _hosts
+from scripts.bench._lib.common import provenance, save
+from scripts.bench._lib.processes import Group, losses
 
 _SECS = 7200.0
 _LOOK_SECS = 0.5

@@ -20,13 +20,14 @@ import pathlib
 from collections.abc import Iterable, Iterator
 
 from scape_gasloc.commands import _command
-from scripts.bench import _ladder_law, _ladder_tables
-from scripts.bench import _ladder_plan as plan
-from scripts.bench._ladder_picture import picture
-from scripts.bench._ladder_results import Results
-from scripts.bench._ladder_run import SHAPES, Run, train
-from scripts.bench._link_bench import save
-from scripts.bench._study import Row, Study, finished, markdown
+from scripts.bench._ladder import law as _ladder_law
+from scripts.bench._ladder import plan
+from scripts.bench._ladder import tables as _ladder_tables
+from scripts.bench._ladder.picture import picture
+from scripts.bench._ladder.results import Results
+from scripts.bench._ladder.run import SHAPES, Run, train
+from scripts.bench._lib.common import save
+from scripts.bench._lib.study import Row, Study, finished, markdown
 
 # A file for each page of the docs.
 TABLES = {

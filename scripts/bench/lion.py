@@ -26,7 +26,7 @@ from scape_gasloc.train.optimizers import decay_mask
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import convergence
-from scripts.bench._study import Row, Study
+from scripts.bench._lib.study import Row, Study
 
 # From the signs of all workers, (W, ...), to the step.
 EXCHANGES: dict[str, Callable[[jax.Array], jax.Array]] = {

@@ -21,7 +21,7 @@ from scape_gasloc import config as configs
 from scape_gasloc.commands import _command
 from scape_gasloc.train import Setup, build, start
 from scape_gasloc.train.mesh import prepare_devices
-from scripts.bench._link_bench import provenance, save
+from scripts.bench._lib.common import provenance, save
 from scripts.bench.checkpoint import Timed
 
 WAYS: dict[str, dict[str, Any]] = {

@@ -19,8 +19,8 @@ from rich.console import Console
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import stopped_by_hand
-from scripts.bench import _link_bench as bench
-from scripts.bench._comm_worker import Task
+from scripts.bench._lib import common as bench
+from scripts.bench._links.comm_worker import Task
 
 METHODS = {"scape_d0.1_bitmap": "at the start of the step", "scape_d0.1_late": "behind the gradients"}
 _MESSAGES = ("all-gather", "all_gather", "all-reduce", "psum")
@@ -88,7 +88,7 @@ def main(settings: Settings) -> dict[str, Any]:
     console = Console()
     secs: dict[str, list[float]] = {method: [] for method in METHODS}
     traces: dict[str, dict[str, list[tuple[float, float]]]] = {}
-    with bench.start(settings.workers, "bench._comm_worker", settings, Task, console) as workers:
+    with bench.start(settings.workers, "bench._links.comm_worker", settings, Task, console) as workers:
         for method in METHODS:
             workers.ask(prepare=method, keep=True)
         workers.cluster.set_bandwidth(settings.mbit * 1e6)

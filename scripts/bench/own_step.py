@@ -27,7 +27,7 @@ from rich.table import Table
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.commands import _command
-from scripts.bench._link_bench import provenance, save
+from scripts.bench._lib.common import provenance, save
 
 OPTIMIZERS: dict[str, Callable[[], Any]] = {
     "scape": lambda: scape_jax.scape(1e-3, density=0.1, weight_decay=0.1, axis_name="data"),

@@ -32,9 +32,9 @@ import numpy as np
 from pallas_kernels.workers.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.commands import _command
-from scripts.bench._link_bench import provenance, save
-from scripts.bench._peer_ours import model_of
-from scripts.bench._peer_task import MARK, Task
+from scripts.bench._lib.common import provenance, save
+from scripts.bench._peers.ours import model_of
+from scripts.bench._peers.task import MARK, Task
 from scripts.bench.update_docs import ROOT, peers_table
 
 
@@ -151,7 +151,7 @@ def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> di
                     "port": free.getsockname()[1],
                 }
             commands = [
-                ["-m", f"scripts.bench._peer_{side}", json.dumps(own | {"rank": n})]
+                ["-m", f"scripts.bench._peers.{side}", json.dumps(own | {"rank": n})]
                 for n in range(task.processes)
             ]
             groups[name] = [stack.enter_context(running(command, environment)) for command in commands]

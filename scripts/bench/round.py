@@ -28,7 +28,7 @@ from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.models._presets import of_size as model
 from scape_gasloc.train.mesh import prepare_devices
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 
 AXIS = "worker"
 NESTEROV = {"learning_rate": 0.7, "momentum": 0.9, "nesterov": True}

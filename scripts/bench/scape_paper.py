@@ -23,8 +23,8 @@ from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, RunConfig
 from scape_gasloc.train.optimizers import make_optimizer
-from scripts.bench._small_task import folded, text, validation_loss
-from scripts.bench._study import Row, Study
+from scripts.bench._lib.small_task import folded, text, validation_loss
+from scripts.bench._lib.study import Row, Study
 from scripts.bench.convergence import METHODS
 from scripts.bench.gossip import Task
 

@@ -23,7 +23,7 @@ import jax
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, preset, update
 from scape_gasloc.train import build, prepare_for, start
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 
 WORKERS, STEPS = 8, 10  # steps of a turn, and of a round
 _ROUNDS = {"optimizer.name": "adamw", "mesh.worker": WORKERS, "mesh.data": 1, "outer.local_steps": STEPS}

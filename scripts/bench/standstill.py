@@ -25,7 +25,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from scape_gasloc.commands import _command
-from scripts.bench._processes import Group, last_step
+from scripts.bench._lib.processes import Group, last_step
 
 Strike = Literal["stop", "kill"]
 

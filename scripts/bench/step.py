@@ -29,7 +29,7 @@ from rich.table import Table
 import scape_jax
 from scape_gasloc.commands import _command
 from scape_jax._core import collectives
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 
 
 @dataclasses.dataclass(frozen=True)

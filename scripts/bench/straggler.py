@@ -23,9 +23,9 @@ from rich.console import Console
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
-from scripts.bench import _link_bench as bench
-from scripts.bench import _straggler_report as report
-from scripts.bench._straggler_worker import METHODS, Task, model
+from scripts.bench._lib import common as bench
+from scripts.bench._links import straggler_report as report
+from scripts.bench._links.straggler_worker import METHODS, Task, model
 
 WORKERS = 4
 SLOW = WORKERS - 1  # the worker with the slow link
@@ -113,7 +113,7 @@ def main(settings: Settings) -> dict[str, Any]:
     wanted = [(m, s) for m in settings.methods for s in settings.shares if (m, s) not in done]
     prepare_stdlib()
     with bench.start(
-        WORKERS, "bench._straggler_worker", settings, Task, console, timeout_secs=1800
+        WORKERS, "bench._links.straggler_worker", settings, Task, console, timeout_secs=1800
     ) as workers:
         made_by = bench.provenance("bench/straggler")
         result |= workers.ready[0] | made_by

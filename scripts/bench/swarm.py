@@ -34,12 +34,12 @@ from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc.commands import _command
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
-from scripts.bench import _link_bench as bench
-from scripts.bench import _swarm_report as report
-from scripts.bench._processes import ROOT
-from scripts.bench._swarm_plans import CASES, Plan
-from scripts.bench._swarm_plans import Settings as Runs
-from scripts.bench._swarm_run import HOSTS, carry_out
+from scripts.bench._lib import common as bench
+from scripts.bench._lib.processes import ROOT
+from scripts.bench._swarm import report
+from scripts.bench._swarm.plans import CASES, Plan
+from scripts.bench._swarm.plans import Settings as Runs
+from scripts.bench._swarm.run import HOSTS, carry_out
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,7 @@ class Settings(Runs):
     cases: tuple[str, ...] = ()
     """Cases to run; by default all, but beside only with --peer-python. Other results in the folder are kept."""
     peer_python: pathlib.Path | None = None
-    """Python of an environment that has the packages of scripts/bench/_swarm_torchft.txt."""
+    """Python of an environment that has the packages of scripts/bench/_swarm/torchft.txt."""
     only: str = ""
     """Of these cases, only the runs whose names contain this."""
     again: bool = False
@@ -82,7 +82,7 @@ def versions(plan: Plan, peer_python: pathlib.Path | None) -> dict[str, str]:
     if plan.system != "torchft":
         names = ["jax"] if plan.system == "undisturbed" else ["jax", "eclipse-zenoh"]
         return {name: importlib.metadata.version(name) for name in names}
-    advice = "Install scripts/bench/_swarm_torchft.txt into an environment of its own."
+    advice = "Install scripts/bench/_swarm/torchft.txt into an environment of its own."
     if peer_python is None:
         raise ValueError(f"the case beside needs --peer-python, got none. {advice}")
     code = "from importlib.metadata import version; print(version('torch'), version('torchft'))"
@@ -107,7 +107,7 @@ def start_hosts(cache: str) -> Workers:
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "PYTHONPATH": str(ROOT),  # the peer's environment does not have this project
     }
-    return Workers(cluster, [sys.executable, "-m", "scripts.bench._swarm_host"], environment=environment)
+    return Workers(cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment)
 
 
 def main(settings: Settings) -> dict[str, Any]:

@@ -15,10 +15,10 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from scripts.bench import _comm_report as comm
 from scripts.bench import _convergence_report as convergence
-from scripts.bench import _straggler_report as straggler
-from scripts.bench._study import markdown
+from scripts.bench._lib.study import markdown
+from scripts.bench._links import comm_report as comm
+from scripts.bench._links import straggler_report as straggler
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "results.md"

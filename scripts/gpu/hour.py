@@ -37,7 +37,7 @@ from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.report import read_run
 from scape_gasloc.report.progress import duration
 from scape_gasloc.train.mesh import idle_gpus, left_out
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 from scripts.gpu import _hour_report as report
 from scripts.gpu._hour_plan import METHODS, SIZES, WORKERS, Trial, trials
 from scripts.gpu._settings import PARAMETERS

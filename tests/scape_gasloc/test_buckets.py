@@ -18,8 +18,9 @@ from scape_gasloc.data import _downloads
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import build, train
-from scripts.bench import _hosts, hosts
-from scripts.bench._processes import Group, losses
+from scripts.bench import hosts
+from scripts.bench._lib import hosts as _hosts
+from scripts.bench._lib.processes import Group, losses
 from tests import helpers, s3_server
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import environment, options, tiny, write_corpus

@@ -44,8 +44,8 @@ EXCEPTIONS = {
     ("scape_gasloc/launch/_cell_worker.py", "eval"),
     ("scape_gasloc/launch/_cell_worker.py", "exec"),
     ("pallas_kernels/_triton.py", "exec"),
-    ("scripts/bench/_peer_torch.py", "torch"),  # trains beside us, and reads its weights by numpy
-    ("scripts/bench/_swarm_torchft.py", "torch"),  # likewise
+    ("scripts/bench/_peers/torch.py", "torch"),  # trains beside us, and reads its weights by numpy
+    ("scripts/bench/_swarm/torchft_member.py", "torch"),  # likewise
 }
 
 

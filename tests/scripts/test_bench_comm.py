@@ -12,8 +12,8 @@ from jax.sharding import AxisType
 import scape_jax
 from scape_gasloc.launch import Cluster
 from scape_gasloc.simulate import METHODS
-from scripts.bench import _comm_methods as methods
-from scripts.bench import _comm_report as report
+from scripts.bench._links import comm_methods as methods
+from scripts.bench._links import comm_report as report
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment
 

@@ -11,11 +11,13 @@ import pytest
 from scape_gasloc import models
 from scape_gasloc.config import ScheduleConfig
 from scape_gasloc.train.schedules import make_schedule
-from scripts.bench import _ladder_law, _ladder_run, ladder
-from scripts.bench import _ladder_plan as plan
-from scripts.bench._ladder_results import Results, lowest
-from scripts.bench._ladder_run import Run
-from scripts.bench._study import Study, finished
+from scripts.bench import ladder
+from scripts.bench._ladder import law as _ladder_law
+from scripts.bench._ladder import plan
+from scripts.bench._ladder import run as _ladder_run
+from scripts.bench._ladder.results import Results, lowest
+from scripts.bench._ladder.run import Run
+from scripts.bench._lib.study import Study, finished
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus

@@ -5,7 +5,7 @@ import importlib.util
 import pytest
 
 from scripts.bench import peers
-from scripts.bench._peer_task import Task
+from scripts.bench._peers.task import Task
 
 
 @pytest.mark.long

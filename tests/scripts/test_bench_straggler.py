@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scripts.bench import _straggler_report as report
+from scripts.bench._links import straggler_report as report
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment
 

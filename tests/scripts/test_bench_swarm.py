@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scripts.bench import _swarm_report as report
 from scripts.bench import swarm
-from scripts.bench._swarm_plans import CASES, Settings
+from scripts.bench._swarm import report
+from scripts.bench._swarm.plans import CASES, Settings
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment
 

@@ -5,8 +5,9 @@ import json
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scripts.bench import _swarm_chaos, chaos
-from scripts.bench._swarm_chaos_report import verdicts
+from scripts.bench import chaos
+from scripts.bench._swarm import chaos as _swarm_chaos
+from scripts.bench._swarm.chaos_report import verdicts
 from tests.helpers import long
 
 

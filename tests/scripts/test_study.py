@@ -7,7 +7,7 @@ import math
 import pytest
 
 from scripts.bench import _gossip_run, gasloc_paper, lion, scape_paper
-from scripts.bench._study import Study
+from scripts.bench._lib.study import Study
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 

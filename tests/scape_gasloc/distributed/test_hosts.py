@@ -10,9 +10,9 @@ import pytest
 
 from scape_gasloc.checkpoint import finished
 from scape_gasloc.config import update
-from scripts.bench import _hosts
-from scripts.bench._hosts import Host
-from scripts.bench._processes import Group, last_step, losses
+from scripts.bench._lib import hosts as _hosts
+from scripts.bench._lib.hosts import Host
+from scripts.bench._lib.processes import Group, last_step, losses
 from tests import test_readme
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
@@ -115,7 +115,7 @@ def test_every_method(changes, corpus, tmp_path):
     [
         name
         for name, code in test_readme.SCRIPTS.items()
-        if "Swarm(" not in code and "shared_mesh(" not in code
+        if name.startswith(test_readme.GUIDES) and "Swarm(" not in code and "shared_mesh(" not in code
     ]
     + ["checkpoints"],
 )

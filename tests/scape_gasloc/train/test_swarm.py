@@ -28,7 +28,7 @@ from scape_gasloc.train import build, train
 from scape_gasloc.train._member import first_batch
 from scape_gasloc.train._state import State, start
 from scape_gasloc.train.summary import startup_text
-from scripts.bench._processes import Group
+from scripts.bench._lib.processes import Group
 from tests.gasloc_jax.members import until
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401

@@ -7,10 +7,10 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, NullFormatter
 
-from scripts.bench import _ladder_plan as plan
-from scripts.bench._ladder_law import Law, laws_of
-from scripts.bench._ladder_results import NAMES, Results
-from scripts.bench._ladder_run import Run
+from scripts.bench._ladder import plan
+from scripts.bench._ladder.law import Law, laws_of
+from scripts.bench._ladder.results import NAMES, Results
+from scripts.bench._ladder.run import Run
 
 
 def picture(results: Results) -> Figure:

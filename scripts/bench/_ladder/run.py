@@ -22,7 +22,7 @@ from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
-from scripts.bench import _ladder_remedies as remedies
+from scripts.bench._ladder import remedies
 
 # Millions of parameters -> (width, layers), with 1024 token ids. The last two are shapes of recipes, with 32,000 ids.
 SHAPES = {
@@ -64,7 +64,7 @@ class Run:
       whole: a further leaf that onebit sends whole and moves by Adam.
       base_width: as in muP, `rate` is the embedding's, and all other parameters have base_width / width of it.
       smoothing: updates are replaced by their moving average with this decay.
-      balance, agreement: the powers of two more remedies, see _ladder_remedies.py; 0 is without them.
+      balance, agreement: the powers of two more remedies, see remedies.py; 0 is without them.
     """
 
     method: str = "adamw"

@@ -1,7 +1,7 @@
 """A member of swarm.py that trains by torchft's DiLoCo, set up as in torchft's `train_diloco.py`, with gloo.
 
 The model is the bench's Llama with the same initial weights, and keeps the layout of its leaves, so that JAX evaluates both
-sides. Runs in an environment of its own (`_swarm_torchft.txt`).
+sides. Runs in an environment of its own (`torchft.txt`).
 """
 
 import datetime
@@ -15,7 +15,7 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.local_sgd import DiLoCo
 
-from scripts.bench._swarm_task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member
+from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member
 
 functional = torch.nn.functional
 

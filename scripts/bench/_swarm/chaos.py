@@ -23,7 +23,7 @@ from scape_gasloc.launch import Cluster
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
-from scripts.bench._processes import POLL_SECS, ROOT, Group
+from scripts.bench._lib.processes import POLL_SECS, ROOT, Group
 
 KINDS = ("kill", "stop", "join", "leave", "slow link", "full disk", "another model")
 MEMBERS, GUEST, STRANGER = 4, 4, 5  # the last two are hosts
@@ -272,7 +272,7 @@ def disturbed(
         raise SystemExit(f"A swarm's faults need links of a known speed. {cluster.note}")
     environment = environment | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
     with Workers(
-        cluster, [sys.executable, "-m", "scripts.bench._swarm_host"], environment=environment
+        cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment
     ) as hosts:
         chaos = Chaos(hosts, work.absolute(), round(60 * minutes / ROUND_SECS), seed, Console())
         losses = chaos.run(faults, kinds)

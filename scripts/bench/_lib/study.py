@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
-from scripts.bench._link_bench import save
+from scripts.bench._lib.common import save
 
 Row = dict[str, Any]
 Point = TypeVar("Point", bound=Any)  # a frozen dataclass with a field `seed`, which says all about a run

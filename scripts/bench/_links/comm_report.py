@@ -5,7 +5,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from scape_gasloc.launch.interface import HEADER_BYTES
-from scripts.bench._link_bench import commands
+from scripts.bench._lib.common import commands
 
 METHODS = (
     "adamw", "adams", "adams_bf16", "onebit", "onebit_d0.25", "scape_d0.1_bitmap", "scape_d0.1_index",

@@ -18,10 +18,10 @@ from typing import Any
 import numpy as np
 from scipy import optimize, stats
 
-from scripts.bench import _ladder_plan as plan
-from scripts.bench._ladder_results import NAMES, Results, cell, millions
-from scripts.bench._ladder_run import Run
-from scripts.bench._study import Row
+from scripts.bench._ladder import plan
+from scripts.bench._ladder.results import NAMES, Results, cell, millions
+from scripts.bench._ladder.run import Run
+from scripts.bench._lib.study import Row
 
 TERMS = ("ln A", "α", "β", "γ", "c1", "c2")
 CONFIDENCE = 0.95

@@ -7,7 +7,7 @@ import numpy as np
 import optax
 
 import scape_jax
-from scripts.bench._peer_task import LEARNING_RATE, WEIGHT_DECAY, Task, serve
+from scripts.bench._peers.task import LEARNING_RATE, WEIGHT_DECAY, Task, serve
 from scripts.bench.step import llama_like, updater
 
 

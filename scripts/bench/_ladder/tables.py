@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from scripts.bench import _ladder_plan as plan
-from scripts.bench._ladder_plan import METHODS, ONEBIT, SMALLEST, at_batch, ruled, times
-from scripts.bench._ladder_results import NAMES, Results, cell, lowest, millions
-from scripts.bench._ladder_run import CURVE, SHAPES, Run
-from scripts.bench._study import Row
+from scripts.bench._ladder import plan
+from scripts.bench._ladder.plan import METHODS, ONEBIT, SMALLEST, at_batch, ruled, times
+from scripts.bench._ladder.results import NAMES, Results, cell, lowest, millions
+from scripts.bench._ladder.run import CURVE, SHAPES, Run
+from scripts.bench._lib.study import Row
 
 
 def _gaps_of(results: Results, dense: Run, methods: tuple[str, ...]) -> Row:

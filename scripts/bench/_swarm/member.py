@@ -11,7 +11,7 @@ import optax
 import gasloc_jax
 from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
-from scripts.bench._swarm_task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member, Task
+from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member, Task
 
 PORT = 7447
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from scripts.bench._swarm_task import Row
+from scripts.bench._swarm.task import Row
 
 COMPILED_AFTER = 2  # rounds; the small programs of an exchange are compiled in the first ones
 

@@ -10,7 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
-from scripts.bench._peer_task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
+from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
 def model_of(task: Task) -> models.Config:

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from scape_gasloc._files import Place
 from scape_gasloc.report import metrics
-from scripts.bench._hosts import Host
+from scripts.bench._lib.hosts import Host
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
 
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from scripts.bench._ladder_plan import at_best_rate, ruled
-from scripts.bench._ladder_run import Run
-from scripts.bench._study import with_error
+from scripts.bench._ladder.plan import at_best_rate, ruled
+from scripts.bench._ladder.run import Run
+from scripts.bench._lib.study import with_error
 
 NAMES = {
     "adamw": "AdamW", "onebit_d1": "onebit, d = 1", "onebit_d0.25": "onebit, d = 0.25", "lion": "Distributed Lion",
@@ -21,7 +21,7 @@ NAMES = {
 
 @dataclasses.dataclass(frozen=True)
 class Results:
-    """What `_ladder_run.train` returned for each run."""
+    """What `run.train` returned for each run."""
 
     runs: Mapping[Run, Mapping[str, Any]]
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from gasloc_jax import Swarm
-from scripts.bench import _straggler_report as straggler
-from scripts.bench import _study
-from scripts.bench import _swarm_figures as figures
-from scripts.bench._link_bench import commands
-from scripts.bench._processes import ROOT
-from scripts.bench._swarm_picture import picture
-from scripts.bench._swarm_task import Row
+from scripts.bench._lib import study as _study
+from scripts.bench._lib.common import commands
+from scripts.bench._lib.processes import ROOT
+from scripts.bench._links import straggler_report as straggler
+from scripts.bench._swarm import figures
+from scripts.bench._swarm.picture import picture
+from scripts.bench._swarm.task import Row
 
 __all__ = ["line", "markdown", "picture", "tables"]
 

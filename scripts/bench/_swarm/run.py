@@ -12,10 +12,10 @@ import numpy as np
 
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
-from scripts.bench import _swarm_model as model
-from scripts.bench._straggler_worker import model as config
-from scripts.bench._swarm_plans import Event, Plan
-from scripts.bench._swarm_task import Member, Row
+from scripts.bench._links.straggler_worker import model as config
+from scripts.bench._swarm import model
+from scripts.bench._swarm.plans import Event, Plan
+from scripts.bench._swarm.task import Member, Row
 
 HOSTS = 6
 LIGHTHOUSE = HOSTS - 1  # torchft's server has a machine of its own, which never fails
@@ -64,7 +64,7 @@ class Run:
             program = str(pathlib.Path(self.python).with_name("torchft_lighthouse"))
             bind = f"--bind={address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}"
             self._start(LIGHTHOUSE, [program, bind, "--min_replicas=1", *flags])
-        module = "scripts.bench._swarm_torchft" if self.is_peer else "scripts.bench._swarm_member"
+        module = "scripts.bench._swarm.torchft_member" if self.is_peer else "scripts.bench._swarm.member"
         for member in self.members:
             np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
             self._start(member.number, [self.python, "-m", module, member.argument()])

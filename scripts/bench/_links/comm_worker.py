@@ -25,7 +25,7 @@ from scape_gasloc.distributed import join
 from scape_gasloc.distributed.programs import compile_once
 from scape_gasloc.launch.interface import sent
 from scape_gasloc.launch.workers import answer, commands
-from scripts.bench import _comm_methods as methods
+from scripts.bench._links import comm_methods as methods
 from scripts.bench.round import model
 
 

@@ -14,9 +14,9 @@ from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.evaluate import evaluate
 from scape_gasloc.train.mesh import make_mesh
-from scripts.bench._straggler_worker import model
-from scripts.bench._swarm_member import local_step
-from scripts.bench._swarm_task import Task
+from scripts.bench._links.straggler_worker import model
+from scripts.bench._swarm.member import local_step
+from scripts.bench._swarm.task import Task
 
 WORKERS = 4
 _corpus = functools.cache(prepare_stdlib)

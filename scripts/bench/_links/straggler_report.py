@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
-from scripts.bench._link_bench import commands
+from scripts.bench._lib.common import commands
 
 BASE = "diloco"
 SHOWN_ROUNDS = 8  # in the timeline

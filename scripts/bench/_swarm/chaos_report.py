@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
-from scripts.bench._swarm_chaos import KINDS, LOCAL_STEPS, MBIT, ROUND_SECS
+from scripts.bench._swarm.chaos import KINDS, LOCAL_STEPS, MBIT, ROUND_SECS
 
 STANDSTILL_SECS = 2 * ROUND_SECS  # of a round: it has then cost more than one exchange
 

@@ -5,7 +5,7 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, Literal, NamedTuple
 
-from scripts.bench._swarm_task import Task
+from scripts.bench._swarm.task import Task
 
 NEVER_SECS = 600.0  # a wait that makes the swarm synchronous
 PAYLOADS: dict[str, dict[str, Any]] = {

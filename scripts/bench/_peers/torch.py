@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from scripts.bench._peer_task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
+from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 nn = torch.nn
 functional = nn.functional

@@ -5,8 +5,8 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from scripts.bench import _swarm_figures as figures
-from scripts.bench._swarm_task import Row
+from scripts.bench._swarm import figures
+from scripts.bench._swarm.task import Row
 
 COLOURS = {
     "local steps": "C0",

@@ -1,0 +1,1 @@
+"""Parts of comm.py and straggler.py, which measure over shaped links."""

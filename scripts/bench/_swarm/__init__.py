@@ -1,0 +1,1 @@
+"""Parts of swarm.py, and of chaos.py for a swarm."""
