@@ -18,6 +18,7 @@ from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
+from scripts.bench._lib import loop
 from scripts.bench._lib.small_task import BYTES, folded, text, validation_loss
 from scripts.bench.gossip import Task
 
@@ -76,18 +77,18 @@ def train(run: Run) -> dict[str, Any]:
     state = state._replace(params=params, round=np.int32(run.seed << 20))
     state = jax.tree.map(lambda x, like: jax.device_put(np.full(like.shape, x), like.sharding), state, start)
     tokens = folded(text(run.steps, run.batch, run.length, run.seed), run.model())
-    rounds, masks = (
-        tokens.reshape(-1, run.local_steps, run.workers, run.batch // run.workers, run.length + 1),
-        [],
-    )
-    for number, batches in enumerate(rounds):
-        state, metrics = round(state, {"tokens": np.swapaxes(batches, 0, 1)}, run.local_steps)
-        if run.density < 1 and number % 10 == 9:
+    masks = []
+
+    def after(done: int, state: gasloc_jax.RoundState) -> None:
+        if run.density < 1 and done % 10 == 0:
             masks.append(_sent_of_each_id(run, state))
+
+    rounds = tokens.reshape(-1, run.local_steps, *tokens.shape[1:])
+    state, _ = loop.train(loop.in_rounds(round), state, rounds, after=after)
     return {
         "loss": validation_loss(run.model(), round.mean_params(state)),
         "distance": float(round.consensus_distance(state)),
-        "bytes": metrics["wire_bytes"],
+        "bytes": round.wire_bytes(params),
     } | (_by_frequency(np.mean(masks, axis=0), tokens) if masks else {})
 
 

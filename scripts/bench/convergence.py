@@ -16,7 +16,7 @@ import itertools
 import json
 import pathlib
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from typing import Any, Literal
 
 import jax
@@ -27,16 +27,15 @@ import scape_jax
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, OptimizerConfig, preset, update
-from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.launch import parse_bandwidth
-from scape_gasloc.report.progress import duration
 from scape_gasloc.train import prepare_for
 from scape_gasloc.train._setup import mesh_of
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import _convergence_report as report
+from scripts.bench._lib import journal, loop
 
 LENGTH = 128
 AXIS = "data"
@@ -82,7 +81,7 @@ class Settings:
     """Convergence of the methods at one token budget."""
 
     out: pathlib.Path
-    """Folder for table and picture; each run is a file in its subfolder runs/."""
+    """Folder for table and picture; each run is a line of its runs.jsonl."""
     steps: int = 1200
     """Number of optimizer steps of every method."""
     methods: tuple[str, ...] = tuple(METHODS)
@@ -110,7 +109,7 @@ class Settings:
     own_text: bool = False
     """Give each worker its own kind of text: the sequences of a batch are sorted by their share of blanks."""
     source: str = "stdlib"
-    """Text: the Python library's sources as bytes, or a folder that scripts/prepare_data.py made, with its vocabulary."""
+    """Text: the Python library's sources as bytes, or a folder that scape-gasloc prepare made, with its vocabulary."""
     bandwidth: str = "10mbit"
     """Rate of each worker's link, for the picture over time."""
     step_secs: float = 0.05
@@ -144,16 +143,21 @@ def configuration(settings: Settings, method: str, rate: float, seed: int) -> Co
     return dataclasses.replace(update(preset("demo"), changes), optimizer=optimizer)
 
 
-def by_blanks(batch: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Sorts sequences by their share of spaces."""
-    order = np.argsort((batch["tokens"] == ord(" ")).mean(axis=1), kind="stable")
-    return {name: x[order] for name, x in batch.items()}
+def by_blanks(group: np.ndarray) -> np.ndarray:
+    """Sorts the sequences of each batch by their share of spaces."""
+    return np.stack([x[np.argsort((x == ord(" ")).mean(axis=1), kind="stable")] for x in group])
 
 
-def train(
-    config: Config, own_text: bool = False, note: Callable[[str], None] = lambda line: None
-) -> dict[str, Any]:
-    """Trains, and returns losses, bytes and size of the state; `note` gets a message every minute."""
+def batches(config: Config, text: Any, size: int = 1) -> Iterator[np.ndarray]:
+    """The batches of a run, in groups of `size` steps."""
+    shape = {"global_batch": config.data.global_batch, "length": LENGTH, "seed": config.run.seed}
+    return loop.groups(
+        text.train, config.run.steps, size, **shape, vocab_size=config.model.build().vocab_size
+    )
+
+
+def train(config: Config, own_text: bool = False) -> dict[str, Any]:
+    """Trains, and returns losses, bytes and size of the state."""
     began, steps, workers = time.perf_counter(), config.run.steps, config.mesh.data
     prepare_for(config)
     model, text = config.model.build(), open_data(config)
@@ -162,36 +166,17 @@ def train(
     size = models.num_params(model)
     sent = np.cumsum([tx.wire(params, num_workers=workers, step=i + 1).total_bytes for i in range(steps)])
     loss_fn = models.loss_fn(model)
-    step, evaluate = scape_jax.make_train_step(loss_fn, tx, mesh_of(config)), jax.jit(loss_fn)
+    step = scape_jax.make_train_step(loss_fn, tx, mesh_of(config))
     state = step.init(params)
     of_worker = lambda x, spec: x.nbytes / (workers if AXIS in spec else 1)  # noqa: E731
     state_bytes = sum(jax.tree.leaves(jax.tree.map(of_worker, state, scape_jax.state_specs(state)))) / size
-    held_out = list(eval_batches(text.validation, 64, LENGTH, max_batches=16, vocab_size=model.vocab_size))
-
-    def validation() -> float:
-        return float(np.mean([evaluate(params, batch) for batch in held_out]))
-
-    losses: list[float] = []
-    curve, last_note = [], time.perf_counter()
-    with make_loader(
-        text.train, global_batch=config.data.global_batch, length=LENGTH, seed=config.run.seed,
-        num_workers=workers, vocab_size=model.vocab_size,
-    ) as loader:  # fmt: skip
-        steps_of_a_point = -(-steps // CURVE)
-        while len(losses) < steps:
-            batches = [next(loader) for _ in range(min(steps_of_a_point, steps - len(losses)))]
-            if own_text:
-                batches = [by_blanks(batch) for batch in batches]
-            for batch in batches:
-                params, state, metrics = step(params, state, batch)
-                losses.append(float(metrics["loss"]))
-            curve.append([len(losses), float(np.mean(losses[-len(batches) :])), int(sent[len(losses) - 1])])
-            if (now := time.perf_counter()) > last_note + 60:
-                last_note, left = now, (now - began) * (steps / len(losses) - 1)
-                note(f"  step {len(losses)}/{steps}  loss {curve[-1][1]:.3f}  {duration(left)} left")
+    groups = map(by_blanks, batches(config, text)) if own_text else batches(config, text)
+    (params, _), losses = loop.train(loop.in_steps(step), (params, state), groups)
+    ends = [*range(0, steps, -(-steps // CURVE)), steps]
+    curve = [[b, float(losses[a:b].mean()), int(sent[b - 1])] for a, b in itertools.pairwise(ends)]
     return {
         "parameters": size,
-        "validation_loss": validation(),
+        "validation_loss": loop.held_out_loss(loss_fn, params, text.validation, LENGTH),
         "train_loss": float(np.mean(losses[-max(1, steps // 20) :])),
         "bytes_per_step": tx.wire(params, num_workers=workers).total_bytes,
         "dense_bytes_per_step": tx.wire(params, num_workers=workers).dense_total_bytes,
@@ -211,33 +196,31 @@ def common_settings(settings: Settings) -> dict[str, Any]:
     return {name: getattr(settings, name) for name in names + later}
 
 
-def run_all(settings: Settings, console: Console) -> None:
-    """Trains each method with each learning rate and seed, unless the folder has the run."""
-    common = common_settings(settings)
-    for seed, method, rate in itertools.product(settings.seeds, settings.methods, settings.learning_rates):
-        path = settings.out / "runs" / f"{method}-lr{rate:g}-seed{seed}.json"
-        if path.exists():
-            made_with = json.loads(path.read_text())["settings"]
-            if made_with != common:
-                raise SystemExit(
-                    f"{path} was made with other settings, {made_with}. Give them, or another --out."
-                )
-            continue
-        console.print(f"{path.stem}: training ...")
-        result = train(configuration(settings, method, rate, seed), settings.own_text, console.print)
-        run = {"method": method, "learning_rate": rate, "seed": seed, "settings": common}
-        path.write_text(json.dumps(run | result) + "\n")
-        console.print(f"{path.stem}: {result['validation_loss']:.3f} after {result['secs']:.0f} s")
-
-
 def all_runs(settings: Settings) -> dict[str, list[dict[str, Any]]]:
     """All runs in the folder by method, including those of earlier calls with other methods, rates and seeds."""
-    runs: dict[str, list[dict[str, Any]]] = {}
-    for path in (settings.out / "runs").glob("*.json"):
-        run = json.loads(path.read_text())
-        if run["settings"] == common_settings(settings):
-            runs.setdefault(run["method"], []).append(run)
-    return {method: runs[method] for method in METHODS if method in runs}
+    released = [
+        json.loads(path.read_text()) for path in settings.out.glob("runs/*.json")
+    ]  # a file for each run
+    runs = [*released, *journal.read(settings.out / "runs.jsonl")]
+    for run in runs:
+        if run["settings"] != common_settings(settings):
+            raise SystemExit(
+                f"{settings.out} was made with other settings, {run['settings']}. Give them, or another --out."
+            )
+    return {name: own for name in METHODS if (own := [run for run in runs if run["method"] == name])}
+
+
+def run_all(settings: Settings, console: Console) -> None:
+    """Trains each method with each learning rate and seed, unless the folder has the run."""
+    for seed, method, rate in itertools.product(settings.seeds, settings.methods, settings.learning_rates):
+        if any((x["learning_rate"], x["seed"]) == (rate, seed) for x in all_runs(settings).get(method, ())):
+            continue
+        name = f"{method}, learning rate {rate:g}, seed {seed}"
+        console.print(f"{name}: training ...")
+        result = train(configuration(settings, method, rate, seed), settings.own_text)
+        run = {"method": method, "learning_rate": rate, "seed": seed, "settings": common_settings(settings)}
+        journal.add(settings.out / "runs.jsonl", run | result)
+        console.print(f"{name}: {result['validation_loss']:.3f} after {result['secs']:.0f} s")
 
 
 def main(settings: Settings) -> None:
@@ -251,7 +234,6 @@ def main(settings: Settings) -> None:
         )
     bits_per_sec = parse_bandwidth(settings.bandwidth)
     console = Console()
-    (settings.out / "runs").mkdir(parents=True, exist_ok=True)
     run_all(settings, console)
     best = {method: report.best(runs) for method, runs in all_runs(settings).items()}
     console.print(

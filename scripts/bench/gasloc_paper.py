@@ -1,4 +1,4 @@
-"""The tables of the GASLoC and SPICE papers in small, beside the published ones; docs/gossip-results.md shows them.
+"""The tables of the GASLoC and SPICE papers in small, beside the published ones; docs/benchmarks/gossip.md shows them.
 
     JAX_PLATFORMS=cpu python scripts/bench/gasloc_paper.py --out docs/results/gasloc_paper
     JAX_PLATFORMS=cpu python scripts/bench/gasloc_paper.py --tables every_step --steps 60 --seeds 0 --out runs/paper

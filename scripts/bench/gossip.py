@@ -5,9 +5,8 @@
 
 A point is METHOD:H, with H local steps between two exchanges. Every point trains a byte-level Llama of 0.1 M parameters on
 the standard library's sources from the same seed. Worker n gets the n-th block of rows of each global batch, whatever the
-method. Writes gossip.md (table), gossip.json and gossip.png. Finished points stay in gossip.json, so an interrupted bench
-continues where it was, and more points or repeats can be added. Goals: GASLoC is within 0.02 nats of DiLoCo with one peer,
-within 0.01 with two, and better than gossip without an outer step.
+method. Writes gossip.md (table), gossip.json and gossip.png. Each finished point is a line of runs.jsonl, so an interrupted bench
+continues where it was, and more points or repeats can be added.
 """
 
 import dataclasses
@@ -16,7 +15,7 @@ import pathlib
 import platform
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
@@ -31,7 +30,7 @@ import gasloc_jax
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import ScheduleConfig
-from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data import eval_batches
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.evaluate import evaluate
@@ -39,6 +38,7 @@ from scape_gasloc.report import log_ticks
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.schedules import make_schedule
+from scripts.bench._lib import journal, loop
 from scripts.bench._lib.common import save
 
 EVAL_ROWS = 32  # sequences of an evaluation batch
@@ -143,13 +143,17 @@ def train_point(
         assert result is not None
         return result.loss
 
-    curve, due = [[0, loss(params, task.eval_batches), 0.0]], task.steps / task.evaluations
-    for step, batches in _rounds(task, local_steps, round.num_workers):
-        state, _ = round(state, batches, local_steps)
-        if step >= due or step == task.steps:
-            due = (step * task.evaluations // task.steps + 1) * task.steps / task.evaluations
+    curve = [[0, loss(params, task.eval_batches), 0.0]]
+
+    def after(done: int, state: gasloc_jax.RoundState) -> None:
+        step = done * local_steps
+        if step * task.evaluations // task.steps > curve[-1][0] * task.evaluations // task.steps:
             mean = loss(round.mean_params(state), task.eval_batches)
             curve.append([step, mean, float(round.consensus_distance(state))])
+
+    shape = {"global_batch": task.global_batch, "length": task.length, "seed": task.seed}
+    text = loop.groups(task.tokens("train"), task.steps, local_steps, **shape, vocab_size=config.vocab_size)
+    state, _ = loop.train(loop.in_rounds(round), state, text, after=after)
     losses = [loss(round.worker_params(state, n), task.final_batches) for n in range(round.num_workers)]
     return {
         "loss": loss(round.mean_params(state), task.final_batches),
@@ -162,16 +166,6 @@ def train_point(
         "secs": time.perf_counter() - start,
         "curve": curve,  # [step, loss of the mean model on fewer batches, consensus distance]
     }
-
-
-def _rounds(task: Task, local_steps: int, workers: int) -> Iterator[tuple[int, Any]]:
-    """Yields the inner steps done after each round, and its batches (W, H, rows, length + 1), the same for every method."""
-    options = {"global_batch": task.global_batch, "length": task.length, "seed": task.seed}
-    with make_loader(task.tokens("train"), **options, vocab_size=task.model().vocab_size) as loader:
-        for done in range(local_steps, task.steps + 1, local_steps):
-            tokens = np.stack([next(loader)["tokens"] for _ in range(local_steps)])
-            split = tokens.reshape(local_steps, workers, -1, task.length + 1)
-            yield done, {"tokens": np.ascontiguousarray(np.swapaxes(split, 0, 1))}
 
 
 # Method -> the outer optimizer; a seed chooses the random graphs.
@@ -188,7 +182,6 @@ METHODS: dict[str, Callable[[int], gasloc_jax.OuterOptimizer]] = {
     "diloco_int2": lambda seed: gasloc_jax.diloco(axis_name="worker", payload_dtype="int2"),
     "diloco_int1": lambda seed: gasloc_jax.diloco(axis_name="worker", payload_dtype="int1"),
 }
-GOALS = {"gasloc_1peer": 0.02, "gasloc_2peer": 0.01}  # nats above DiLoCo
 # DAdam, Local-DAdam and rounds of one step need rates of their own, which scripts/bench/gasloc_paper.py tunes.
 POINTS = ("ddp_adamw:1", "local_gossip:1") + tuple(
     f"{m}:{h}" for h in (10, 30) for m in list(METHODS)[2:] if m != "local_dadam"
@@ -221,19 +214,28 @@ def parse(point: str) -> tuple[str, int]:
     return method, int(steps)
 
 
-def finished(path: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
-    """Reads earlier points, which must have the same settings."""
-    if not path.exists():
-        return {}
-    result = json.loads(path.read_text())
-    other = [f"{k} was {v}, is {settings[k]}" for k, v in result["settings"].items() if v != settings[k]]
-    if other:
-        raise SystemExit(f"{path} holds points of another task: {'; '.join(other)}. Use another --out.")
-    return result["points"]
+def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
+    """The results in a folder by point and seed, which must have the same settings."""
+    runs = journal.read(out / "runs.jsonl")
+    if (out / "gossip.json").exists():  # the releases wrote no journal
+        result = json.loads((out / "gossip.json").read_text())
+        runs += [
+            {"settings": result["settings"], "point": point, "seed": seed, "result": found}
+            for point, seeds in result["points"].items()
+            for seed, found in seeds.items()
+        ]
+    points: dict[str, Any] = {}
+    for run in sorted(runs, key=lambda run: parse(run["point"])[::-1]):
+        if other := [
+            f"{k} was {v}, is {settings[k]}" for k, v in run["settings"].items() if v != settings[k]
+        ]:
+            raise SystemExit(f"{out} holds points of another task: {'; '.join(other)}. Use another --out.")
+        points.setdefault(run["point"], {})[str(run["seed"])] = run["result"]
+    return points
 
 
 def table(settings: Settings, points: dict[str, Any]) -> str:
-    """Shows the results as Markdown, as means over seeds, and which goals they meet."""
+    """Shows the results as Markdown, as means over seeds."""
     first = next(iter(points.values()))
     lines = [
         f"{next(iter(first.values()))['parameters']:,} parameters, {settings.workers} workers, {settings.steps} inner "
@@ -245,35 +247,26 @@ def table(settings: Settings, points: dict[str, Any]) -> str:
         "| method | H | seeds | mean model | to DiLoCo | best worker | worst worker | consensus | bytes per step |",
         "|---|---|---|---|---|---|---|---|---|",
     ]
-    goals = []
     for point, runs in points.items():
         method, steps = parse(point)
-        gaps = {}
-        for other in ("diloco", "local_gossip"):
-            theirs = points.get(f"{other}:{steps}", {})
-            same_seed = [r["loss"] - theirs[seed]["loss"] for seed, r in runs.items() if seed in theirs]
-            if same_seed:
-                gaps[other] = np.array(same_seed)
+        diloco = points.get(f"diloco:{steps}", {})
+        gaps = np.array([r["loss"] - diloco[seed]["loss"] for seed, r in runs.items() if seed in diloco])
         mean = {
             name: np.mean([r[name] for r in runs.values()])
             for name in next(iter(runs.values()))
             if name != "curve"
         }
         lines.append(
-            f"| {method} | {steps} | {len(runs)} | {mean['loss']:.4f} | {_spread(gaps.get('diloco'))} "
+            f"| {method} | {steps} | {len(runs)} | {mean['loss']:.4f} | {_spread(gaps)} "
             f"| {mean['best_worker']:.4f} | {mean['worst_worker']:.4f} | {mean['consensus_distance']:.3f} "
             f"| {mean['bytes_per_step']:,.0f} |"
         )
-        for other, gap in gaps.items() if method in GOALS else ():
-            limit = GOALS[method] if other == "diloco" else 0.0
-            met = "met" if gap.mean() <= limit else "not met"
-            goals.append(f"- {method}:{steps}, {_spread(gap)} to {other}; goal {limit:+.2f}: {met}.")
-    return "\n".join([*lines, "", *goals]) + "\n"
+    return "\n".join(lines) + "\n"
 
 
-def _spread(values: np.ndarray | None) -> str:
+def _spread(values: np.ndarray) -> str:
     """Mean and range as text."""
-    if values is None:
+    if not len(values):
         return ""
     spread = f" ({values.min():+.4f} .. {values.max():+.4f})" if len(values) > 1 else ""
     return f"{values.mean():+.4f}{spread}"
@@ -311,11 +304,10 @@ def main(settings: Settings) -> None:
             "meets nobody."
         )
     mesh_for({"worker": settings.workers})  # the devices of all points
-    settings.out.mkdir(parents=True, exist_ok=True)
-    path, console = settings.out / "gossip.json", Console()
+    console = Console()
     excluded = ("out", "points", "repeats")
     task_settings = {k: v for k, v in dataclasses.asdict(settings).items() if k not in excluded}
-    points = finished(path, task_settings)
+    points = finished(settings.out, task_settings)
     for seed in range(settings.seed, settings.seed + settings.repeats):
         for point, (method, steps) in zip(settings.points, wanted, strict=True):
             if str(seed) in points.get(point, {}):
@@ -327,10 +319,11 @@ def main(settings: Settings) -> None:
             result = train_point(
                 task, outer, steps, settings.workers, average_gradients=method == "ddp_adamw"
             )
-            points.setdefault(point, {})[str(seed)] = result
-            points = dict(sorted(points.items(), key=lambda item: parse(item[0])[::-1]))
-            save(path, {"settings": task_settings, "points": points}, indent=1)
+            run = {"settings": task_settings, "point": point, "seed": seed, "result": result}
+            journal.add(settings.out / "runs.jsonl", run)
             console.print(f"{point}, seed {seed}: {result['loss']:.4f}, {result['secs']:.0f} s")
+    points = finished(settings.out, task_settings)
+    save(settings.out / "gossip.json", {"settings": task_settings, "points": points}, indent=1)
     text = table(settings, points)
     (settings.out / "gossip.md").write_text(f"# Gossip\n\n{text}")
     picture(points).savefig(settings.out / "gossip.png", dpi=110)

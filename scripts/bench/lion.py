@@ -1,13 +1,12 @@
-"""Controls for Distributed Lion in plain optax, with other exchanges and betas; docs/research.md shows the result.
+"""Controls for Distributed Lion in plain optax, with other exchanges and betas.
 
-    JAX_PLATFORMS=cpu python scripts/bench/lion.py --out docs/results/lion
+    JAX_PLATFORMS=cpu python scripts/bench/lion.py --out runs/lion
 
 Model, batches, schedule and validation text are those of scripts/bench/convergence.py. Every run is a line of runs.jsonl and
 is not repeated; tables.json has the table.
 """
 
 import dataclasses
-import itertools
 import pathlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -15,17 +14,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from scape_gasloc import models
 from scape_gasloc.commands import _command
-from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.train import prepare_for
 from scape_gasloc.train.optimizers import decay_mask
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import convergence
+from scripts.bench._lib import loop
 from scripts.bench._lib.study import Row, Study
 
 # From the signs of all workers, (W, ...), to the step.
@@ -63,28 +61,20 @@ def train(run: Run) -> dict[str, Any]:
     )
 
     @jax.jit
-    def step(params: Any, of_each: Any, of_all: Any, tokens: jax.Array) -> Any:
-        signs, of_each = jax.lax.map(
-            lambda x: own.update(jax.grad(loss_fn)(params, {"tokens": x[0]}), x[1]),
-            (tokens.reshape(run.workers, -1, length + 1), of_each),
-        )
+    def step(state: Any, tokens: jax.Array) -> Any:
+        params, of_each, of_all = state
+
+        def vote(x: Any) -> Any:
+            loss, grads = jax.value_and_grad(loss_fn)(params, {"tokens": x[0]})
+            return loss, *own.update(grads, x[1])
+
+        losses, signs, of_each = jax.lax.map(vote, (tokens.reshape(run.workers, -1, length + 1), of_each))
         updates, of_all = common.update(jax.tree.map(EXCHANGES[run.exchange], signs), of_all, params)
-        return optax.apply_updates(params, updates), of_each, of_all
+        return (optax.apply_updates(params, updates), of_each, of_all), losses.mean()
 
     states = jax.tree.map(lambda x: jnp.stack([x] * run.workers), own.init(params)), common.init(params)
-    with make_loader(
-        text.train,
-        global_batch=settings.global_batch,
-        length=length,
-        seed=run.seed,
-        num_workers=settings.workers,
-    ) as loader:
-        for batch in itertools.islice(loader, run.steps):
-            params, *states = step(params, *states, batch["tokens"])
-    evaluate = jax.jit(loss_fn)
-    return {
-        "loss": float(np.mean([evaluate(params, x) for x in eval_batches(text.validation, 64, length, 16)]))
-    }
+    (params, *_), _ = loop.train(step, (params, *states), convergence.batches(config, text))
+    return {"loss": loop.held_out_loss(loss_fn, params, text.validation, length)}
 
 
 def controls(study: Study[Run], base: Run) -> Iterator[Row]:

@@ -4,7 +4,7 @@
     JAX_PLATFORMS=cpu python scripts/bench/rules.py --rules basis=hadamard,up=1,down=1,move=sign,keep_up=0.9,keep_down=0
 
 W workers are simulated on one device, with common parameters and each worker's own gradients. Matrices are processed as rows
-of --row entries; norm scales are exchanged exactly and take steps of Adam. docs/research.md describes the results.
+of --row entries; norm scales are exchanged exactly and take steps of Adam.
 Successful rules are built in scape_jax and compared by convergence.py.
 """
 
@@ -24,11 +24,11 @@ from jax.flatten_util import ravel_pytree
 from pallas_kernels.few_bits import hadamard
 from scape_gasloc import models
 from scape_gasloc.commands import _command
-from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._baselines.demo import dct_basis
 from scripts.bench import convergence
+from scripts.bench._lib import loop
 
 Matrix = jax.Array  # float32 (rows, entries of a row), or (W, rows, entries) with one matrix for each worker
 Bits = Literal[1, 2, 3, 4, 32]  # bits of a value: those of LEVELS, or float32
@@ -327,10 +327,11 @@ def run(settings: Settings, rule: Rule) -> float:
     loss, params = models.loss_fn(model), models.init_params(model, settings.seed)
     at, exact = Matrices(params, settings.row), Rule(b1=rule.b1, b2=rule.b2)
 
-    def one(carry: Any, batch: Any) -> Any:
+    def one(carry: Any, tokens: jax.Array) -> Any:
         state, rest, t = carry
-        shares = jax.tree.map(lambda x: x.reshape(settings.workers, -1, *x.shape[1:]), batch)
-        grads = jax.vmap(jax.grad(loss), in_axes=(None, 0))(at.join(state["theta"], rest["theta"]), shares)
+        shares = {"tokens": tokens.reshape(settings.workers, -1, tokens.shape[-1])}
+        theta = at.join(state["theta"], rest["theta"])
+        losses, grads = jax.vmap(jax.value_and_grad(loss), in_axes=(None, 0))(theta, shares)
         g, g_rest = jax.vmap(at.split)(grads)
         keep = jnp.round(
             settings.row * rule.density ** jnp.minimum(1.0, (t + 1) / max(1.0, rule.warmup * settings.steps))
@@ -340,21 +341,15 @@ def run(settings: Settings, rule: Rule) -> float:
             state,
             step(exact, None, rest, g_rest, t + 1.0, schedule(t), g_rest.shape[-1], 0.0),
             t + 1,
-        ), None
+        ), losses.mean()
 
     matrix, rest = at.split(params)
     carry = (begin(matrix, settings.workers), begin(rest, settings.workers), jnp.zeros((), int))
-    advance = jax.jit(functools.partial(lax.scan, one))
-    with make_loader(
-        text.train, global_batch=config.data.global_batch, length=convergence.LENGTH, seed=settings.seed
-    ) as loader:
-        for _ in range(0, settings.steps, 50):
-            batches = [next(loader) for _ in range(50)]
-            carry, _ = advance(carry, jax.tree.map(lambda *x: np.stack(x), *batches))
-    params, evaluate = at.join(carry[0]["theta"], carry[1]["theta"]), jax.jit(loss)
-    return float(
-        np.mean([evaluate(params, b) for b in eval_batches(text.validation, 64, convergence.LENGTH, 16)])
+    carry, _ = loop.train(
+        jax.jit(functools.partial(lax.scan, one)), carry, convergence.batches(config, text, 50)
     )
+    params = at.join(carry[0]["theta"], carry[1]["theta"])
+    return loop.held_out_loss(loss, params, text.validation, convergence.LENGTH)
 
 
 def main(settings: Settings) -> None:

@@ -1,4 +1,4 @@
-"""Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends; docs/choosing.md shows the result.
+"""Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends; docs/benchmarks/loss.md shows the result.
 
     JAX_PLATFORMS=cpu python scripts/bench/scape_paper.py --out docs/results/scape_paper
 
@@ -23,6 +23,7 @@ from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, RunConfig
 from scape_gasloc.train.optimizers import make_optimizer
+from scripts.bench._lib import loop
 from scripts.bench._lib.small_task import folded, text, validation_loss
 from scripts.bench._lib.study import Row, Study
 from scripts.bench.convergence import METHODS
@@ -53,12 +54,11 @@ def train(run: Run) -> dict[str, Any]:
     state = step.init(params)
     state.hyperparams["peak"] *= run.rate
     sequences = folded(text(TEXT_BATCHES, BATCH, LENGTH, run.seed), MODEL).reshape(-1, LENGTH + 1)
-    rng, curve = np.random.default_rng(run.seed), []
+    rng = np.random.default_rng(run.seed)
+    curve: list[float] = []
     batches = np.stack([rng.permutation(sequences) for _ in range(run.epochs)]).reshape(-1, BATCH, LENGTH + 1)
-    for tenth in np.array_split(batches, 10):
-        for batch in tenth:
-            params, state, _ = step(params, state, {"tokens": batch})
-        curve.append(round(validation_loss(MODEL, params), 5))
+    after = lambda _, state: curve.append(round(validation_loss(MODEL, state[0]), 5))  # noqa: E731
+    loop.train(loop.in_steps(step), (params, state), np.array_split(batches, 10), after=after)
     return {"loss": min(curve), "curve": curve}
 
 
@@ -89,7 +89,7 @@ def repeated_text(study: Study[Run], base: Run) -> Iterator[Row]:
         curve = study.over_seeds(run, "curve").mean(axis=0)
         yield {
             "method": name,
-            "rate": f"{run.rate:g}",
+            "learning rate": f"{run.rate:g}",
             **{
                 f"after {base.epochs * tenths // 10} epochs": f"{curve[tenths - 1]:.3f}"
                 for tenths in (1, 3, 5, 8)

@@ -12,7 +12,6 @@ lowest loss over all other settings.
 
 import dataclasses
 import itertools
-import json
 import math
 import pathlib
 import sys
@@ -27,6 +26,7 @@ from rich.console import Console
 import gasloc_jax
 from scape_gasloc.commands import _command
 from scape_gasloc.train._sharing import mesh_for
+from scripts.bench._lib import journal
 from scripts.bench.gossip import Task, train_point
 
 TOPOLOGIES: dict[str, Callable[[int], gasloc_jax.Topology]] = {
@@ -106,18 +106,6 @@ class Settings(Task):
             raise SystemExit(f"rows and columns must be two settings, got {self.rows} for both.")
 
 
-def finished(path: pathlib.Path, task: dict[str, Any]) -> dict[Point, dict[str, Any]]:
-    """Reads the finished points of this task, and removes an incomplete last line from the file."""
-    if not path.exists():
-        return {}
-    text = path.read_text()
-    complete = text[: text.rfind("\n") + 1]
-    if complete != text:
-        path.write_text(complete)
-    lines = [json.loads(line) for line in complete.splitlines()]
-    return {Point(**line["point"]): line for line in lines if line["task"] == task}
-
-
 def table(settings: Settings, results: dict[Point, dict[str, Any]]) -> str:
     """Shows the points as Markdown, the best one first, and those with a loss that is not finite last."""
     names = [field.name for field in dataclasses.fields(Point)]
@@ -187,10 +175,10 @@ def main(settings: Settings) -> None:
     """Trains the points that the folder lacks, and writes table and picture."""
     settings.check()
     mesh_for({"worker": max(settings.workers)})  # the devices of all points
-    settings.out.mkdir(parents=True, exist_ok=True)
     path, console = settings.out / "sweep.jsonl", Console()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
-    done, grid = finished(path, task), settings.grid()
+    done = {Point(**run["point"]): run for run in journal.read(path) if run["task"] == task}
+    grid = settings.grid()
     for number, point in enumerate(grid, 1):
         name = ", ".join(f"{k} {v}" for k, v in dataclasses.asdict(point).items())
         if point in done:
@@ -199,9 +187,7 @@ def main(settings: Settings) -> None:
         console.print(f"{number} of {len(grid)}, {name}: compiling, then training ...")
         result = train_point(task=settings, outer=point.outer(settings.seed), local_steps=point.local_steps,
                              workers=point.workers)  # fmt: skip
-        done[point] = {"point": dataclasses.asdict(point), "task": task, **result}
-        with path.open("a") as file:
-            file.write(json.dumps(done[point]) + "\n")
+        done[point] = journal.add(path, {"point": dataclasses.asdict(point), "task": task, **result})
         console.print(f"{number} of {len(grid)}, {name}: {result['loss']:.4f}, {result['secs']:.0f} s")
     results = {point: done[point] for point in grid}
     text = table(settings, results)

@@ -73,7 +73,7 @@ def test_table_picture_and_going_on(source, tmp_path, capsys):
     assert points["diloco:2"]["0"]["loss"] != points["diloco:2"]["1"]["loss"]
     assert (tmp_path / "gossip.png").stat().st_size > 10_000
     text = (tmp_path / "gossip.md").read_text()
-    assert "| gasloc_1peer | 2 | 2 |" in text and "gasloc_1peer:2, " in text
+    assert "| gasloc_1peer | 2 | 2 |" in text
 
     with pytest.raises(SystemExit, match=r"another task: seed was 0, is 1\. Use another --out"):
         bench.main(settings(source, tmp_path, "diloco:2", seed=1))

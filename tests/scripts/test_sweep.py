@@ -5,6 +5,7 @@ import json
 import pytest
 
 from scripts.bench import sweep
+from scripts.bench._lib import journal
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
@@ -37,7 +38,7 @@ def test_sweep_goes_on_and_grows(source, tmp_path, capsys):
     capsys.readouterr()
     sweep.main(settings(source, tmp_path, topologies=("ring", "complete"), momenta=(0.9, 0.0)))
     assert capsys.readouterr().out.count("done before") == 1
-    lines = [json.loads(line) for line in path.read_text().splitlines()]
+    lines = journal.read(path)
     assert lines[0] == json.loads(first) and len(lines) == 4
     again = next(line for line in lines[1:] if line["point"] == json.loads(second)["point"])
     assert again["loss"] == json.loads(second)["loss"]

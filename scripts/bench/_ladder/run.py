@@ -1,10 +1,9 @@
-"""One run of the ladder of sizes. It goes on from its last snapshot, and its rates are state, so tuning compiles nothing."""
+"""One run of the ladder of sizes. It resumes from its last snapshot, and its rates are state, so tuning compiles nothing."""
 
 import dataclasses
 import functools
 import hashlib
 import pathlib
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,13 +15,13 @@ import optax
 import gasloc_jax
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc._files import replace_atomically
 from scape_gasloc.config import OptimizerConfig, path_predicate
-from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data import eval_batches
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._ladder import remedies
+from scripts.bench._lib import loop
 
 # Millions of parameters -> (width, layers), with 1024 token ids. The last two are shapes of recipes, with 32,000 ids.
 SHAPES = {
@@ -39,8 +38,6 @@ LENGTH = 64
 ROUND = 10  # steps of a round of DiLoCo; every run takes its steps in such groups
 CURVE = 25  # points of the training loss
 VALIDATION_BATCHES = 64  # of 2048 tokens
-SNAPSHOT_SECS = 120.0
-SNAPSHOT_SHARE = 0.05  # of a run's time at most; a large model has its snapshots less often
 PASS_TOKENS = 8192  # more than these go through the model in turns, so that one card holds their activations
 DENSITY_WARMUP = 0.1
 REMEDIES = ("smoothing", "balance", "agreement")
@@ -114,39 +111,15 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     tokens = open_tokens(text / "train.tokens", verify=False)
     model = model_of(run.size, tokens.vocab_size)
     trainer = _trainer(_program_of(run), model)
-    state, losses = trainer.start(run, models.init_params(model, run.seed)), np.zeros(0)
-    snapshot, due = snapshots / f"{run.key}.npz", time.monotonic() + SNAPSHOT_SECS
-    if snapshot.exists():
-        state, losses = _restore(snapshot, state)
-    with make_loader(
-        tokens, global_batch=run.batch // LENGTH, length=LENGTH, seed=run.seed, start_step=ROUND * len(losses)
-    ) as loader:
-        while ROUND * len(losses) < run.steps:
-            state, loss = trainer.advance(state, np.stack([next(loader)["tokens"] for _ in range(ROUND)]))
-            losses = np.append(losses, loss)
-            if (now := time.monotonic()) >= due:
-                _store(snapshot, state, losses)
-                due = now + max(SNAPSHOT_SECS, (time.monotonic() - now) / SNAPSHOT_SHARE)
-                print(
-                    f"  {run.method}, {run.size:g} M: step {ROUND * len(losses)}/{run.steps}, loss {loss:.3f}",
-                    flush=True,
-                )
+    snapshot = snapshots / f"{run.key}.npz"
+    state, before = loop.restored(snapshot, trainer.start(run, models.init_params(model, run.seed)))
+    shape = {"global_batch": run.batch // LENGTH, "length": LENGTH, "seed": run.seed}
+    groups = loop.groups(tokens, run.steps, ROUND, **shape, start_step=ROUND * len(before))
+    state, losses = loop.train(trainer.advance, state, groups, losses=before, snapshot=snapshot)
     result = _validation(text, model)(trainer.params(state))
     snapshot.unlink(missing_ok=True)
     curve = [round(float(part.mean()), 4) for part in np.array_split(losses, min(CURVE, len(losses)))]
     return result | {"curve": curve, "bytes": trainer.bytes_of_a_step}
-
-
-def _store(path: pathlib.Path, state: Any, losses: np.ndarray) -> None:
-    with replace_atomically(path) as file:
-        np.savez(file, *jax.tree.leaves(state), losses=losses)
-
-
-def _restore(path: pathlib.Path, like: Any) -> tuple[Any, np.ndarray]:
-    leaves, treedef = jax.tree.flatten(like)
-    with np.load(path) as stored:
-        state = [jax.device_put(stored[f"arr_{i}"], x.sharding) for i, x in enumerate(leaves)]
-        return treedef.unflatten(state), stored["losses"]
 
 
 @functools.cache
@@ -175,7 +148,7 @@ class _Trainer(NamedTuple):
     """Steps or rounds behind one interface."""
 
     start: Callable[[Run, Any], Any]  # (run, parameters) -> state
-    advance: Callable[[Any, np.ndarray], tuple[Any, float]]  # (state, ROUND batches) -> (state, mean loss)
+    advance: loop.Advance
     params: Callable[[Any], Any]
     bytes_of_a_step: int
 
@@ -280,16 +253,9 @@ def _in_steps(program: Run, model: models.LlamaConfig) -> _Trainer:
     def start(run: Run, params: Any) -> Any:
         return step.place(params), _with_numbers(step.init(params), _numbers_of(run))
 
-    def advance(state: Any, batches: np.ndarray) -> tuple[Any, float]:
-        (params, opt_state), losses = state, []
-        for tokens in batches:
-            params, opt_state, metrics = step(params, opt_state, {"tokens": tokens})
-            losses.append(metrics["loss"])
-        return (params, opt_state), float(np.mean(losses))
-
     rule = _rule(program, "data", 1.0, dataclasses.asdict(Run()))
     sent = rule.wire(models.abstract_params(model), num_workers=program.workers).total_bytes
-    return _Trainer(start, advance, lambda state: state[0], int(sent))
+    return _Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent))
 
 
 def _in_rounds(program: Run, model: models.LlamaConfig) -> _Trainer:
@@ -307,11 +273,9 @@ def _in_rounds(program: Run, model: models.LlamaConfig) -> _Trainer:
         of_outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
         return _with_numbers(round_.init(params), _numbers_of(run) | of_outer)
 
-    def advance(state: Any, batches: np.ndarray) -> tuple[Any, float]:
-        tokens = batches.reshape(ROUND, program.workers, -1, LENGTH + 1).swapaxes(0, 1)
-        state, metrics = round_(state, {"tokens": tokens}, ROUND)
-        return state, float(np.mean(metrics["loss"]))
-
     return _Trainer(
-        start, advance, round_.mean_params, round_.wire_bytes(models.abstract_params(model)) // ROUND
+        start,
+        loop.in_rounds(round_),
+        round_.mean_params,
+        round_.wire_bytes(models.abstract_params(model)) // ROUND,
     )

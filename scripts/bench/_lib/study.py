@@ -1,6 +1,5 @@
-"""Many short runs: a journal of those that are done, tuning along ladders of values, and figures over seeds."""
+"""Many short runs in a journal: tuning along ladders of values, and figures over seeds."""
 
-import contextlib
 import dataclasses
 import json
 import math
@@ -11,6 +10,7 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
+from scripts.bench._lib import journal as _journal
 from scripts.bench._lib.common import save
 
 Row = dict[str, Any]
@@ -36,10 +36,7 @@ class Study(Generic[Point]):
         if (run := finished(self.journal, type(point)).get(point)) is not None:
             return run
         began = time.perf_counter()
-        run = {"point": dataclasses.asdict(point), **self.train(point)}
-        self.journal.parent.mkdir(parents=True, exist_ok=True)
-        with self.journal.open("a") as file:
-            file.write(("" if _text(self.journal)[-1:] in "\n" else "\n") + json.dumps(run) + "\n")
+        run = _journal.add(self.journal, {"point": dataclasses.asdict(point), **self.train(point)})
         print(
             *dataclasses.astuple(point),
             f"-> {run['loss']:.4f}, {time.perf_counter() - began:.0f} s",
@@ -88,18 +85,11 @@ class Study(Generic[Point]):
             print(f"\n{name}\n\n{markdown(rows)}", flush=True)
 
 
-def _text(journal: pathlib.Path) -> str:
-    return journal.read_text() if journal.exists() else ""
-
-
 def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:
     """The results of all runs in a journal."""
     runs: dict[Point, dict[str, Any]] = {}
-    for line in _text(journal).splitlines():
-        # A full disk may have cut a line short.
-        with contextlib.suppress(json.JSONDecodeError):
-            run = json.loads(line)
-            runs.setdefault(kind(**run["point"]), run)
+    for run in _journal.read(journal):
+        runs.setdefault(kind(**run["point"]), run)
     return runs
 
 

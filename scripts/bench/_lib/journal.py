@@ -1,0 +1,29 @@
+"""The journal of all benches that compare losses: a line of JSON for each finished run, so that none is trained twice."""
+
+import contextlib
+import json
+import pathlib
+from typing import Any
+
+Row = dict[str, Any]
+
+
+def read(journal: pathlib.Path) -> list[Row]:
+    """The runs in a journal; none if there is no such file."""
+    runs = []
+    for line in _text(journal).splitlines():
+        with contextlib.suppress(json.JSONDecodeError):  # a full disk may have cut a line short
+            runs.append(json.loads(line))
+    return runs
+
+
+def add(journal: pathlib.Path, run: Row) -> Row:
+    """Appends a run, and returns it. Several processes may fill one journal."""
+    journal.parent.mkdir(parents=True, exist_ok=True)
+    with journal.open("a") as file:
+        file.write(("" if _text(journal)[-1:] in "\n" else "\n") + json.dumps(run) + "\n")
+    return run
+
+
+def _text(journal: pathlib.Path) -> str:
+    return journal.read_text() if journal.exists() else ""
