@@ -1,9 +1,23 @@
-"""Hot loops of the optimizers, one folder for each operation (SCAPE, arXiv 2607.01678, section 4).
+"""Hot loops of the optimizers and the models, one folder for each operation.
+
+    folder        serves                      kernels for    does
+    moment_pass   SCAPE                       GPU            before the exchange: the payload, and the next mask
+    apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
+    select        SCAPE, top-k                GPU            the top k of each row, as a mask
+    compact       SCAPE, top-k                GPU            masks to positions and back
+    masked        SCAPE                       CPU            all of these passes
+    bits          all that send bits          GPU            packs and unpacks masks
+    one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
+    dense_pass    AdamW, AdamS                CPU            the update
+    decoder       the trainer's models        CPU            attention, norms, products and the loss
+    workers       scape_jax and gasloc_jax    none           meshes, shared devices, and users' models and steps
+
+`touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
 An operation's `reference.py` is its plain-JAX form: it runs on every device, and kernels are tested against it.
 `pallas.py` is a GPU kernel, written in Pallas for its Triton backend. Operations in the middle of a step also have
 `triton.py`, the same kernel in Triton itself, called through jax-triton (the extra `cuda`): JAX is to lose the Triton
-backend of Pallas. `native.c` holds kernels for CPUs (docs/cpu.md).
+backend of Pallas. `native.c` holds kernels for CPUs.
 
 Operations with a kernel take `implementation`. None runs Pallas' kernel in a program that is lowered for CUDA, if it
 supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises

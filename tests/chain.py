@@ -1,6 +1,6 @@
 """From text to a model in transformers, by the commands that a user types: prepared, trained, scored, exported, read back.
 
-    python -m tests.chain --source ~/.pyenv/versions --files '*.py' --out docs/results/chain.json
+    python -m tests.chain --source ~/.pyenv/versions --files '*.py' --out runs/chain.json
 
 Each command runs in a process of its own, as from a shell. At the end transformers has to find the perplexity that
 scripts/evaluate.py found. Needs transformers, torch and lm-eval (make ecosystem). tests/test_chain.py runs it small; so does

@@ -33,6 +33,12 @@ ROOMS = (
     "distributed", "network", "models",
 )  # fmt: skip
 
+# The folders of the libraries from the top down; those of one entry do not import each other.
+LAYERS = {
+    "scape_jax": ("_step", "_scape _onebit _baselines", "_entry", "_core"),
+    "gasloc_jax": ("_with_gossip _make_round", "swarm", "_round", "_outer", "_gossip", "_checks"),
+}
+
 # Import name -> name of the distribution, where the two differ by more than case, "-" and "_".
 DISTRIBUTION_OF = {
     "backports": "backports.zstd",
@@ -96,9 +102,31 @@ def test_layers_can_break(package, source):
 
 
 def test_rooms_are_the_folders_and_described():
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     assert sorted(ROOMS) == sorted(path.parent.name for path in (ROOT / "scape_gasloc").glob("*/__init__.py"))
     assert list(ROOMS) == re.findall(r"^\| `scape_gasloc/(\w+)/` \| \w", text, re.MULTILINE)
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_a_library_imports_only_downwards(package):
+    """So the core knows no method, and no method another."""
+    level = {name: i for i, names in enumerate(LAYERS[package]) for name in names.split()}
+    assert {path.parent.name for path in (ROOT / package).glob("*/__init__.py")} <= set(level)
+    found = []
+    for path in modules():
+        own = Path(path.parts[1]).stem
+        if path.parts[0] == package and own in level:
+            for line, name in imports_of(path):
+                top, other, *_ = [*name.split("."), ""]
+                if top == package and other != own and level.get(other, -1) <= level[own]:
+                    found.append(f"{path}:{line} {name}")
+    assert not found
+
+
+def test_kernels_say_what_each_folder_serves():
+    text = (ROOT / "pallas_kernels" / "__init__.py").read_text(encoding="utf-8")
+    for path in (ROOT / "pallas_kernels").glob("*/__init__.py"):
+        assert f"\n    {path.parent.name} " in text
 
 
 def test_a_room_imports_only_those_below_it():
@@ -178,8 +206,8 @@ def test_every_import_is_a_declared_dependency():
         for line, name in imports_of(path)
         if (top := name.split(".")[0]) not in known
         and _canonical(DISTRIBUTION_OF.get(top, top)) not in declared
-        and (top, path.name) != ("torch", "_peer_torch.py")  # of the extra "ecosystem"
-        and (top[:5], path.name) != ("torch", "_swarm_torchft.py")  # and torchft; see _swarm_torchft.txt
+        and (top, path.name) != ("torch", "torch.py")  # of the extra "ecosystem"
+        and (top[:5], path.name) != ("torch", "torchft_member.py")  # and torchft; see torchft.txt
     }
     assert not missing
 

@@ -93,7 +93,7 @@ class _FewBits(Payload):
     """A message is uint32 (blocks, bits * block / 32 + 1), see `pallas_kernels.few_bits`."""
 
     feedback = (
-        0.5  # a late drift acts like momentum, which the outer optimizer has already (docs/research.md)
+        0.5  # a late drift acts like momentum, which the outer optimizer has already (docs/rationale.md)
     )
     of_drifts_only = True
 

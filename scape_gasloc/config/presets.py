@@ -37,7 +37,7 @@ _TEXTS = {
 def demo() -> Config:
     """Eight virtual workers train a byte-level Llama on the standard library's sources: minutes on two CPU cores.
 
-    The optimizer is the one that sends the least for its loss (docs/results.md).
+    The optimizer is the one that sends the least for its loss (docs/benchmarks/loss.md).
     """
     return Config(
         run=RunConfig(name="demo", steps=1000),
@@ -112,7 +112,7 @@ def llama500m() -> Config:
 
 
 def llama500m_onebit() -> Config:
-    """The same by onebit, with b1 and half the rate as on the ladder of sizes; see docs/results.md."""
+    """The same by onebit, with b1 and half the learning rate as in the scaling study (docs/benchmarks/loss.md)."""
     return update(
         llama500m(),
         {

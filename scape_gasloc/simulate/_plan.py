@@ -107,7 +107,7 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     """Methods to compare, from the most to the least similar to dense training.
 
     They send narrower numbers, fewer entries, or less often. Signs come before masks, because masks end at a higher loss in
-    short runs (docs/results.md). Methods with more fragments than the model has layers are left out.
+    short runs (docs/benchmarks/loss.md). Methods with more fragments than the model has layers are left out.
     """
     sparse: list[Method] = []
     for density in sorted(densities, reverse=True):

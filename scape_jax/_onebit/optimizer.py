@@ -18,7 +18,7 @@ take steps of Adam.
 A bit can say neither "nothing" nor "much". So workers also send which rows and columns of a matrix have a gradient at all,
 and the others stand still (`touched`): unused words of a vocabulary, frozen parts, idle experts. If the gradients of a
 row are nearly equal, H turns them into one large entry, which travels as a number (`few_bits`). Random signs before H, as
-in DRIVE, would spread such a row, too, but cost much in training (docs/research.md).
+in DRIVE, would spread such a row, too, but cost much in training (docs/rationale.md).
 
 A gradient takes 1/d steps to arrive, and acts still longer through m. `linger` lets its rows and columns move for that.
 
@@ -300,7 +300,7 @@ def onebit(
 
     References:
       Its parts: DRIVE, arXiv 2105.08339; DeMo, arXiv 2411.19870; Lion, arXiv 2302.06675. Its relatives, with one bit in both
-      directions (docs/research.md): signSGD with majority vote, arXiv 1810.05291; 1-bit Adam, arXiv 2102.02888;
+      directions: signSGD with majority vote, arXiv 1810.05291; 1-bit Adam, arXiv 2102.02888;
       `distributed_lion`, arXiv 2404.00438; flattened one-bit SGD, arXiv 2405.11095.
     """
     rule: Any = scale_by_onebit(

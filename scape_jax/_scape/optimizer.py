@@ -200,7 +200,7 @@ def scape(
         to them and updates come back, which sends what the all-reduce did, with filling if rows do not divide among the
         workers. "replay" does so with AdamS, 4/W bytes less. Plain JAX only.
       staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
-        better at small densities (docs/results.md).
+        better at small densities (docs/benchmarks/loss.md).
       skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. "kept" looks only at
         what is exchanged, which costs no extra read of the gradients; elsewhere a non-finite entry counts as zero, as does
         one beyond 2^40. False takes the step: what is sent reaches the parameters, the rest counts as zero, and the norm in

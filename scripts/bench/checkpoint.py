@@ -6,8 +6,7 @@
 Takes some steps of a preset on its own data, then saves, takes steps while the checkpoint is written, and repeats this. The
 memory of a save is the peak of the process's resident pages (VmHWM) until it is written, above the peak of the steps before.
 On CPU devices the first save makes the copy that later ones reuse, and opens orbax, so it is reported separately. The peak
-also varies by tens of MB between steps without a save, so the median of the later saves counts. Linux only. Goals: a save
-delays a step by less than 10 % of its time, and takes no more memory than one copy of the state.
+also varies by tens of MB between steps without a save, so the median of the later saves counts. Linux only.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ runs each method at each speed. Besides whole steps it times the same program wi
 workers. That is compute and update, and the difference to a whole step is exposed communication. The ideal time is compute +
 update + bytes / bandwidth, with the bytes of the library's closed form. The table also shows how many more bytes the
 interface counted, apart from the headers of its packets. Writes comm.md, comm.json and comm.png; cells in comm.json are not
-measured again. Goals: where dense AdamS spends about 95 % of a step on communication, SCAPE is 10 times as fast with d=.01
-and 5 times with d=.1; each cell takes at most 1.15 of its ideal time, and its bytes are within 5 % of the closed form.
+measured again.
 """
 
 import dataclasses

@@ -196,26 +196,31 @@ def common_settings(settings: Settings) -> dict[str, Any]:
     return {name: getattr(settings, name) for name in names + later}
 
 
+def stored(out: pathlib.Path) -> list[dict[str, Any]]:
+    """The runs in a folder. The releases wrote a file for each."""
+    return [
+        *(json.loads(path.read_text()) for path in out.glob("runs/*.json")),
+        *journal.read(out / "runs.jsonl"),
+    ]
+
+
 def all_runs(settings: Settings) -> dict[str, list[dict[str, Any]]]:
-    """All runs in the folder by method, including those of earlier calls with other methods, rates and seeds."""
-    released = [
-        json.loads(path.read_text()) for path in settings.out.glob("runs/*.json")
-    ]  # a file for each run
-    runs = [*released, *journal.read(settings.out / "runs.jsonl")]
-    for run in runs:
-        if run["settings"] != common_settings(settings):
-            raise SystemExit(
-                f"{settings.out} was made with other settings, {run['settings']}. Give them, or another --out."
-            )
+    """All runs with these settings by method, including those of earlier calls with other methods, rates and seeds."""
+    runs = [run for run in stored(settings.out) if run["settings"] == common_settings(settings)]
     return {name: own for name in METHODS if (own := [run for run in runs if run["method"] == name])}
 
 
 def run_all(settings: Settings, console: Console) -> None:
     """Trains each method with each learning rate and seed, unless the folder has the run."""
+    done = {
+        (run["seed"], run["method"], run["learning_rate"]): run["settings"] for run in stored(settings.out)
+    }
     for seed, method, rate in itertools.product(settings.seeds, settings.methods, settings.learning_rates):
-        if any((x["learning_rate"], x["seed"]) == (rate, seed) for x in all_runs(settings).get(method, ())):
-            continue
         name = f"{method}, learning rate {rate:g}, seed {seed}"
+        if (before := done.get((seed, method, rate))) == common_settings(settings):
+            continue
+        if before:
+            raise SystemExit(f"{name} was made with other settings, {before}. Give them, or another --out.")
         console.print(f"{name}: training ...")
         result = train(configuration(settings, method, rate, seed), settings.own_text)
         run = {"method": method, "learning_rate": rate, "seed": seed, "settings": common_settings(settings)}

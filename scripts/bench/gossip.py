@@ -5,8 +5,8 @@
 
 A point is METHOD:H, with H local steps between two exchanges. Every point trains a byte-level Llama of 0.1 M parameters on
 the standard library's sources from the same seed. Worker n gets the n-th block of rows of each global batch, whatever the
-method. Writes gossip.md (table), gossip.json and gossip.png. Each finished point is a line of runs.jsonl, so an interrupted bench
-continues where it was, and more points or repeats can be added.
+method. Writes gossip.md (table), gossip.json and gossip.png. Each finished point is a line of runs.jsonl, so an interrupted
+bench continues where it was, and more points or repeats can be added.
 """
 
 import dataclasses

@@ -1,14 +1,14 @@
-"""Trains a ladder of model sizes with six methods, and fits a law to their gaps to AdamW; docs/scaling.md shows the result.
+"""The scaling study: trains models of growing size with six methods, and compares their losses with AdamW's.
 
     python scripts/bench/ladder.py --text data/ladder --out runs/ladder --parts short --sizes 0.1 --seeds 0
     python scripts/bench/ladder.py --text data/ladder --out runs/ladder
     python scripts/bench/ladder.py --out runs/ladder
 
 The first command takes minutes, the second more than a year of a CPU core, and the third only writes the tables. Small sizes
-come first. A command goes on where it was stopped, and repeats a few minutes. Several commands may fill one folder at
+come first. A command resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at
 once, one for each core or GPU; each takes the next run that no other has.
 
-runs.jsonl has a line for each run. tables.json, law.json, limits.json and ladder.png show the runs that are there.
+runs.jsonl has a line for each run. tables.json, limits.json and ladder.png show the runs that are there.
 """
 
 import contextlib
@@ -20,21 +20,15 @@ import pathlib
 from collections.abc import Iterable, Iterator
 
 from scape_gasloc.commands import _command
-from scripts.bench._ladder import law as _ladder_law
 from scripts.bench._ladder import plan
-from scripts.bench._ladder import tables as _ladder_tables
 from scripts.bench._ladder.picture import picture
 from scripts.bench._ladder.results import Results
 from scripts.bench._ladder.run import SHAPES, Run, train
+from scripts.bench._ladder.tables import LIMITS, SCALING
 from scripts.bench._lib.common import save
 from scripts.bench._lib.study import Row, Study, finished, markdown
 
-# A file for each page of the docs.
-TABLES = {
-    "tables.json": _ladder_tables.SCALING,
-    "law.json": _ladder_law.TABLES,
-    "limits.json": _ladder_tables.LIMITS,
-}
+TABLES = {"tables.json": SCALING, "limits.json": LIMITS}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,13 +38,13 @@ class Settings:
     out: pathlib.Path
     """Folder for the runs on one text, and for their tables."""
     text: pathlib.Path | None = None
-    """A folder that scripts/prepare_data.py made. Without it nothing is trained."""
+    """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = tuple(plan.PARTS)
     """short has 1 M tokens at each size and full 20 for each parameter; the others vary one thing at a small size."""
     methods: tuple[str, ...] = tuple(plan.METHODS)
     """Methods to train."""
     sizes: tuple[float, ...] = plan.SIZES
-    """Millions of parameters. There are also 134 and 500, the sizes of the prediction."""
+    """Millions of parameters. There are also 134 and 500, the sizes of the recipes."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds of parameters and text; the parts rates, tuning and memory have only seed 0."""
 
@@ -68,7 +62,7 @@ def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
     """Notes the text of a folder; raises ValueError if it has runs on another."""
     if not (text / "manifest.json").is_file():
         raise ValueError(
-            f"text must be a folder that scripts/prepare_data.py made, but {text} has no manifest.json."
+            f"text must be a folder that scape-gasloc prepare made, but {text} has no manifest.json."
         )
     parts, noted = (
         json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"],

@@ -3,7 +3,7 @@
     JAX_PLATFORMS=cpu python scripts/bench/loader.py --out docs/results/bench_loader.json
 
 In a run, threads read batches ahead during the steps. Here nothing else runs, so each figure is the full speed of the
-loader. Goal: at least five times the speed at which the demo uses batches.
+loader.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measures what SCAPE saves by gathering its masks during the compute, instead of after the gradients.
 
-    python scripts/bench/overlap.py --out docs/results/overlap
+    python scripts/bench/overlap.py --out runs/overlap
     python scripts/bench/overlap.py --mbit 50 --repeats 3 --out runs/overlap
 
 Starts 4 processes on this machine behind links of a known speed and runs both programs in turns. Writes overlap.json and

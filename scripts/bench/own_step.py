@@ -4,8 +4,7 @@
     JAX_PLATFORMS=cpu python scripts/bench/own_step.py --out docs/results/bench_own_step.json
 
 All steps train the same decoder on the same text, at the final density. They take turns, and each time is a ratio of
-neighbouring runs. Bytes are read from the compiled programs. Goals: at most 1.15 times the time of make_train_step, and 1.1
-times its wire_bytes.
+neighbouring runs. Bytes are read from the compiled programs.
 """
 
 import argparse

@@ -33,9 +33,9 @@ from pallas_kernels.workers.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scripts.bench._lib.common import provenance, save
+from scripts.bench._lib.processes import ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
-from scripts.bench.update_docs import ROOT, peers_table
 
 
 @dataclasses.dataclass(frozen=True)
@@ -203,6 +203,21 @@ def time_start(config: str, turns: int) -> dict[str, Any]:
 
 def spread(values: Any) -> list[float]:
     return np.quantile(values, [0, 0.5, 1]).round(4).tolist()
+
+
+def peers_table(cases: dict[str, Any]) -> str:
+    """Shows for each case the ratio to PyTorch's time with the time and the memory of a process, or seconds alone."""
+
+    def cell(figures: dict[str, Any]) -> str:
+        if "ratio" not in figures:
+            return "{1:.1f} s ({0:.1f} .. {2:.1f})".format(*figures["secs"])
+        ratio = "{1:.2f} ({0:.2f} .. {2:.2f})".format(*figures["ratio"])
+        return f"{ratio}, {1e3 * figures['secs'][1]:.0f} ms, {figures['peak_bytes'] / 1e9:.1f} GB"
+
+    lines = [f"| | {' | '.join(cases)} |", "|---" * (1 + len(cases)) + "|"]
+    for name in next(iter(cases.values())):
+        lines.append(f"| {name} | {' | '.join(cell(case[name]) for case in cases.values())} |")
+    return "\n".join(lines)
 
 
 def main(settings: Settings) -> dict[str, Any]:

@@ -5,7 +5,6 @@
 
 Methods take turns, and each figure is a ratio of neighbouring runs, so it does not change when the speed of the machine
 drifts. In one process a message is a copy and waits for all devices, so this is the time of the programs, not of a network.
-Goal: a round with one peer takes no longer than one of DiLoCo.
 """
 
 import dataclasses

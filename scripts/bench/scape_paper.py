@@ -1,4 +1,4 @@
-"""Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends; docs/benchmarks/loss.md shows the result.
+"""Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends.
 
     JAX_PLATFORMS=cpu python scripts/bench/scape_paper.py --out docs/results/scape_paper
 

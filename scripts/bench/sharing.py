@@ -1,6 +1,6 @@
 """Times the trainer's step with workers that share devices, against workers with a virtual device each.
 
-    JAX_PLATFORMS=cpu python scripts/bench/sharing.py --out docs/results/sharing.json
+    JAX_PLATFORMS=cpu python scripts/bench/sharing.py --out runs/sharing.json
     JAX_PLATFORMS=cpu python scripts/bench/sharing.py --config tiny --methods onebit --repeats 2
 
 The forms run in turns, on the same batches, and a speed-up is the median of the ratios of these turns. Each has its own

@@ -5,8 +5,7 @@
 
 The update is that of ONE worker among `--workers`: it selects in its own share of the rows, and local copies replace the
 results of collectives, so that only the update is timed. Methods take turns, and each figure is a ratio of neighbouring
-runs, so it does not change when the speed of the machine drifts. Goals: at most 1.0 times adamw at density 0.01, and 1.5
-times at 0.1.
+runs, so it does not change when the speed of the machine drifts.
 """
 
 import contextlib

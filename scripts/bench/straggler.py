@@ -8,8 +8,7 @@ them has a fraction of the others' bandwidth. Each method trains a byte-level Ll
 library's sources, with the same data, AdamW as inner and Nesterov as outer optimizer. The loss is that of the mean of the
 workers on held-out text, computed afterwards. A local step takes at least --step-ms, because the four processes share this
 machine's cores unevenly. Writes straggler.md, straggler.json and straggler.png (loss, and when each worker computes and
-waits). Goals at a tenth of the bandwidth: GASLoC with adapted steps reaches DiLoCo's last loss in at most half the time, and
-fast workers are idle for less than 15 % of it.
+waits).
 """
 
 import dataclasses

@@ -1,4 +1,4 @@
-"""Updates the tables in docs/ from committed measurements.
+"""Writes the tables of the README and of docs/benchmarks/, and the README's picture, from the runs in docs/results.
 
     python scripts/bench/update_docs.py
     python scripts/bench/update_docs.py --check
@@ -8,182 +8,240 @@ table differs from docs/results.
 """
 
 import argparse
+import functools
 import json
 import pathlib
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter
+
 from scripts.bench import _convergence_report as convergence
-from scripts.bench._lib.study import markdown
-from scripts.bench._links import comm_report as comm
-from scripts.bench._links import straggler_report as straggler
+from scripts.bench._lib import journal
+from scripts.bench._lib.study import Row, markdown
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "results.md"
 RESULTS = ROOT / "docs" / "results"
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
+
+# The methods that the pages show, by their names in convergence.py, gossip.py and comm.py.
+EVERY_STEP = {
+    "adamw": "AdamW", "adams": "AdamS", "scape_d0.1": "SCAPE, density 0.1",
+    "scape_d0.1_stale1": "with `staleness_power=1`", "scape_d0.1_replay_adam": 'with `rule="replay_adam"`',
+    "scape_d0.01": "SCAPE, density 0.01", "scape_d0.01_stale1": "with `staleness_power=1`",
+    "scape_d0.01_replay_adam": 'with `rule="replay_adam"`', "onebit_d1": "`onebit`",
+    "onebit_d0.25": "`onebit`, density 0.25", "distributed_lion_tuned": "Distributed Lion", "demo_d0.0045": "DeMo",
+    "sparseloco_d0.019": "SparseLoCo, one local step", "topk_adamw_d0.017": "top-k with AdamW",
+}  # fmt: skip
+IN_ROUNDS = {
+    "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers", "gasloc_1peer": "GASLoC, 1 peer",
+    "local_gossip": "gossip without an outer step", "noloco": "NoLoCo", "diloco_int2": "DiLoCo, 2 bits",
+    "diloco_int1": "DiLoCo, 1 bit",
+}  # fmt: skip
+TIMED = {
+    "adamw": "AdamW", "scape_d0.1_bitmap": "SCAPE, density 0.1", "scape_d0.01_index": "SCAPE, density 0.01",
+    "onebit": "`onebit`", "onebit_d0.25": "`onebit`, density 0.25", "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers",
+    "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_int8": "GASLoC, 1 peer, int8",
+}  # fmt: skip
 
 
-def comm_table(result: dict[str, Any]) -> str:
-    """Shows the time of an inner step at each speed, relative to dense AdamS and to the ideal, and counts the goals met."""
-    cells = {(c["method"], c["bandwidth"]): c for c in result["cells"]}
-    speeds = sorted({speed for _, speed in cells}, reverse=True)
-    lines = [
-        "| ms of an inner step (times dense AdamS; of the ideal) | "
-        + " | ".join(f"{s / 1e6:g} Mbit/s" for s in speeds)
-        + " |",
-        "|---|" + "---|" * len(speeds),
-    ]
-    for method in comm.METHODS:
-        row = []
-        for speed in speeds:
-            cell = cells.get((method, speed))
-            if cell is None:
-                row.append("")
-                continue
-            times = comm.speedup(cell, result["cells"])
-            shown = "" if times is None else f"{times:.1f}x; "
-            row.append(
-                f"{cell['step_secs'] / cell['steps'] * 1e3:,.0f} ({shown}{cell['step_secs'] / cell['ideal_secs']:.2f})"
-            )
-        if any(row):
-            lines.append(f"| {method} | {' | '.join(row)} |")
-    over = [cell["step_secs"] / cell["ideal_secs"] for cell in cells.values()]
-    off = [abs(comm.counted(cell)) for cell in cells.values()]
-    near, right = sum(x <= 1.15 for x in over), sum(x <= 0.05 for x in off)
-    lines += [
-        "",
-        f"{near} of {len(cells)} times are within 1.15 of the ideal, the longest at {max(over):.2f}. "
-        f"In {right} the interfaces counted the expected bytes to within 5%; the farthest is {max(off):.1%} off.",
-    ]
-    return "\n".join(lines)
+@functools.cache
+def read(file: str) -> Any:
+    return json.loads((RESULTS / file).read_text())
 
 
-def straggler_table(result: dict[str, Any]) -> str:
-    """Shows the time to DiLoCo's last loss with one slow link, and the share of time in which fast workers wait."""
-    lines = [
-        "| slow link | method | s a round | loss at the end | DiLoCo's loss after | fast workers idle | KB a round |",
-        "|---|---|---|---|---|---|---|",
-    ]
-    for run in result["runs"]:
-        secs, part = straggler.to_base(run, result["runs"])
-        shown = (
-            ("never" if straggler.has_base(run, result["runs"]) else "")
-            if secs is None
-            else f"{secs:.0f} s ({part:.2f} of its time)"
-        )
-        lines.append(
-            f"| {run['share']:.0%} | {run['method']} | {run['secs'] / len(run['rounds'][0]):.2f} "
-            f"| {run['curve'][-1][1]:.3f} | {shown} | {straggler.fast_idle(run):.1%} "
-            f"| {run['bytes_per_round'] / 1e3:,.0f} |"
-        )
-    return "\n".join(lines)
+@functools.cache
+def best(method: str) -> Row:
+    """The runs of a method of convergence.py at its best learning rate."""
+    runs = journal.read(RESULTS / "convergence" / "runs.jsonl")
+    return convergence.best([run for run in runs if run["method"] == method])
 
 
-def convergence_table(result: dict[str, Any]) -> str:
-    """Shows the loss of all methods."""
-    return convergence.table(result["methods"]).rstrip()
+def in_rounds(point: str, figure: str = "loss") -> list[Any]:
+    """A figure of each seed of a point of gossip.py."""
+    return [run[figure] for run in read("gossip/gossip.json")["points"].get(point, {}).values()]
 
 
-def update_table(result: dict[str, Any]) -> str:
-    """Shows the time of each optimizer's update, relative to AdamW with clipping."""
-    lines = ["| method | ratio | in the optax form | ms | floor, ms |", "|---|---|---|---|---|"]
+def timed(method: str) -> Row:
+    """The cell of comm.py at 100 Mbit/s."""
+    return next(c for c in read("comm/comm.json")["cells"] if (c["method"], c["bandwidth"]) == (method, 1e8))
+
+
+def _above_adamw(method: str) -> str:
+    if method in IN_ROUNDS:
+        return f"{np.mean(in_rounds(f'{method}:10')) - np.mean(in_rounds('ddp_adamw:1')):+.2f}"
+    return f"{best(method)['validation_loss'] - best('adamw')['validation_loss']:+.2f}"
+
+
+def _times_fewer(method: str) -> float:
+    dense = best("adamw")["runs"][0]["bytes_per_step"]
+    own = (
+        in_rounds(f"{method}:10", "bytes_per_step")[0]
+        if method in IN_ROUNDS
+        else best(method)["runs"][0]["bytes_per_step"]
+    )
+    return dense / own
+
+
+def _step_secs(method: str) -> float:
+    return timed(method)["step_secs"] / timed(method)["steps"]
+
+
+def methods() -> Iterator[Row]:
+    """Bytes, loss and speed of each method, for the README."""
+    timed_as = {"scape_d0.1": "scape_d0.1_bitmap", "scape_d0.01": "scape_d0.01_index", "onebit_d1": "onebit"}
+    for method in ("adamw", *timed_as, "onebit_d0.25", "gasloc_2peer", "gasloc_1peer"):
+        of_comm = timed_as.get(method, method)
+        stale = f" ({_above_adamw(f'{method}_stale1')} with `staleness_power=1`)" if "scape" in method else ""
+        yield {
+            "method": TIMED[of_comm],
+            "bytes sent": "1" if method == "adamw" else f"1/{_times_fewer(method):.0f}",
+            "final loss minus AdamW's, nats": "0" if method == "adamw" else _above_adamw(method) + stale,
+            "steps per second at 100 Mbit/s": f"{1 / _step_secs(of_comm):.1f}",
+        }
+
+
+def loss_for_bytes() -> Iterator[Row]:
+    for method, name in EVERY_STEP.items():
+        runs = best(method)["runs"]
+        yield {
+            "method": name,
+            "final loss": f"{best(method)['validation_loss']:.3f}",
+            "seeds": len(runs),
+            "learning rate": f"{best(method)['learning_rate']:g}",
+            "times fewer bytes": f"{_times_fewer(method):.1f}",
+            "with the density warm-up": f"{runs[0]['dense_bytes_per_step'] / convergence.mean_bytes(runs[0]):.1f}",
+            "state, bytes per parameter": f"{runs[0]['state_bytes']:.1f}",
+        }
+
+
+def gossip() -> Iterator[Row]:
+    def loss(point: str) -> str:
+        return f"{np.mean(losses):.3f} ({len(losses)})" if (losses := in_rounds(point)) else ""
+
+    def row(*cells: str) -> Row:
+        return dict(zip(("method", "H = 10", "H = 30", "times fewer bytes at H = 10"), cells, strict=True))
+
+    yield row("AdamW, all-reduce in every step", loss("ddp_adamw:1"), loss("ddp_adamw:1"), "1")
+    for method, name in IN_ROUNDS.items():
+        yield row(name, loss(f"{method}:10"), loss(f"{method}:30"), f"{_times_fewer(method):.0f}")
+
+
+def links() -> Iterator[Row]:
+    for method, name in TIMED.items():
+        cell = timed(method)
+        yield {
+            "method": name,
+            "ms per step": f"{1e3 * _step_secs(method):,.0f}",
+            "KB per step": f"{cell['bytes_per_step'] / cell['steps'] / 1e3:,.0f}",
+            "relative to the ideal": f"{cell['step_secs'] / cell['ideal_secs']:.2f}",
+        }
+
+
+def update() -> Iterator[Row]:
+    found = read("bench_step.json")["methods"]
     ratios = {
-        name: "{1:.2f} ({0:.2f} .. {2:.2f})".format(*r["ratio_to_clipped"])
-        for name, r in result["methods"].items()
+        name: "{1:.2f} ({0:.2f} to {2:.2f})".format(*r["ratio_to_clipped"]) for name, r in found.items()
     }
-    for name, r in result["methods"].items():
-        if "optax form" not in name:
-            other = ratios.get(f"{name}, optax form", "")
-            lines.append(
-                f"| {name} | {ratios[name]} | {other} | {r['median_ms']:.0f} | {r['floor_ms']:.0f} |"
-            )
-    return "\n".join(lines)
+    for name in found:
+        if "optax" not in name and not re.search(r"over (2|32)$", name):
+            yield {
+                "optimizer": name,
+                "in `make_train_step`": ratios[name],
+                "by `update`": ratios.get(f"{name}, optax form", ""),
+            }
 
 
-def peers_table(cases: dict[str, Any]) -> str:
-    """Shows for each case the ratio to PyTorch's time with the time and the memory of a process, or seconds alone."""
-
-    def cell(figures: dict[str, Any]) -> str:
-        if "ratio" not in figures:
-            return "{1:.1f} s ({0:.1f} .. {2:.1f})".format(*figures["secs"])
-        ratio = "{1:.2f} ({0:.2f} .. {2:.2f})".format(*figures["ratio"])
-        return f"{ratio}, {1e3 * figures['secs'][1]:.0f} ms, {figures['peak_bytes'] / 1e9:.1f} GB"
-
-    lines = [f"| | {' | '.join(cases)} |", "|---" * (1 + len(cases)) + "|"]
-    for name in next(iter(cases.values())):
-        lines.append(f"| {name} | {' | '.join(cell(case[name]) for case in cases.values())} |")
-    return "\n".join(lines)
+def shared_memory() -> Iterator[Row]:
+    for r in read("shared_memory.json"):
+        if r["way"] in ("adamw", "scape", "onebit", "gasloc", "spice", "the recipe gasloc134m"):
+            planned, estimated = r["kept_bytes"] + r["temporary_bytes"], r["estimated_bytes"]
+            yield {
+                "method": r["way"],
+                "planned by XLA, GB": f"{planned / 1e9:.1f}",
+                "estimated, GB": f"{estimated / 1e9:.1f}",
+            }
 
 
-def sharing_table(result: dict[str, Any]) -> str:
-    """Shows how many times as fast each form is as the first, and the time of that."""
-    own, *shared = next(iter(result["methods"].values()))
-    lines = [f"| method | {own} | {' | '.join(shared)} |", "|---" * (2 + len(shared)) + "|"]
-    for method, forms in result["methods"].items():
-        cells = ["{speed_up:.2f} ({min:.2f} .. {max:.2f})".format(**forms[name]) for name in shared]
-        lines.append(f"| {method} | {1e3 * forms[own]['step_secs']:.0f} ms | {' | '.join(cells)} |")
-    return "\n".join(lines)
+def _beside_pytorch(part: str, *without: str) -> Iterator[Row]:
+    """Median times in ms, or in s for the start."""
+    cases = read("peers.json")[part]
+    for name in (name for name in next(iter(cases.values())) if name not in without):
+        secs = {case: figures[name]["secs"][1] for case, figures in cases.items()}
+        shown = {case: f"{x:.1f} s" if part == "start" else f"{1e3 * x:,.0f} ms" for case, x in secs.items()}
+        yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
 
-def shared_memory_table(reports: Any) -> str:
-    """Shows the memory of a card in XLA's plan and in the trainer's estimate."""
-    lines = ["| GB | between steps | planned in all | estimated |", "|---|---|---|---|"]
-    for r in reports:
-        sizes = r["kept_bytes"], r["kept_bytes"] + r["temporary_bytes"], r["estimated_bytes"]
-        lines.append(f"| {r['way']} | {' | '.join(f'{size / 1e9:.1f}' for size in sizes)} |")
-    return "\n".join(lines)
+def _of(file: str, name: str, *without: str, only: str = "") -> Callable[[], Iterable[Row]]:
+    """A table that a bench has written, without some columns, and only the rows in which the pattern `only` occurs."""
+    return lambda: (
+        {key: cell for key, cell in row.items() if key not in without}
+        for row in read(file)[name]
+        if re.search(only, " ".join(map(str, row.values())))
+    )
 
 
-TABLES: dict[str, tuple[pathlib.Path, Callable[[dict[str, Any]], str]]] = {
-    "comm": (RESULTS / "comm" / "comm.json", comm_table),
-    "update": (RESULTS / "bench_step.json", update_table),
-    "peers step": (RESULTS / "peers.json", lambda result: peers_table(result["step"])),
-    "peers update": (RESULTS / "peers.json", lambda result: peers_table(result["update"])),
-    "peers exchange": (RESULTS / "peers.json", lambda result: peers_table(result["exchange"])),
-    "peers start": (RESULTS / "peers.json", lambda result: peers_table(result["start"])),
-    "sharing": (RESULTS / "sharing.json", sharing_table),
-    "shared memory": (RESULTS / "shared_memory.json", shared_memory_table),
-    "straggler": (RESULTS / "straggler" / "straggler.json", straggler_table),
-    "convergence": (RESULTS / "convergence" / "convergence.json", convergence_table),
-    "longer": (RESULTS / "longer" / "convergence.json", convergence_table),
-    "larger": (RESULTS / "larger" / "convergence.json", convergence_table),
-    "largest": (RESULTS / "largest" / "convergence.json", convergence_table),
-    "warmup": (RESULTS / "warmup" / "convergence.json", convergence_table),
-    "prose": (RESULTS / "prose" / "convergence.json", convergence_table),
-    "tokens": (RESULTS / "tokens" / "convergence.json", convergence_table),
-}
-# For each page the files in RESULTS that have rows of its tables by name.
-STUDIES = {
-    PAGE: ["ladder/law.json"],
-    PAGE.with_name("gossip-results.md"): ["gasloc_paper/tables.json"],
-    PAGE.with_name("choosing.md"): ["scape_paper/tables.json"],
-    PAGE.with_name("research.md"): ["lion/tables.json", "ladder/limits.json"],
-    PAGE.with_name("scaling.md"): ["ladder/tables.json"],
-    PAGE.with_name("swarm-results.md"): ["swarm/tables.json"],
+TABLES: dict[str, Callable[[], Iterable[Row]]] = {
+    **{table.__name__: table for table in (methods, loss_for_bytes, gossip, links, update, shared_memory)},
+    "gaps": _of("ladder/tables.json", "gaps", "tokens per parameter"),
+    "repeated_text": _of(
+        "scape_paper/tables.json", "repeated_text", "after 21 epochs", "after 56 epochs", only="dense|SCAPE"
+    ),
+    "rounds": _of(
+        "gasloc_paper/tables.json",
+        "rounds",
+        "rates",
+        "loss",
+        "paper: loss",
+        only=r"^(8|32) (?!DiLoCo|.*DAdam, 1)",
+    ),
+    "ratio": _of("gasloc_paper/tables.json", "ratio"),
+    "slow_link": _of("swarm/tables.json", "slow_link", "of its time", "idle, slow"),
+    "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
+    "beside": _of("swarm/tables.json", "beside", "lost in a calm round, s", "steps of all"),
+    "step": lambda: _beside_pytorch("step"),
+    "exchange": lambda: _beside_pytorch("exchange", "psum alone"),
+    "start": lambda: _beside_pytorch("start", "imports of the dependencies alone"),
 }
 
 
-def tables_of(page: pathlib.Path) -> dict[str, str]:
-    """The tables of a page by name, as Markdown."""
-    tables = {
-        name: make(json.loads(path.read_text())) for name, (path, make) in TABLES.items() if page == PAGE
-    }
-    for file in STUDIES[page]:
-        tables |= {name: markdown(rows) for name, rows in json.loads((RESULTS / file).read_text()).items()}
-    return tables
+def picture() -> Figure:
+    """The loss over the bytes that a worker has sent, for the first seed."""
+    drawing = Figure(figsize=(10, 4), layout="constrained")
+    steps, rounds = drawing.subplots(1, 2, sharex=True, sharey=True)
+    for method in ("adamw", "scape_d0.1", "scape_d0.1_stale1", "onebit_d1"):
+        _, loss, sent = np.transpose(best(method)["runs"][0]["curve"])
+        name = "SCAPE " * ("stale" in method) + EVERY_STEP[method].replace("`", "")
+        steps.plot(sent, loss, label=name, **({"color": "black"} if method == "adamw" else {}))
+    for point, color in (("ddp_adamw:1", "black"), ("gasloc_2peer:10", "C3"), ("gasloc_1peer:10", "C4")):
+        at, loss, _ = np.transpose(in_rounds(point, "curve")[0][1:])
+        sent = at * in_rounds(point, "bytes_per_step")[0]
+        rounds.plot(sent, loss, color=color, label=IN_ROUNDS.get(point.partition(":")[0], "AdamW"))
+    steps.set(
+        title="An exchange in every step, 1200 steps", ylabel="training loss", xscale="log", ylim=(1.2, 3.2)
+    )
+    rounds.set(title="Rounds of 10 steps, 3000 steps", ylabel="validation loss")
+    for axes in (steps, rounds):
+        axes.set_xlabel("bytes sent by a worker")
+        axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
+        axes.grid(alpha=0.3)
+        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2, frameon=False)
+    return drawing
 
 
-def filled(text: str, page: pathlib.Path = PAGE) -> str:
-    """Replaces every table in the text; raises ValueError if the marks of a table are missing."""
-    for name, table in tables_of(page).items():
-        place = re.compile(rf"(<!-- table {name} -->\n).*?(<!-- end {name} -->)", re.DOTALL)
-        table = table.replace("\\", r"\\")
-        text, count = place.subn(rf"\1{table}\n\2", text)
-        if count != 1:
-            raise ValueError(f"{page.name} must have one place for the table {name}, got {count}. Mark it.")
-    return text
+def filled(text: str) -> str:
+    """Replaces every table in the text; raises ValueError for one that is not known."""
+
+    def table(found: re.Match[str]) -> str:
+        if found[1] not in TABLES:
+            raise ValueError(f"there is no table {found[1]}. The tables are {', '.join(TABLES)}.")
+        return f"<!-- table {found[1]} -->\n{markdown(list(TABLES[found[1]]()))}\n<!-- end {found[1]} -->"
+
+    return re.sub(r"(?s)<!-- table (\w+) -->.*?<!-- end \1 -->", table, text)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -196,15 +254,17 @@ def main(arguments: list[str] | None = None) -> int:
         "--check", action="store_true", help="change nothing; the exit code is 1 if a table is old"
     )
     check = parser.parse_args(arguments).check
-    for page in STUDIES:
+    for page in PAGES:
         old = page.read_text(encoding="utf-8")
-        if (new := filled(old, page)) == old:
+        if (new := filled(old)) == old:
             continue
         if check:
             advice = "Run python scripts/bench/update_docs.py."
-            print(f"error: docs/{page.name} does not show docs/results. {advice}", file=sys.stderr)
+            print(f"error: {page.relative_to(ROOT)} does not show docs/results. {advice}", file=sys.stderr)
             return 1
         page.write_text(new, encoding="utf-8")
+    if not check:
+        picture().savefig(RESULTS / "methods.png", dpi=110)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""The ladder of sizes: its plan, its runs after a stop and beside the trainer's, its law, and its committed tables."""
+"""The ladder of sizes: its plan, its runs after a stop and beside the trainer's, and its committed tables."""
 
 import dataclasses
 import json
@@ -12,17 +12,16 @@ from scape_gasloc import models
 from scape_gasloc.config import ScheduleConfig
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import ladder
-from scripts.bench._ladder import law as _ladder_law
 from scripts.bench._ladder import plan
-from scripts.bench._ladder import run as _ladder_run
+from scripts.bench._ladder import run as ladder_run
 from scripts.bench._ladder.results import Results, lowest
 from scripts.bench._ladder.run import Run
+from scripts.bench._lib import loop
 from scripts.bench._lib.study import Study, finished
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
-FLOOR, SLOPES = 0.03, np.array([-2.0, -0.1, -0.3, 0.02, 0.05, 0.15])
 BRIEF = {"steps": 30, "batch": 256, "workers": 2}
 
 
@@ -31,91 +30,29 @@ def committed():
 
 
 def test_the_sizes_are_what_they_are_called():
-    for size in _ladder_run.SHAPES:
-        model = _ladder_run.model_of(size, 1024 if size in plan.SIZES else 32000)
+    for size in ladder_run.SHAPES:
+        model = ladder_run.model_of(size, 1024 if size in plan.SIZES else 32000)
         assert models.num_params(model) == pytest.approx(size * 1e6, rel=0.12)
         assert plan.full("adamw", size).tokens == pytest.approx(20e6 * size, rel=0.01)
 
 
 def test_every_planned_run_divides_into_rounds_and_workers():
-    runs = list(plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), tuple(_ladder_run.SHAPES), (0, 1, 2)))
+    runs = list(plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), tuple(ladder_run.SHAPES), (0, 1, 2)))
     assert len({run.key for run in runs}) == len(runs) > 400
     assert [run.size for run in runs] == sorted(run.size for run in runs)
     for run in runs:
-        assert run.steps % _ladder_run.ROUND == 0 == run.batch % (run.workers * _ladder_run.LENGTH), run
+        assert run.steps % ladder_run.ROUND == 0 == run.batch % (run.workers * ladder_run.LENGTH), run
 
 
 def test_the_schedule_is_the_trainers():
     config = ScheduleConfig(learning_rate=0.5, end_learning_rate=0.05, warmup_fraction=Run.warmup)
-    ours, counts = _ladder_run._schedule(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
+    ours, counts = ladder_run._schedule(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
     np.testing.assert_allclose(ours(counts), make_schedule(config, 70)(counts), rtol=1e-5)
 
 
 def test_the_bottom_of_a_parabola_stays_in_the_range():
     assert lowest((1, 4, 16), (1, 1, 9)) == pytest.approx((2, 0))
     assert lowest((1, 2, 4), (3, 2, 1)) == pytest.approx((4, 1))
-
-
-def true_gap(run):
-    return FLOOR + math.exp(_ladder_law.terms_of(run) @ SLOPES)
-
-
-def drawn(rng, runs, misfit=0.01, noise=0.015):
-    """Gaps of three seeds that follow FLOOR and SLOPES."""
-    return {run: true_gap(run) + misfit * rng.normal() + noise * rng.normal(size=3) for run in runs}
-
-
-def design():
-    short = [Run(size=size) for size in (0.1, 0.3, 1.0, 3.0)]
-    others = (
-        {"steps": 1000},
-        {"steps": 4000},
-        {"batch": 512},
-        {"batch": 8192},
-        {"workers": 2},
-        {"workers": 32},
-    )
-    return [*short, Run(size=0.3, steps=3000), *(Run(**change) for change in others)]
-
-
-@long
-@pytest.mark.parametrize("run", [Run(size=10.0), plan.full("adamw", 134.0)], ids=["near", "far"])
-def test_the_bounds_of_a_prediction_hold_about_as_often_as_they_say(run):
-    rng, hits = np.random.default_rng(0), []
-    for _ in range(40):
-        low, high = _ladder_law.fit(drawn(rng, design())).bounds(run, seeds=3)
-        hits.append(low < drawn(rng, [run])[run].mean() < high)
-    assert np.mean(hits) >= 0.85
-
-
-def test_precise_points_give_their_law_and_narrow_bounds():
-    law, far = _ladder_law.fit(drawn(np.random.default_rng(1), design(), 0.0, 1e-4)), Run(size=30.0)
-    np.testing.assert_allclose(law.slopes, SLOPES, atol=0.02)
-    assert law.floor_bounds[1] - 0.02 < law.floor_bounds[0] < FLOOR < law.floor_bounds[1]
-    low, high = law.bounds(far)
-    assert high - 0.002 < low < true_gap(far) < high
-
-
-def test_a_gap_that_stays_is_predicted_to_stay():
-    points, far = _ladder_law.points_of(Results(committed()), "onebit_d1"), plan.full("onebit_d1", 134.0)
-    before, after = (_ladder_law.fit({run: gaps + x for run, gaps in points.items()}) for x in (0, 0.05))
-    assert after.gap(far) > before.bounds(far, math.inf)[1]
-
-
-def test_there_is_no_law_before_every_term_has_varied():
-    rng = np.random.default_rng(0)
-    assert _ladder_law.fit({}) is None
-    assert _ladder_law.fit({run: -gaps for run, gaps in drawn(rng, design()).items()}) is None
-    assert _ladder_law.fit(drawn(rng, [run for run in design() if run.workers == 8])) is None
-
-
-def test_the_largest_size_has_no_part_in_its_prediction():
-    runs = committed()
-    largest = max(run.size for run in runs)
-    is_moved = lambda run: run.size == largest and run.method != "adamw"  # noqa: E731
-    moved = {run: result | {"loss": result["loss"] + is_moved(run)} for run, result in runs.items()}
-    before, after = (next(_ladder_law.held_out(Results(x))) for x in (runs, moved))
-    assert before["predicted"] == after["predicted"] and before["measured"] != after["measured"]
 
 
 def test_gaps_are_to_adamw_at_its_better_rate_once_that_has_as_many_seeds():
@@ -129,17 +66,6 @@ def test_gaps_are_to_adamw_at_its_better_rate_once_that_has_as_many_seeds():
     runs[better] = {"loss": 2.0}
     assert Results(runs).gaps(ours).tolist() == [0.5, 0.5]
     assert Results(runs | {replace(better, seed=1): {"loss": 2.0}}).gaps(ours).tolist() == [1.0, 1.0]
-
-
-def test_the_trend_shows_a_gap_that_grows_with_the_size():
-    runs = {}
-    for size in plan.SIZES[:-1]:
-        runs[plan.ruled("adamw", size)] = {"loss": 3.0}
-        runs[plan.ruled("onebit_d1", size)] = {
-            "loss": 3.0 + 0.02 * math.log10(size / 5) + (size == plan.SMALLEST)
-        }
-    (row,) = _ladder_law.trend(Results(runs))
-    assert (row["for ten times the size"], row["at 500 M"]) == ("+0.020 ± 0.000", "+0.040 (+0.04 .. +0.04)")
 
 
 def test_the_command_makes_every_committed_run():
@@ -204,21 +130,21 @@ def text(tmp_path_factory):
 @long
 @pytest.mark.parametrize("method", ["onebit_d0.25", "diloco_int1"])
 def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, method):
-    run, store, stored = Run(method, **BRIEF), _ladder_run._store, []
-    whole = _ladder_run.train(text, tmp_path, run)
+    run, store, stored = Run(method, **BRIEF), loop._store, []
+    whole = ladder_run.train(text, tmp_path, run)
 
     def stop_after(path, state, losses):
         store(path, state, losses)
         stored.append(len(losses))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(_ladder_run, "SNAPSHOT_SECS", 0)
-    monkeypatch.setattr(_ladder_run, "_store", stop_after)
+    monkeypatch.setattr(loop, "PAUSE_SECS", 0)
+    monkeypatch.setattr(loop, "_store", stop_after)
     for _ in range(3):
         with pytest.raises(KeyboardInterrupt):
-            _ladder_run.train(text, tmp_path, run)
-    _ladder_run._trainer.cache_clear()  # as in a new process
-    assert _ladder_run.train(text, tmp_path, run) == whole
+            ladder_run.train(text, tmp_path, run)
+    ladder_run._trainer.cache_clear()  # as in a new process
+    assert ladder_run.train(text, tmp_path, run) == whole
     assert stored == [1, 2, 3] and whole["loss"] < 0.9 * math.log(61) and not any(tmp_path.iterdir())
 
 
@@ -226,24 +152,24 @@ def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, me
 def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
     dense = Run(**BRIEF, rate=0.02, b2=0.99)
     alone = replace(dense, method="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
-    found, expected = (_ladder_run.train(text, tmp_path, run)["loss"] for run in (alone, dense))
+    found, expected = (ladder_run.train(text, tmp_path, run)["loss"] for run in (alone, dense))
     assert found == pytest.approx(expected, abs=1e-3)
 
 
 @long
 def test_a_batch_in_several_passes_ends_at_the_same_loss(text, tmp_path, monkeypatch):
     run = Run(**BRIEF)
-    whole = _ladder_run.train(text, tmp_path, run)["loss"]
-    monkeypatch.setattr(_ladder_run, "PASS_TOKENS", run.batch // 2)
-    _ladder_run._trainer.cache_clear()
-    assert _ladder_run.train(text, tmp_path, run)["loss"] == pytest.approx(whole, abs=1e-3)
-    _ladder_run._trainer.cache_clear()
+    whole = ladder_run.train(text, tmp_path, run)["loss"]
+    monkeypatch.setattr(ladder_run, "PASS_TOKENS", run.batch // 2)
+    ladder_run._trainer.cache_clear()
+    assert ladder_run.train(text, tmp_path, run)["loss"] == pytest.approx(whole, abs=1e-3)
+    ladder_run._trainer.cache_clear()
 
 
 @long
 def test_every_number_reaches_the_compiled_step(text, tmp_path):
     base = Run("onebit_d1", **BRIEF, smoothing=0.1, balance=0.5, agreement=1.0)
     changes = [{}, {"steps": 20}, {"seed": 1}]
-    changes += [{name: getattr(base, name) / 2} for name in _ladder_run.NUMBERS if name != "steps"]
-    losses = [_ladder_run.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
+    changes += [{name: getattr(base, name) / 2} for name in ladder_run.NUMBERS if name != "steps"]
+    losses = [ladder_run.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
     assert len(set(losses)) == len(changes) and max(losses) < math.log(61)

@@ -1,4 +1,4 @@
-"""bench_straggler on four real processes with one slow link, small; its table and verdicts."""
+"""bench_straggler on four real processes with one slow link, small; its table."""
 
 import json
 import subprocess

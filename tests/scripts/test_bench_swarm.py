@@ -51,9 +51,9 @@ def made_up(case, waits):
     return {plan.name: run}
 
 
-def test_a_long_wait_misses_the_goal_of_its_fault_alone():
+def test_a_long_wait_counts_for_its_fault_alone():
     rows = list(report.faults(made_up("faults", {16: 0.5, 31: 3.0})))
-    assert [row["no exchange over 0.55 s"] for row in rows] == ["", "met", "NOT met", "met"]
+    assert [row["longest exchange, s"] for row in rows] == ["0.10", "0.50", "3.00", "0.10"]
 
 
 def test_a_fault_costs_what_its_rounds_lose_beyond_the_usual():

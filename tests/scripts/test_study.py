@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from scripts.bench import _gossip_run, gasloc_paper, lion, scape_paper
+from scripts.bench import _gossip_run, gasloc_paper, scape_paper
 from scripts.bench._lib.study import Study
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
@@ -45,7 +45,7 @@ def test_a_line_that_was_cut_short_costs_its_run_only(tmp_path):
     assert len(journal.read_text().splitlines()) == 4
 
 
-@pytest.mark.parametrize("bench", [gasloc_paper, lion, scape_paper])
+@pytest.mark.parametrize("bench", [gasloc_paper, scape_paper])
 def test_the_tables_follow_from_the_committed_runs(bench):
     folder = RESULTS / bench.__name__.rpartition(".")[2]
     study = Study(folder / "runs.jsonl", never, bench.Settings.seeds)

@@ -1,20 +1,27 @@
-"""The page of results shows what docs/results says."""
+"""The README and the pages of benchmarks show what docs/results says."""
+
+import re
 
 import pytest
 
 from scripts.bench import update_docs
 
+TEXT = "".join(page.read_text(encoding="utf-8") for page in update_docs.PAGES)
 
-def test_the_page_shows_the_committed_results():
+
+def test_the_pages_show_the_committed_results():
     assert update_docs.main(["--check"]) == 0
 
 
-def test_a_table_without_a_place_is_an_error():
-    with pytest.raises(ValueError, match="one place for the table comm, got 0"):
-        update_docs.filled("nothing here")
+def test_every_table_stands_once():
+    assert sorted(re.findall(r"<!-- end (\w+) -->", TEXT)) == sorted(update_docs.TABLES)
+
+
+def test_an_unknown_table_is_an_error():
+    with pytest.raises(ValueError, match="there is no table comm"):
+        update_docs.filled("<!-- table comm -->\n<!-- end comm -->")
 
 
 def test_an_old_table_is_found_and_replaced():
-    text = update_docs.PAGE.read_text(encoding="utf-8")
-    old = text.replace("| adams_bf16 |", "| adams_bf16 | 1")
-    assert old != text and update_docs.filled(old) == text
+    old = TEXT.replace("| Distributed Lion | 1", "| Distributed Lion | 2")
+    assert old != TEXT and update_docs.filled(old) == TEXT

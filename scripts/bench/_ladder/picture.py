@@ -1,4 +1,4 @@
-"""The picture of the ladder: gaps to AdamW over size, tokens and batch, with the law."""
+"""The picture of the ladder: gaps to AdamW over size, tokens and batch."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -8,13 +8,12 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, NullFormatter
 
 from scripts.bench._ladder import plan
-from scripts.bench._ladder.law import Law, laws_of
 from scripts.bench._ladder.results import NAMES, Results
 from scripts.bench._ladder.run import Run
 
 
 def picture(results: Results) -> Figure:
-    drawing, laws = Figure(figsize=(13, 4.4), layout="constrained"), laws_of(results)
+    drawing = Figure(figsize=(13, 4.4), layout="constrained")
     by_size, by_tokens, by_batch = drawing.subplots(1, 3, sharey=True)
     for number, method in enumerate(tuple(plan.METHODS)[1:]):
         sizes = [plan.ruled(method, size) for size in plan.SIZES]
@@ -26,14 +25,13 @@ def picture(results: Results) -> Figure:
         _draw(
             by_size,
             results,
-            laws.get(method),
             sizes,
             lambda run: run.size * 1e6,
             label=NAMES[method],
             **style,
         )
-        _draw(by_tokens, results, laws.get(method), tokens, lambda run: run.tokens, **style)
-        _draw(by_batch, results, laws.get(method), batches, lambda run: run.batch, **style)
+        _draw(by_tokens, results, tokens, lambda run: run.tokens, **style)
+        _draw(by_batch, results, batches, lambda run: run.batch, **style)
     by_size.set(title="1 M tokens", xlabel="parameters", ylabel="validation loss above AdamW, nats a token")
     by_tokens.set(title="0.1 M parameters", xlabel="tokens")
     by_batch.set(title="0.1 M parameters, 1 M tokens", xlabel="tokens in a step")
@@ -42,7 +40,7 @@ def picture(results: Results) -> Figure:
         axes.xaxis.set(major_formatter=EngFormatter(places=0), minor_formatter=NullFormatter())
         axes.axhline(0, color="black", linewidth=0.8)
         axes.grid(alpha=0.3)
-    title = "Bars are standard errors; hollow points have one seed. In the bands the law expects 95 % of single seeds."
+    title = "Bars are standard errors; hollow points have one seed."
     drawing.legend(loc="outside lower center", ncols=5, title=title, frameon=False)
     return drawing
 
@@ -50,7 +48,6 @@ def picture(results: Results) -> Figure:
 def _draw(
     axes: Any,
     results: Results,
-    law: Law | None,
     runs: Sequence[Run],
     x_of: Callable[[Run], float],
     **style: Any,
@@ -61,8 +58,3 @@ def _draw(
         for x, gaps in measured:
             if len(gaps) == 1:
                 axes.plot(x, gaps, marker="o", markerfacecolor="white", color=style["color"], zorder=3)
-    if law:
-        low, high = np.transpose([law.bounds(run) for run in runs])
-        axes.fill_between(
-            [x_of(run) for run in runs], low, high, alpha=0.12, color=style["color"], linewidth=0
-        )

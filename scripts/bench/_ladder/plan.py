@@ -12,7 +12,7 @@ SHORT, LONG, BATCH = 500, 4000, 2048
 TOKENS_A_PARAMETER = 20
 BATCHES = (512, 1024, 2048, 5120)
 WORKERS = (2, 8, 32)
-SIZES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # the other SHAPES are those of the prediction
+SIZES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # the other SHAPES are those of the recipes
 SMALLEST = SIZES[0]
 
 

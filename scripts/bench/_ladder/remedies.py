@@ -1,4 +1,4 @@
-"""Changes of onebit that the ladder tries, around the library's optimizer; docs/research.md has the outcome."""
+"""Changes of onebit that the ladder tries, around the library's optimizer. None gains enough."""
 
 from typing import Any, NamedTuple
 

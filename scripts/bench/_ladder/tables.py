@@ -1,4 +1,4 @@
-"""The tables of docs/scaling.md, and those of docs/research.md on what limits onebit."""
+"""The tables of the scaling study, and those on what limits onebit."""
 
 from collections.abc import Iterator
 from dataclasses import replace

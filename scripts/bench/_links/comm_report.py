@@ -14,7 +14,6 @@ METHODS = (
     "gasloc_1peer_fragments4",
 )  # fmt: skip
 DENSE = "adams"  # the others are compared with it
-GOALS = {"scape_d0.01_index": 10.0, "scape_d0.1_bitmap": 5.0}  # speed relative to dense
 _PARTS = {"compute_secs": "C0", "update_secs": "C2", "exposed_secs": "C3"}
 
 
@@ -49,7 +48,7 @@ def speedup(cell: dict[str, Any], cells: list[dict[str, Any]]) -> float | None:
 
 
 def markdown(result: dict[str, Any]) -> str:
-    """Shows the results as Markdown, and which goals they meet."""
+    """Shows the results as Markdown."""
     cells, settings = result["cells"], result["settings"]
     rounds = max((c["steps"] for c in cells), default=1)
     lines = [
@@ -68,30 +67,7 @@ def markdown(result: dict[str, Any]) -> str:
             f"| {c['update_secs'] * 1e3:,.0f} | {c['exposed_secs'] * 1e3:,.0f} | {c['step_secs'] / c['ideal_secs']:.2f} "
             f"| {'' if times is None else f'{times:.1f}x'} | {c['bytes_per_step'] / 1e3:,.0f} | {counted(c):+.1%} |"
         )
-    return "\n".join([*lines, "", *_verdicts(cells)]) + "\n"
-
-
-def _verdicts(cells: list[dict[str, Any]]) -> list[str]:
-    verdicts = []
-    for dense in (c for c in cells if c["method"] == DENSE):
-        share = 1 - (dense["compute_secs"] + dense["update_secs"]) / dense["step_secs"]
-        verdicts.append(f"- {dense['bandwidth'] / 1e6:g} Mbit/s: dense AdamS waits {share:.0%} of a step.")
-        for cell in cells:
-            if cell["method"] in GOALS and cell["bandwidth"] == dense["bandwidth"]:
-                times, goal = speedup(cell, cells) or 0.0, GOALS[cell["method"]]
-                # The goals are for links on which dense training mostly waits.
-                met = (
-                    f" (goal {goal:g}, {'met' if times >= goal else 'NOT met'})"
-                    if 0.9 <= share <= 0.98
-                    else ""
-                )
-                verdicts.append(f"  {cell['method']}: {times:.1f} times as fast{met}.")
-    over = [c for c in cells if c["step_secs"] > 1.15 * c["ideal_secs"]]
-    off = [c for c in cells if abs(counted(c)) > 0.05]
-    for what, missed in (("above 1.15 of their ideal", over), ("with bytes more than 5 % off", off)):
-        names = ", ".join(f"{c['method']} at {c['bandwidth'] / 1e6:g}" for c in missed)
-        verdicts.append(f"- {len(missed)} of {len(cells)} cells {what}{f': {names}' if names else ''}.")
-    return verdicts
+    return "\n".join(lines) + "\n"
 
 
 def picture(result: dict[str, Any]) -> Figure:

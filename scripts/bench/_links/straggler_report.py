@@ -31,18 +31,13 @@ def to_base(run: dict[str, Any], runs: list[dict[str, Any]]) -> tuple[float | No
     return secs, None if base is None or secs is None else secs / base["secs"]
 
 
-def has_base(run: dict[str, Any], runs: list[dict[str, Any]]) -> bool:
-    """Whether there is a run of DiLoCo with the same slow link."""
-    return any((r["method"], r["share"]) == (BASE, run["share"]) for r in runs)
-
-
 def fast_idle(run: dict[str, Any]) -> float:
     """The share of time without local steps, as a mean over all workers but the last one, which has the slow link."""
     return float(np.mean(run["idle"][:-1]))
 
 
 def markdown(result: dict[str, Any]) -> str:
-    """Shows the results as Markdown, and which goals they meet."""
+    """Shows the results as Markdown."""
     settings, runs = result["settings"], result["runs"]
     workers = len(runs[0]["idle"]) if runs else 0
     lines = [
@@ -55,7 +50,6 @@ def markdown(result: dict[str, Any]) -> str:
         "| steps, fast | steps, slow | KB a round |",
         "|---|---|---|---|---|---|---|---|---|---|---|---|---|",
     ]
-    goals = []
     for run in runs:
         (secs, part), fast = to_base(run, runs), fast_idle(run)
         steps = float(np.mean(run["mean_steps"][:-1]))
@@ -67,14 +61,7 @@ def markdown(result: dict[str, Any]) -> str:
             f"| {fast:.0%} | {run['idle'][-1]:.0%} | {steps:.1f} | {run['mean_steps'][-1]:.1f} "
             f"| {run['bytes_per_round'] / 1e3:,.0f} |"
         )
-        if run["method"].endswith("adapt") and has_base(run, runs):
-            when = "never" if part is None else f"after {part:.2f} of its time"
-            met = part is not None and part <= 0.5 and fast < 0.15
-            goals.append(
-                f"- share {run['share']:g}, {run['method']}: DiLoCo's loss {when} (goal 0.5), fast workers idle {fast:.1%} "
-                f"(goal below 15 %): {'met' if met else 'NOT met'}."
-            )
-    return "\n".join([*lines, "", *goals]) + "\n"
+    return "\n".join(lines) + "\n"
 
 
 def picture(result: dict[str, Any]) -> Figure:

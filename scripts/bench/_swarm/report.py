@@ -1,4 +1,4 @@
-"""Tables of swarm.py, and which goals they meet."""
+"""Tables of swarm.py."""
 
 import json
 import statistics
@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from gasloc_jax import Swarm
 from scripts.bench._lib import study as _study
 from scripts.bench._lib.common import commands
 from scripts.bench._lib.processes import ROOT
@@ -19,7 +18,7 @@ __all__ = ["line", "markdown", "picture", "tables"]
 
 Runs = dict[str, Row]
 STRAGGLER = ROOT / "docs" / "results" / "straggler" / "straggler.json"
-WORDS = {"kill": "is killed", "stop": "is stopped", "continue": "goes on", "join": "joins"}
+WORDS = {"kill": "is killed", "stop": "is stopped", "continue": "continues", "join": "joins"}
 NOISE = 2.0  # standard deviations over the seeds
 
 
@@ -31,18 +30,10 @@ def line(run: Row) -> str:
     return f"{run['plan']['name']}: {', '.join(parts)}"
 
 
-def _verdict(is_met: bool) -> str:
-    return "met" if is_met else "NOT met"
-
-
 def faults(runs: Runs) -> Iterator[Row]:
-    """The goal: no exchange lasts longer than the longest wait for a peer plus the exchange of a calm round."""
+    """What each fault does to the members that it does not strike."""
     for run in figures.named(runs, "faults").values():
         first = None
-        task, calm = run["plan"]["task"], next(figures.phases(run))
-        calm_rounds = [row for rows in figures.bystanders(run) for row in calm.of(rows) or rows[:1]]
-        longest_wait = Swarm().patience * task["local_steps"] * figures.step_secs(run)
-        limit = longest_wait + statistics.median(row["end"] - row["stepped"] for row in calm_rounds)
         for phase in figures.phases(run):
             members = [found for rows in figures.bystanders(run) if (found := phase.of(rows))]
             if not members:
@@ -53,12 +44,11 @@ def faults(runs: Runs) -> Iterator[Row]:
             yield {
                 "from s": f"{phase.begin:.0f}",
                 "what happens": f"member {event['member']} {WORDS[event['kind']]}" if event else "nothing",
-                "steps a second, slowest other member": f"{min(rates):.1f}",
-                "of the rate before": f"{min(rates) / first:.0%}",
+                "steps a second of the slowest other member": f"{min(rates):.1f}",
+                "relative to before": f"{min(rates) / first:.0%}",
                 "longest exchange, s": f"{longest:.2f}",
                 "fewest steps in a round": min(row["steps"] for row in rows),
                 "proposals missed": sum(row["missed"] for row in rows),
-                f"no exchange over {limit:.2f} s": _verdict(longest <= limit) if event else "",
             }
 
 
@@ -74,12 +64,11 @@ def faults_loss(runs: Runs) -> Iterator[Row]:
                 "undisturbed, by seed": ", ".join(f"{loss:.3f}" for loss in losses),
                 "above their mean": f"{gap:+.3f}",
                 "noise": f"{noise:.3f}",
-                "goal": _verdict(gap <= noise) if name == "steps" else "",
             }
 
 
 def slow_link(runs: Runs) -> Iterator[Row]:
-    """The goals are straggler.py's. Its stored runs are shown if they have the same task."""
+    """The stored runs of straggler.py are shown if they have the same task."""
     stored = json.loads(STRAGGLER.read_text()) if STRAGGLER.exists() else {"runs": [], "settings": {}}
     ours, others = [], [run for run in stored["runs"] if run["share"] == 0.1]
     for name, run in figures.named(runs, "slow link").items():
@@ -102,7 +91,6 @@ def slow_link(runs: Runs) -> Iterator[Row]:
         )
     for run in others + ours if ours else ():
         (secs, part), fast = straggler.to_base(run, others), straggler.fast_idle(run)
-        has_goal = others and (run in ours or run["method"].endswith("adapt"))
         yield {
             "method": run["method"],
             "s to DiLoCo's loss": f"{secs:.0f}"
@@ -115,7 +103,6 @@ def slow_link(runs: Runs) -> Iterator[Row]:
             "idle, slow": f"{run['idle'][-1]:.0%}",
             "steps, fast": f"{statistics.fmean(run['mean_steps'][:-1]):.1f}",
             "steps, slow": f"{run['mean_steps'][-1]:.1f}",
-            "goal": _verdict(part is not None and part <= 0.5 and fast < 0.15) if has_goal else "",
         }
 
 
