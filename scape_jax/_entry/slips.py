@@ -121,7 +121,8 @@ def watch_state(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
     """The new state, which warns if the step's jit is to return each worker's own buffers whole on all."""
     leaves, treedef = jax.tree.flatten(state)
     own = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
-    if own:
+    # Inside another shard_map, such as that of `with_gossip`, the state is not yet what the jit returns.
+    if own and not jax.sharding.get_abstract_mesh().manual_axes:
         largest = max(own, key=lambda i: leaves[i].nbytes)
         leaves[largest] = _kept_p.bind(leaves[largest], axis=workers[0])
     return treedef.unflatten(leaves)
@@ -132,18 +133,19 @@ def _kept_lowered(ctx: Any, x: Any, *, axis: str) -> list[Any]:
     functions = ctx.module_context.module.body.operations
     main = next((f for f in functions if str(f.attributes["sym_name"]) == '"main"'), None)
     if main is not None and "res_attrs" in main.attributes:
-        for kind, given in zip(main.type.results, main.attributes["res_attrs"], strict=True):
-            sharding = str(given["sdy.sharding"]) if "sdy.sharding" in given else "{?}"
-            sharding = "".join(
-                re.findall(r"\{.*?\}", sharding)
-            )  # the axes of each dimension; "?" leaves it to XLA
-            if kind == x.type and "?" not in sharding and f'"{axis}"' not in sharding:
-                warn(
-                    f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every "
-                    "worker's own buffers, more than dense training sends. Leave the state's shardings out, or take "
-                    "them from what tx.init returned: jax.tree.map(lambda x: x.sharding, opt_state)."
-                )
-                break
+        results = zip(main.type.results, main.attributes["res_attrs"], strict=True)
+        # The axes of each dimension; "?" leaves it to XLA. Another result may have the state's shape by chance.
+        shardings = [
+            "".join(re.findall(r"\{.*?\}", str(given["sdy.sharding"]))) if "sdy.sharding" in given else "?"
+            for kind, given in results
+            if kind == x.type
+        ]
+        if shardings and not any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings):
+            warn(
+                f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every "
+                "worker's own buffers, more than dense training sends. Leave the state's shardings out, or take "
+                "them from what tx.init returned: jax.tree.map(lambda x: x.sharding, opt_state)."
+            )
     return [x]
 
 

@@ -151,6 +151,8 @@ def test_out_shardings_that_replicate_the_state():
             jax.jit(step, out_shardings=P()).lower(tree(), state, batch_of(0))
         advised = jax.tree.map(lambda x: x.sharding, state)
         jax.jit(step, out_shardings=(P(), advised, P())).lower(tree(), state, batch_of(0))
+        with_twins = lambda *args: (step(*args), jax.tree.map(jnp.zeros_like, state))  # noqa: E731
+        jax.jit(with_twins, out_shardings=((P(), advised, P()), P())).lower(tree(), state, batch_of(0))
 
 
 def test_a_state_of_other_workers():
