@@ -1,4 +1,4 @@
-"""The scripts of README.md and of the pages on your own code run as pasted into a file, and lower the loss."""
+"""The Python of every page runs as pasted into a file, and that of the guides lowers the loss."""
 
 import re
 import runpy
@@ -7,34 +7,39 @@ from pathlib import Path
 import pytest
 
 from gasloc_jax.swarm._access import free_address
+from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ("README.md", "docs/own-step.md", "docs/own-loop.md")
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "CHANGELOG.md",
+    *sorted(set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/results/**/*.md"))),
+]
+# Their scripts train, and also run over several hosts.
+GUIDES = ("README.md", "docs/own-step.md", "docs/own-loop.md")
 
 
-def scripts_of(page: str) -> dict[str, str]:
-    """Name of its section, and number in it -> the code of each block."""
-    found, section = {}, ""
-    text = (ROOT / page).read_text(encoding="utf-8")
+def scripts_of(page: Path) -> dict[str, str]:
+    """Page, section and number in it -> the code of each block, after that of the page's section Setup."""
+    found, section, number, setup = {}, "", 0, ""
+    text = page.read_text(encoding="utf-8")
     for heading, code in re.findall(r"^## ([^\n]*)$|^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
         if heading:
             section, number = heading, 0
+        elif section == "Setup":
+            setup += code
         else:
             number += 1
-            found[f"{page}, {section} {number}"] = code
+            found[f"{page.relative_to(ROOT).as_posix()}, {section} {number}"] = setup + code
     return found
 
 
 SCRIPTS = {name: code for page in PAGES for name, code in scripts_of(page).items()}
+FIRST = next(iter(SCRIPTS))
 # It has a test of its own.
 CHECKPOINTS = SCRIPTS.pop("docs/own-loop.md, Checkpoints 1")
-
-
-def test_no_other_page_has_code_that_is_not_run():
-    for page in (ROOT / "docs").glob("*.md"):
-        if page.relative_to(ROOT).as_posix() not in PAGES:
-            assert "```python" not in page.read_text(encoding="utf-8"), f"{page.name}: run its code here"
 
 
 def losses_of(code: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> list[float]:
@@ -45,21 +50,36 @@ def losses_of(code: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> li
     assert "Swarm(" not in code or 'Swarm("tcp/' in code
     path.write_text(code, encoding="utf-8")
     runpy.run_path(str(path), run_name="__main__")
-    return [float(x) for x in re.findall(r"loss ([\d.]+)", capsys.readouterr().out)]
+    return [float(x) for x in re.findall(r"loss (\d[\d.]*|nan)", capsys.readouterr().out)]
 
 
-@pytest.mark.parametrize("name", [name for name in SCRIPTS if "README" not in name])
-def test_script_trains(name, tmp_path, monkeypatch, capsys):
+def is_quoted(code: str) -> bool:
+    """Whether a block quotes lines of the packages, which their own tests run. "..." stands for what it leaves out."""
+    files = [
+        file for name in ("scape_jax", "gasloc_jax", "scape_gasloc") for file in (ROOT / name).rglob("*.py")
+    ]
+    source = {line.strip() for file in files for line in file.read_text(encoding="utf-8").splitlines()}
+    return {line.strip() for line in code.splitlines()} <= source | {"..."}
+
+
+@long
+@pytest.mark.parametrize("name", [name for name in SCRIPTS if name != FIRST])
+def test_script_runs(name, tmp_path, monkeypatch, capsys):
+    if not name.startswith(GUIDES) and is_quoted(SCRIPTS[name]):
+        return
     monkeypatch.chdir(tmp_path)
     losses = losses_of(SCRIPTS[name], tmp_path, capsys)
-    assert len(losses) > 1 and losses[-1] < 0.9 * losses[0]
+    if name.startswith(GUIDES) or len(losses) > 1:
+        assert len(losses) > 1 and losses[-1] < 0.9 * losses[0]
 
 
 def test_first_script_trains(tmp_path, monkeypatch, capsys):
     """That of the README, in every change on both JAX lines."""
-    test_script_trains("README.md, In your own code 1", tmp_path, monkeypatch, capsys)
+    assert FIRST.startswith("README.md")
+    test_script_runs(FIRST, tmp_path, monkeypatch, capsys)
 
 
+@long
 def test_a_script_goes_on_from_its_checkpoint(tmp_path, monkeypatch, capsys):
     """Twice 40 steps print what 80 do."""
     printed = []
@@ -70,4 +90,4 @@ def test_a_script_goes_on_from_its_checkpoint(tmp_path, monkeypatch, capsys):
         (tmp_path / folder).mkdir()
         monkeypatch.chdir(tmp_path / folder)
         printed.append([loss for script in scripts for loss in losses_of(script, tmp_path, capsys)])
-    assert printed[0] == printed[1] and len(printed[0]) == 4 and printed[0][-1] < 0.9 * printed[0][0]
+    assert printed[0] == printed[1] and len(printed[0]) == 80 and printed[0][-1] < 0.9 * printed[0][0]

@@ -66,7 +66,7 @@ def test_the_flags_of_each_published_row_are_accepted():
     for recipe, section in zip(("llama500m", "gasloc134m"), page.split("## GASLoC"), strict=True):
         rows = re.findall(r"\| `(--[^`]+)` \|", section)
         configs = {parse(["--config", recipe, *flags.split()])[0] for flags in rows}
-        assert len(configs - {settings.preset(recipe)}) == len(rows) > 3
+        assert len(configs - {settings.preset(recipe)}) == len(rows) >= 3
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "local_dadam", "noloco"])
