@@ -10,6 +10,8 @@ PYTEST_FLAGS ?=
 # One process for each core, four at most: each makes 8 virtual devices and takes up to 2 GB. Whoever is done takes over
 # half of what another one has left.
 PYTEST = $(PY) -m pytest -n logical --maxprocesses 4 --dist worksteal
+# Where `make docs` writes.
+SITE ?= build/docs
 # Which tests are left out of all but test-all.
 CHOICE = -m "not long"
 
@@ -38,7 +40,7 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest test-oldest lint format ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo test test-all test-next test-newest test-oldest lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -49,6 +51,7 @@ help:
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
+	@echo "make docs    build the documentation site into $(SITE)"
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
 	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
@@ -57,14 +60,14 @@ help:
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
 demo: $(VENV)/.installed-test
-	$(PY) scripts/pretrain.py --config demo
+	$(VENV)/bin/scape-gasloc train --config demo
 	@echo "What the model writes after \"def \":"
-	@$(PY) scripts/generate.py --prompt "def " --tokens 200
+	@$(VENV)/bin/scape-gasloc generate --prompt "def " --tokens 200
 
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
-test-all: ecosystem gpu-compile s3-server tunix
+test-all: ecosystem gpu-compile s3-server tunix sphinx
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
 	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-oldest test-newest CHOICE=)
 
@@ -109,6 +112,15 @@ lint: $(VENV)/.installed-dev
 format: $(VENV)/.installed-dev
 	$(PY) -m ruff check --fix .
 	$(PY) -m ruff format .
+
+# Sphinx has an environment of its own: it brings IPython, which Flax would then import in every process of the tests.
+sphinx:
+	@$(MAKE) --silent .venv-docs/.installed-docs VENV=.venv-docs
+
+# Always from scratch, since Sphinx does not know when the generated pages change. The warnings are errors.
+docs: sphinx
+	JAX_PLATFORMS=cpu .venv-docs/bin/python -m sphinx --fresh-env --fail-on-warning --quiet --conf-dir docs . "$(SITE)"
+	@echo "Open $(SITE)/index.html"
 
 # torch for Linux asks for CUDA libraries and a Triton of its own versions, so it is installed without our pins of these:
 # not into an environment that has the extra "cuda".
@@ -196,6 +208,6 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-next .venv-newest .venv-oldest .venv-tunix .venv-maxtext .gpu-compile \
+	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-tunix .venv-maxtext .gpu-compile \
 		.s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 import setuptools
+import yaml
 from packaging.markers import default_environment
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from scape_gasloc import __version__
 from scape_gasloc._here import NAMES
 from scape_gasloc.config import Config, dotted
-from scripts import update_api
+from tests.test_readme import PAGES
 
 ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
@@ -25,8 +27,7 @@ PACKAGES = setuptools.find_packages(
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 # The two Pythons that stand for the two supported JAX lines.
 LINES = ("3.11", "3.13")
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
 def constraints(file: str = "constraints.txt") -> list[Requirement]:
@@ -58,9 +59,14 @@ def tracked_files() -> list[Path]:
     return [Path(name) for name in done.stdout.decode().split("\0") if name and (ROOT / name).is_file()]
 
 
+def text_of(page: Path) -> str:
+    """A page with each command on one line."""
+    return page.read_text(encoding="utf-8").replace("\\\n", "")
+
+
 def commands_of(page: Path) -> list[str]:
     """The lines of a page's blocks for bash."""
-    blocks = re.findall(r"^```bash\n(.*?)^```", page.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
+    blocks = re.findall(r"^```bash\n(.*?)^```", text_of(page), re.DOTALL | re.MULTILINE)
     return [line.strip() for block in blocks for line in block.splitlines() if line.strip()]
 
 
@@ -175,7 +181,9 @@ def test_everything_installed_for_us_is_pinned():
 
 
 def test_files_name_no_address_and_no_place_of_one_machine():
-    address = re.compile(r"https?://(?!127\.0\.0\.1|localhost|www\.w3\.org/)")
+    """Links lead to papers and public projects. A package registry or a private host is for the user to choose."""
+    public = r"(arxiv\.org|doi\.org|openreview\.net|github\.com|[\w-]+\.readthedocs\.io|docs\.jax\.dev)/"
+    address = re.compile(rf"https?://(?!{public}|127\.0\.0\.1|localhost|www\.w3\.org/)")
     # /home/me is the made-up path of examples.
     place = re.compile(r"(?<![\w.~$}\-/])/(?:root|home|work|tmp|Users)/(?!me\b)\w")
     found = []
@@ -196,7 +204,7 @@ def test_files_name_no_address_and_no_place_of_one_machine():
 def test_commands_exist(page):
     targets = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
     for command in commands_of(page):
-        words = [word for word in command.split() if word != "export" and not re.match(r"[A-Z_]+=", word)]
+        words = [word for word in command.removeprefix("export ").split() if not re.match(r"[A-Z_]+=", word)]
         if not words:
             assert command.startswith("export "), command
         elif words[0] == "make":
@@ -213,19 +221,17 @@ def test_commands_exist(page):
             assert command.startswith("#"), f"{command}: this test must know how to check it"
 
 
-def test_readme_starts_with_the_two_commands():
-    assert commands_of(PAGES[0])[:2] == ["make demo", "make test"]
-
-
 @each_page
 def test_options_are_known(page):
     """Of commands in blocks and in the text, also of those that need a cluster or a network."""
-    text = page.read_text(encoding="utf-8")
+    text = text_of(page)
     settings = set(dotted(Config()))
     assert set(re.findall(r"--([a-z_]+\.[a-z_0-9]+)", text)) <= settings
     files = {name: file for file, name in NAMES.items()}
-    text = re.sub(r"\bscape-gasloc (\w+)", lambda found: f"python scripts/{files[found[1]]}.py", text)
-    for command in re.findall(r"\bpython ((?:-m )?[\w./]+\b[^`\n#]*)", text):
+    text = re.sub(
+        rf"\bscape-gasloc ({'|'.join(files)})\b", lambda found: f"python scripts/{files[found[1]]}.py", text
+    )
+    for command in re.findall(r"\bpython ((?:-m )?[\w./]+\b[^`\n#]*)", text.replace(" -- ", "\n")):
         program = program_of(command.split())
         for option in re.findall(r"(?<!\S)--([a-z][\w-]*)(?![\w.-])", command):
             assert option == "help" or defines_option(program, option), f"{command}: --{option}"
@@ -243,27 +249,38 @@ def test_pages_name_only_files_there_are(page):
 @each_page
 def test_links_lead_to_headings_there_are(page):
     for link in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
+        if link.startswith("https:"):
+            continue
         name, _, anchor = link.partition("#")
         target = page.parent / name if name else page
         assert target.is_file(), link
         assert not anchor or anchor in anchors_of(target), link
 
 
-def test_readme_is_short_and_lists_every_page():
-    text = PAGES[0].read_text(encoding="utf-8")
-    assert len(text.splitlines()) <= 190
-    for page in PAGES[1:]:
-        assert f"\n| [docs/{page.name}](docs/{page.name}) |" in text, page.name
+def test_the_index_leads_to_every_page():
+    """The site takes its navigation from these links."""
+    index = ROOT / "docs" / "index.md"
+    linked = {
+        (index.parent / link).resolve()
+        for link in re.findall(r"^- \[.+?\]\((.+?)\)", text_of(index), re.MULTILINE)
+    }
+    assert {*PAGES, *ROOT.glob("notebooks/*.ipynb")} - linked == {index}
 
 
-def test_every_public_name_is_listed_in_a_sentence():
-    text = update_api.PAGE.read_text(encoding="utf-8")
-    assert text == update_api.page(), "python scripts/update_api.py"
-    assert "` |  |" not in text
+@each_page
+def test_commands_have_one_spelling(page):
+    """Only the training guide says that a checkout has them as scripts too."""
+    text = text_of(page).replace("`python scripts/pretrain.py` is the same", "")
+    assert not re.findall(rf"\bpython scripts/(?:{'|'.join(NAMES)}|bench_\w+|gpu_\w+)\.py", text)
 
 
-def test_contributing_is_short():
-    assert len((ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").splitlines()) <= 50
+def test_the_version_is_the_newest_release():
+    citation = yaml.safe_load(text_of(ROOT / "CITATION.cff"))
+    newest = re.search(r"^## (\d\S*) \((.+)\)", text_of(ROOT / "CHANGELOG.md"), re.MULTILINE)
+    assert (
+        newest.groups() == (__version__, str(citation["date-released"]))
+        and citation["version"] == __version__
+    )
 
 
 def test_continuous_check_is_executable():
