@@ -4,4 +4,4 @@ The README's layout says what each folder holds; one imports only those below it
 optimizers, for a program of your own.
 """
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
