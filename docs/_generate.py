@@ -122,6 +122,7 @@ def commands() -> str:
         for name in NAMES.values():
             command = [sys.executable, "-m", "scape_gasloc", name, "--help"]
             text = subprocess.check_output(command, cwd=folder, env=variables, encoding="utf-8")
+            text = text.partition("╭─ run options")[0]  # the settings have their own page
             sections.append(f"## {name}\n\n```text\n{text}```")
     return "\n\n".join(sections)
 

@@ -38,11 +38,13 @@ autodoc_typehints = "none"
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 autosummary_generate = False
-napoleon_use_ivar = True
-napoleon_use_rtype = False
+# Napoleon would take the words before a colon in "Returns", and all but the last of several attributes, for a type.
+napoleon_custom_sections = ["Returns", ("Attributes", "params_style")]
 toc_object_entries_show_parents = "hide"
 
 html_theme = "sphinx_book_theme"
 html_title = f"{project} {release}"
+html_static_path = ["_static"]
+html_css_files = ["site.css"]
 html_show_copyright = False
 html_theme_options = {"use_download_button": False, "show_toc_level": 2, "navbar_persistent": []}
