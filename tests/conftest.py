@@ -51,7 +51,7 @@ def _drop_compiled_programs(request: pytest.FixtureRequest) -> Iterator[None]:
 # What is `long` of the libraries' folders, by parts of a test's file and name: baselines that only our own measurements use,
 # options that few take, the other cases of a matrix.
 LONG = {
-    "tests": ("test_examples[pallas_kernels", "_sparseloco]", "_demo]", "_topk]", "_lion]"),
+    "tests": ("test_examples[pallas_kernels", ".sparseloco]", ".demo]", ".topk]", "_lion]"),
     "scape_jax": (
         "[topk", "[demo", "[sparseloco", "test_chunks.py", "test_elastic.py", "test_extreme_numbers.py", "test_offload.py",
         "test_replay.py", "test_replica.py", "test_sharded.py::test_same", "test_sharded.py::test_bfloat16",
