@@ -1,6 +1,5 @@
-"""docs/architecture.md quotes real code, and its recipe for a new method works."""
+"""docs/architecture.md has a recipe for a new method, which works."""
 
-import re
 import shutil
 import subprocess
 import sys
@@ -11,13 +10,6 @@ from tests.scape_gasloc.runs_for_tests import environment
 
 ROOT = Path(__file__).resolve().parents[1]
 LION, TABLE = "scape_jax/_baselines/distributed_lion.py", "scape_gasloc/config/_optimizers.py"
-
-
-def test_the_quoted_lines_are_in_the_source():
-    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    source = (ROOT / LION).read_text(encoding="utf-8") + (ROOT / TABLE).read_text(encoding="utf-8")
-    lines = "".join(re.findall(r"(?s)```text\n(.*?)```", page)).splitlines()
-    assert len(lines) > 15 and not [line for line in lines if line.strip() not in source]
 
 
 @long

@@ -97,7 +97,7 @@ def local_dadam(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""Local-DAdam: workers mix the parameters from before their local steps, and each keeps its own drift.
+    r"""Local-DAdam: workers mix the parameters from before their local steps, and each keeps its own local progress.
 
     .. math::
       \theta_{t+1}^i = \theta_{t,H}^i + \mathrm{outer}\big(\theta_t^i - \sum_j W_{ij}\,\theta_t^j\big)
@@ -192,7 +192,7 @@ def noloco(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""NoLoCo: heavy-ball momentum on the mean drift of a pair, with a pull towards the pair's mean parameters.
+    r"""NoLoCo: heavy-ball momentum on a pair's mean pseudo-gradient, with a pull towards the pair's mean parameters.
 
     .. math::
       m \leftarrow \mu\,m - \beta\,\mathrm{mix}(\Delta) + k\,(\mathrm{mix}(\theta_t) - \theta_t), \qquad

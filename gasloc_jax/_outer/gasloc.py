@@ -74,7 +74,7 @@ def gasloc(
     payload_decay: float | None = None,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""GASLoC's Algorithm 1: proposals are mixed over a random graph, then any optax chain takes the step.
+    r"""GASLoC's Algorithm 1: workers average their local parameters over a random graph, then optax takes the outer step.
 
     .. math::
       z^i = \sum_j W_{ij}\,(\theta_t^j - \Delta^j), \qquad

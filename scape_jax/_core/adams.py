@@ -60,7 +60,7 @@ def adams_rule(
 def scale_by_adams(
     b1: float = 0.9, b2: float = 0.95, eps: float = 1e-8, bias_correction: BiasCorrection = "both"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""The bare AdamS rule; no communication, no learning rate.
+    r"""The update rule of AdamS, without communication and learning rate.
 
     .. math::
       m_t = b_1 m_{t-1} + (1-b_1) g_t, \quad v_t = b_2 m_{t-1}^2 + (1-b_2) g_t^2, \quad u_t = m_t/(\sqrt{v_t}+\epsilon)

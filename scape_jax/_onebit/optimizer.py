@@ -1,4 +1,4 @@
-"""One bit an entry, to the owners of the entries and back, and steps of one size: no mask, no second moment.
+"""One bit per entry, to the owners of the entries and back, and sign steps: no mask, no second moment.
 
 Ours; each part is known. A gradient in a rotated basis is sent as signs and one scale (DRIVE, arXiv 2105.08339), what was
 not sent of a momentum is sent later (DeMo, arXiv 2411.19870), and steps are signs of a gradient with its momentum (Lion,
@@ -80,7 +80,7 @@ def scale_by_onebit(
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """The bare rule of `onebit`: no learning rate, no decay."""
+    """The update rule of `onebit` without learning rate and weight decay."""
     # None stands for the default of each number that fixes shapes, since inject_hyperparams traces any that it finds there.
     row = BLOCK_SIZE if block_size is None else block_size
     density = 1.0 if density is None else density
@@ -257,7 +257,9 @@ def onebit(
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> Optimizer:
-    """Steps of one size from one bit an entry: 32 times fewer bytes than dense float32 at density 1, 124 at 0.25.
+    """Sign-based optimizer that exchanges one bit per parameter, with error feedback in a Hadamard basis.
+
+    For a large model its traffic approaches 1/32 of dense float32 at density 1, and 1/124 at density 0.25.
 
     Each leaf is cut into rows of B entries. Communicated per worker and step, with R rows and W workers: (W-1) ceil(R/W)
     (d B/4 + 8) bytes, a quarter of a byte for each row and column of a matrix, and one float32 all-reduce of the leaves that

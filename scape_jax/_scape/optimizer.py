@@ -42,7 +42,7 @@ from scape_jax._scape.wire import scape_bytes
 
 
 def scale_by_scape(density: float | None = None, **options: Any) -> optax.GradientTransformationExtraArgs:
-    """The bare SCAPE rule: exchange, error feedback and AdamS; no learning rate, no weight decay.
+    """SCAPE's exchange, error feedback and AdamS update, without learning rate and weight decay.
 
     Takes the arguments of `scape` except learning_rate, weight_decay and weight_decay_mask. On a skipped step its own
     state stands still and the update is zero, which is what transformations chained behind it see. `scape` has no such part.
@@ -164,8 +164,10 @@ def scape(
     On the mask M, with e the residual (error feedback) and n the workers,
 
     .. math::
-      \hat g = \mathrm{clip}\Big(\mathrm{mean}_n\,(g^n + e^n/(1-b_1))\Big), \quad
-      m_t = b_1 m_{t-1} + (1-b_1)\hat g, \quad v_t = b_2 m_{t-1}^2 + (1-b_2)\hat g^2, \quad
+      \hat g = \mathrm{clip}\Big(\mathrm{mean}_n\,(g^n + e^n/(1-b_1))\Big)
+
+      m_t = b_1 m_{t-1} + (1-b_1)\hat g, \quad v_t = b_2 m_{t-1}^2 + (1-b_2)\hat g^2
+
       \theta \leftarrow \theta - \eta\,(m_t/(\sqrt{v_t}+\epsilon) + \lambda\theta)
 
     and off it only the decay acts. Step 1 exchanges everything.
@@ -196,7 +198,7 @@ def scape(
       dense: returns True for the path of each leaf to be exchanged whole, as scalars, vectors, norm scales and biases are.
       density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense.
       rule: "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
-        `form_owners.py`); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
+        docs/rationale.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
         to them and updates come back, which sends what the all-reduce did, with filling if rows do not divide among the
         workers. "replay" does so with AdamS, 4/W bytes less. Plain JAX only.
       staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is

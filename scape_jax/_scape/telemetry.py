@@ -15,7 +15,7 @@ from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
 
 
 def telemetry(opt_state: Any, axis_name: AxisName = None, parts: Parts | None = None) -> dict[str, jax.Array]:
-    """Figures of the last step, from an optax state that holds a SCAPE state; runs inside shard_map as `update` does.
+    """Metrics of the last step, from an optax state that holds a SCAPE state; runs inside shard_map as `update` does.
 
     Communicates a few scalars. `parts`: as given to `update`, if a worker spans several devices.
 

@@ -194,21 +194,21 @@ class TrainStep:
         steps: int | None = None,
         on_wait: Callable[[], Any] | None = None,
     ) -> bool:
-        """Compiles the program for the steps after the density warm-up in the background; call it before the first step.
+        """Compiles the step for the final density in the background; call it before the first step.
 
-        A sparse method has two programs: one that chooses among the densities of the warm-up, and a faster one for the
+        A sparse method has two compiled steps: one that chooses among the densities of the warm-up, and a faster one for the
         final density, which is otherwise compiled in the middle of the run. The thread also traces loss_fn.
 
         Args:
           params, opt_state, batch: of the next step; only their types and shardings are used.
           steps: how many steps will be taken; if they do not get past the warm-up, nothing is compiled.
-          on_wait: called without arguments if a step has to wait for the second program.
+          on_wait: called without arguments if a step has to wait for that compilation.
 
         Returns:
-          Whether a program is being compiled: not if there is only one, or the warm-up is over already.
+          Whether a step is being compiled: not if there is only one, or the warm-up is over already.
 
         Raises:
-          The errors of a step. What goes wrong in the background is raised by the step that needs the program.
+          ValueError: as a step would. An error in the background is raised by the step that needs its result.
         """
         arguments = self._ready(params, opt_state, batch)
         return self._programs.compile_ahead(arguments, steps, on_wait)
