@@ -116,7 +116,7 @@ class Checkpoints:
             )
         step, *problems = found
         for text in problems:
-            note(f"{text}; going on from step {step} instead")
+            note(f"{text}; resuming from step {step} instead")
         return int(step)
 
     def go_on_from(self, step: int) -> None:

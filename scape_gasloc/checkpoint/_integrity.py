@@ -71,7 +71,7 @@ def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], s
             "files, or start a new run."
         )
     raise ValueError(
-        f"a whole checkpoint is needed in {folder}, got none: the run ended before its first. Go on with it: "
+        f"there is no whole checkpoint in {folder}: the run ended before its first. Resume it: "
         + here(f"scape-gasloc train --resume {quoted(folder.parent)}.")
     )
 

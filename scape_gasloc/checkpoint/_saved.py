@@ -105,7 +105,7 @@ class Saved:
         if before != now and divided and (owes or OPTIMIZERS[config.optimizer.name].has_rows):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
-                "devices a worker its state is of their parts. Go on with these, or start from its parameters: "
+                "devices a worker its state is of their parts. Resume with these, or start from its parameters: "
                 f"--checkpoint.parameters_from {quoted(self.run)}."
             )
 

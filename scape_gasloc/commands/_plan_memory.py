@@ -36,7 +36,8 @@ def variants(config: settings.Config, workers: int) -> dict[str, dict[str, Any]]
     if sequences * workers != config.data.global_batch:
         return {}
     micro = max(n for n in range(1, config.data.accumulate + 1) if sequences % n == 0)
-    if not (in_rounds or shares) and workers % DIVIDED == 0 and config.mesh.devices_of_worker == 1:
+    may_divide = not (in_rounds or shares or OPTIMIZERS[config.optimizer.name].needs_whole_matrices)
+    if may_divide and workers % DIVIDED == 0 and config.mesh.devices_of_worker == 1:
         divided = {"mesh.data": workers // DIVIDED, "mesh.fsdp": DIVIDED}
         columns[f"workers of {DIVIDED} (mesh.fsdp)"] = divided
     placed = {
@@ -76,8 +77,8 @@ def verdict(totals: dict[str, int], device: str | None) -> str:
     fitting = next((name for name, total in totals.items() if total <= room), None)
     if fitting is None:
         return (
-            f"Memory: {amount(needed)} of a device as configured, but {has}, and no column fits. Use a larger --mesh.fsdp, "
-            "smaller micro-batches (--data.accumulate) or --model.remat True."
+            f"Memory: {amount(needed)} of a device as configured, but {has}, and no column fits. Use a larger --mesh.fsdp "
+            "if the optimizer allows it, smaller micro-batches (--data.accumulate) or --model.remat True."
         )
     changes = SMALLER.get(fitting, {"mesh.fsdp": DIVIDED})
     flags = " ".join(f"--{name} {value}" for name, value in changes.items())

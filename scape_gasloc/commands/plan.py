@@ -104,7 +104,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parameters = models.num_params(config.model.build())
     text = (
         f"{config.model.preset}, {parameters / 1e6:,.1f} M parameters, {options.workers} workers, "
-        f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, a step's share of a round of "
+        f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
         f"{plan.local_steps} steps.",
         f"Assumed: {assumed}.",
         f"Take {chosen.method}: {reason}. Times do not show the loss: with fewer entries or exchanges, more steps are "
@@ -180,7 +180,7 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
         token_secs = planning.secs_per_token(config, device, options.utilisation)
         speed = (
             f"{options.device} at {options.utilisation:.0%} of {device.flops / 1e12:.0f} TFLOP/s (assumed, not measured), "
-            f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory's rate"
+            f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory bandwidth"
         )
     network = Network(
         upload_bits=parse_bandwidth(options.bandwidth), upload_latency_secs=parse_latency(options.latency)

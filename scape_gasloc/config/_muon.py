@@ -28,7 +28,7 @@ def muon(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> scape_jax.Optimizer:
-    """Muon with a momentum of 0.95 for the matrices of the layers, and AdamW with `b1` and `b2` for all other parameters."""
+    """Muon with a momentum of 0.95 for the layers' matrices, and Nesterov AdamW with `b1` and `b2` for the rest."""
     check_hyperparameters(b1, b2, eps)
     if "consistent_rms" not in inspect.signature(optax.contrib.muon).parameters:
         raise ValueError(f"name muon needs a newer optax than {optax.__version__}. Run pip install -U optax.")

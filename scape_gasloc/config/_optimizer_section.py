@@ -123,16 +123,20 @@ class OptimizerConfig(Settings):
         )
 
     def check(self) -> None:
-        # A setting that this optimizer does not have must still be one that SCAPE could take.
-        keys = ("b1", "b2", "mask_every", "density", "block_size", "staleness_power")
-        own = [key for key in keys if self._kind.takes(key)]
+        # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
+        keys, takes = ("b1", "b2", "mask_every", "density"), self._kind.takes
+        own = filter(takes, (*keys, "block_size", "staleness_power"))
         when = "" if self._kind.build is scape_jax.scape else f" with optimizer.name {self.name}"
         self._accepted_by(functools.partial(self._kind.build, 0.0), *own, when=when)
-        others = [key for key in keys if key not in own and key != "block_size"]
-        self._accepted_by(functools.partial(scape_jax.scape, 0.0), *others)
-        self._at_least(0, linger="0 disables it.")
+        self._accepted_by(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
+        if not self._kind.has_rows:
+            self._at_least(32, block_size="4096 is usual.")
+        if not takes("staleness_power"):
+            self._at_least(0, staleness_power="0 is usual.")
+        if takes("linger"):
+            self._at_least(0, linger="0 disables it.")
         require(
-            not (self._kind.takes("linger") and self.linger) or self.revision > 1,
+            not (takes("linger") and self.linger) or self.revision > 1,
             "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Leave it out.",
         )
         self._at_least(

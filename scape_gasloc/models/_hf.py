@@ -118,9 +118,7 @@ def read_hf_config(folder: str | os.PathLike[str], **settings: Any) -> Config:
     """The config that `import_hf` returns, without reading the parameters."""
     path = Path(folder) / "config.json"
     if not path.is_file():
-        raise ValueError(
-            f"a model folder must hold config.json, got {folder} without one. Give the folder of the model."
-        )
+        raise ValueError(f"there is no config.json in {folder}. Give the folder of the model.")
     return config_from_hf(json.loads(path.read_text(encoding="utf-8")), settings)
 
 
@@ -165,16 +163,13 @@ def _files(folder: Path) -> list[Path]:
         missing = [file.name for file in files if not file.is_file()]
         if missing:
             raise ValueError(
-                f"{folder} must hold all files that {index.name} names, got none named {', '.join(missing[:4])}. Download "
+                f"{folder} lacks {', '.join(missing[:4])}, which {index.name} names. Download "
                 "the rest of the model."
             )
         return files
     files = sorted(folder.glob("*.safetensors"))
     if not files:
-        raise ValueError(
-            f"a model folder must hold .safetensors files, got none in {folder}. Save the model in that "
-            "format."
-        )
+        raise ValueError(f"there are no .safetensors files in {folder}. Save the model in that format.")
     return files
 
 
@@ -213,8 +208,7 @@ def _params_from(config: Config, tensors: dict[str, np.ndarray]) -> Params:
             array = tensors.pop(name.format(layer), None)
             if array is None:
                 raise ValueError(
-                    f"the file must hold {name.format(layer)}, which config.json calls for, got no such "
-                    "tensor."
+                    f"the model lacks the tensor {name.format(layer)}, which config.json calls for."
                 )
             array = array.T if transposed else array
             if array.shape != wanted:

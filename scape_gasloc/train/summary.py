@@ -31,7 +31,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     if setup.workers_per_device > 1:
         devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
     rows = [
-        ("run", f"{folder}" + (f", going on from step {step}" if step else "")),
+        ("run", f"{folder}" + (f", resuming from step {step}" if step else "")),
         ("model", f"{config.model.preset}, {setup.parameters:,} parameters"),
         *([("start", f"parameters of {state.source}")] if state.source else []),
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),

@@ -1,4 +1,4 @@
-"""How `onebit` cuts leaves into rows, which worker owns them, and and which part of a row travels in how many bytes."""
+"""How `onebit` cuts leaves into rows, which worker owns them, and which part of a row travels in how many bytes."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -27,8 +27,8 @@ def turn_levels(density: Any, block_size: int, warmup_steps: int) -> DensityLeve
     if 1 / density not in levels:
         densities = " or ".join(f"{1 / turns:g}" for turns in levels)
         raise ValueError(
-            f"density must be {densities} (32 entries of a row of {block_size}), got {density}. Use one of these, or longer "
-            "rows for smaller ones."
+            f"density must be {densities} (32 entries of a row of {block_size}), got {density}. Use one of these, a larger "
+            "block_size for smaller ones, or scape, which takes any density."
         )
     return DensityLevels(levels[: levels.index(round(1 / density)) + 1], warmup_steps)
 

@@ -343,7 +343,7 @@ def max_lost_steps(kind: str, settings: Settings) -> int:
 def check_resumed_step(faults: list[dict[str, Any]], group: Group) -> None:
     """Records whether the start after the last fault resumed from the expected step."""
     if faults:
-        match = re.search(r"going on from step (\d+)", group.told(0))
+        match = re.search(r"resuming from step (\d+)", group.told(0))
         step = int(match[1]) if match else 0
         faults[-1]["as_documented"] &= step == faults[-1]["going_on_from"]
 

@@ -34,8 +34,9 @@ EVERY_STEP = {
     "scape_d0.1_stale1": "with `staleness_power=1`", "scape_d0.1_replay_adam": 'with `rule="replay_adam"`',
     "scape_d0.01": "SCAPE, density 0.01", "scape_d0.01_stale1": "with `staleness_power=1`",
     "scape_d0.01_replay_adam": 'with `rule="replay_adam"`', "onebit_d1": "`onebit`",
-    "onebit_d0.25": "`onebit`, density 0.25", "distributed_lion_tuned": "Distributed Lion", "demo_d0.0045": "DeMo",
-    "sparseloco_d0.019": "SparseLoCo, one local step", "topk_adamw_d0.017": "top-k with AdamW",
+    "onebit_d0.25": "`onebit`, density 0.25", "distributed_lion_tuned": "Distributed Lion",
+    "demo_d0.023": "DeMo, density 0.023", "demo_d0.0045": "DeMo, density 0.0045",
+    "sparseloco_d0.019": "SparseLoCo with one local step, density 0.019", "topk_adamw_d0.017": "top-k, density 0.017",
 }  # fmt: skip
 IN_ROUNDS = {
     "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers", "gasloc_1peer": "GASLoC, 1 peer",
@@ -46,6 +47,14 @@ TIMED = {
     "adamw": "AdamW", "scape_d0.1_bitmap": "SCAPE, density 0.1", "scape_d0.01_index": "SCAPE, density 0.01",
     "onebit": "`onebit`", "onebit_d0.25": "`onebit`, density 0.25", "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers",
     "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_int8": "GASLoC, 1 peer, int8",
+}  # fmt: skip
+# The pages' words for those of the benches' own tables.
+WORDS = {
+    "diloco": "DiLoCo", "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_adapt": "with adaptive steps",
+    "gasloc_1peer_int8_adapt": "with adaptive steps and int8", "s to DiLoCo's loss": "seconds to DiLoCo's loss",
+    "idle, fast": "fast workers idle", "steps, fast": "steps of a fast worker", "steps, slow": "steps of the slow worker",
+    "outer rate, momentum": "outer learning rate, momentum", "s": "seconds", "to DiLoCo": "ours",
+    "paper: to DiLoCo": "paper",
 }  # fmt: skip
 
 
@@ -99,7 +108,7 @@ def methods() -> Iterator[Row]:
         stale = f" ({_above_adamw(f'{method}_stale1')} with `staleness_power=1`)" if "scape" in method else ""
         yield {
             "method": TIMED[of_comm],
-            "bytes sent": "1" if method == "adamw" else f"1/{_times_fewer(method):.0f}",
+            "bytes per step": "1" if method == "adamw" else f"1/{_times_fewer(method):.0f}",
             "final loss minus AdamW's, nats": "0" if method == "adamw" else _above_adamw(method) + stale,
             "steps per second at 100 Mbit/s": f"{1 / _step_secs(of_comm):.1f}",
         }
@@ -158,7 +167,7 @@ def update() -> Iterator[Row]:
 
 def shared_memory() -> Iterator[Row]:
     for r in read("shared_memory.json"):
-        if r["way"] in ("adamw", "scape", "onebit", "gasloc", "spice", "the recipe gasloc134m"):
+        if r["way"] in ("adamw", "scape", "onebit", "gasloc", "spice"):
             planned, estimated = r["kept_bytes"] + r["temporary_bytes"], r["estimated_bytes"]
             yield {
                 "method": r["way"],
@@ -179,7 +188,7 @@ def _beside_pytorch(part: str, *without: str) -> Iterator[Row]:
 def _of(file: str, name: str, *without: str, only: str = "") -> Callable[[], Iterable[Row]]:
     """A table that a bench has written, without some columns, and only the rows in which the pattern `only` occurs."""
     return lambda: (
-        {key: cell for key, cell in row.items() if key not in without}
+        {WORDS.get(key, key): WORDS.get(cell, cell) for key, cell in row.items() if key not in without}
         for row in read(file)[name]
         if re.search(only, " ".join(map(str, row.values())))
     )

@@ -100,7 +100,7 @@ def test_from_tokens_to_an_exported_model(bucket, corpus, tmp_path, capsys):
     config, folder = pretrain.parse(["--resume", str(run)])
     out = io.StringIO()
     assert train(build(config), folder, resume=True, out=out).exit_code == 0
-    assert f"{run}, going on from step 4" in out.getvalue() and losses(run) == expected
+    assert f"{run}, resuming from step 4" in out.getvalue() and losses(run) == expected
 
     export_hf.main(export_hf.Settings(run=run, out=model))
     texts = [
@@ -120,7 +120,7 @@ def test_a_run_that_was_copied_there_goes_on(bucket, corpus, tmp_path):
     shutil.rmtree(tmp_path / "run" / "checkpoints" / "6")
     copy(tmp_path / "run", bucket)
     _, told = run_in(bucket, corpus, resume=True)
-    assert "going on from step 4" in told and losses(bucket) == expected
+    assert "resuming from step 4" in told and losses(bucket) == expected
 
 
 @long
@@ -130,7 +130,7 @@ def test_a_damaged_checkpoint_is_set_aside(bucket, corpus):
     file.write_bytes(file.read_bytes()[:-1])
     assert trained.load(bucket).told == f"step 6 of {bucket}"  # which needs the parameters alone
     _, told = run_in(bucket, corpus, resume=True, **{"run.steps": 8})
-    assert f"step 6 is damaged: {file} has" in told and "going on from step 4" in told
+    assert f"step 6 is damaged: {file} has" in told and "resuming from step 4" in told
     assert finished(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
 
 

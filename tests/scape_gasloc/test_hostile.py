@@ -327,7 +327,7 @@ def test_a_pickle_as_a_model(tmp_path, hostile):
     }
     (tmp_path / "config.json").write_text(json.dumps(config))
     (tmp_path / "pytorch_model.bin").write_bytes(pickle.dumps(hostile))
-    with pytest.raises(ValueError, match=r"must hold \.safetensors files"):
+    with pytest.raises(ValueError, match=r"no \.safetensors files"):
         import_hf(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(pickle.dumps(hostile))
     with pytest.raises((ValueError, OSError), match=r"model\.safetensors"):

@@ -221,7 +221,7 @@ class Chaos:
         host.last = (0.0, fault["saved"])
 
         def check() -> None:
-            found = re.search(r"going on from step (\d+)", host.told())
+            found = re.search(r"resuming from step (\d+)", host.told())
             fault["as_documented"] = (int(found[1]) if found else 0) == fault["saved"]
             fault["away_secs"], host.fault, host.sound_rounds = round(self._now() - fault["at"], 1), None, 0
 

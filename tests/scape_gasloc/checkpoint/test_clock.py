@@ -57,7 +57,7 @@ def test_a_run_and_its_resume(backwards, tmp_path):
         touch(folder / "checkpoints" / str(step), os.stat(folder).st_mtime + secs)
     out = io.StringIO()
     outcome = train(setup, folder, resume=True, out=out)
-    assert (outcome.exit_code, outcome.step) == (0, 10) and "going on from step 8" in out.getvalue()
+    assert (outcome.exit_code, outcome.step) == (0, 10) and "resuming from step 8" in out.getvalue()
     assert steps_in(folder) == [6, 8, 10]
     again = metrics.read(folder)
     assert [r["step"] for r in again] == [r["step"] for r in first]

@@ -122,7 +122,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_pa
     assert outcome.step == 8
     assert (
         f"the checkpoint of step 6 is damaged: {path} has other bytes" in told
-        and "going on from step 4" in told
+        and "resuming from step 4" in told
     )
     with Checkpoints(folder) as checkpoints:
         assert checkpoints.newest_whole(print) == 8
@@ -135,7 +135,7 @@ def test_where_none_is_whole_nothing_is_loaded(finished, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(finished[1], folder)
     paths = [hurt(folder, step) for step in (2, 4, 6)]
-    with pytest.raises(ValueError, match="a whole checkpoint is needed") as refused:
+    with pytest.raises(ValueError, match="there is no whole checkpoint") as refused:
         train(build(settings.update(config, {"run.steps": 8})), folder, resume=True, out=io.StringIO())
     assert all(str(path) in str(refused.value) for path in paths)
 

@@ -147,7 +147,7 @@ def test_every_command_with_odd_paths(tmp_path):
     )
     assert tokens in shlex.split(text.splitlines()[-1])
     assert f"report: {run}/report.html" in told("train", *small, "--run.steps", "2", "--run.folder", run)
-    assert "going on from step 2" in told("train", "--resume", run, "--run.steps", "3")
+    assert "resuming from step 2" in told("train", "--resume", run, "--run.steps", "3")
     assert shlex.quote(run) in scape_gasloc(folder, "train", *small, "--run.folder", run)[1]
     told("export", run, "--out", model)
     assert model in shlex.split(told("import", model).splitlines()[-1])

@@ -11,6 +11,7 @@ import pytest
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.commands import _plan_memory, plan
+from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.simulate import METHODS, exchange_of, gpu_compiler
 from scape_gasloc.simulate import _plan as planning
 
@@ -267,3 +268,12 @@ def test_memory_is_compiled_on_request(capsys, monkeypatch, tmp_path):
         pytest.skip("the GPU compiler is not here: make gpu-compile")
     assert plan.main([*arguments, "--model.remat", "True", "--optimizer.name", "adamw"]) == 0
     assert any(line.startswith("compiled: total") for line in lines(capsys))
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_the_columns_of_memory_are_settings_that_every_optimizer_takes(name):
+    config = settings.update(
+        settings.preset("llama1p8b"), {"optimizer.name": name, "optimizer.density": 0.25}
+    )
+    columns = _plan_memory.variants(config, 8).values()
+    assert columns and all(settings.update(config, changes).optimizer.name == name for changes in columns)

@@ -74,7 +74,7 @@ def test_ctrl_c_and_sigterm_save_and_say_how_to_resume(corpus, tmp_path):
     assert go_on == ["--resume", "runs/tiny-1"]
     code, second, _, told = interrupted(go_on, signal.SIGTERM, tmp_path)
     assert code == 143
-    assert f"going on from step {first}" in told
+    assert f"resuming from step {first}" in told
     folder = tmp_path / "runs" / "tiny-1"
     with Checkpoints(folder) as checkpoints:
         assert checkpoints.steps[-1] == second > first

@@ -65,7 +65,7 @@ def test_the_others_end_when_one_is_killed_and_the_run_goes_on(corpus, start):
     saved = finished(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 4))
     assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
-    assert f"going on from step {saved}" in again.told(0)
+    assert f"resuming from step {saved}" in again.told(0)
     assert again.steps() == saved + 4
 
 
@@ -126,7 +126,7 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
     saved = sealed(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 2))
     assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
-    assert f"going on from step {saved}" in again.told(0)
+    assert f"resuming from step {saved}" in again.told(0)
     assert not list((run.folder / "checkpoints").glob("*tmp*")) and not (run.folder / "damaged").exists()
 
 

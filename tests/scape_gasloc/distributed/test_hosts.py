@@ -82,7 +82,7 @@ def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path
     (run / "summary.json").unlink()
     assert list((hosts[0].home / "runs" / ".compiled").iterdir())
     told = trained(tmp_path, ["--resume", str(run), "--data.source", "~/tokens"], hosts)
-    assert "going on from step 4" in told[0]
+    assert "resuming from step 4" in told[0]
     assert losses(run) == expected and len(expected) == 6
 
 
@@ -259,7 +259,7 @@ def test_a_shared_folder_that_shows_new_files_late(corpus, tmp_path):
         expected = losses(server / "run")
         shutil.rmtree(first / "run" / "checkpoints" / "6")
         (first / "run" / "summary.json").unlink()
-        assert "going on from step 4" in trained(tmp_path, ["--resume", "run"], hosts)[0]
+        assert "resuming from step 4" in trained(tmp_path, ["--resume", "run"], hosts)[0]
     assert losses(server / "run") == expected
 
 

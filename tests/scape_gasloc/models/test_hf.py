@@ -216,7 +216,7 @@ def test_import_takes_the_files_that_transformers_takes(tmp_path):
     index.write_text(json.dumps({"weight_map": files}))
     assert_bit_equal(models.import_hf(tmp_path)[1], params)
     (tmp_path / file).unlink()
-    with pytest.raises(ValueError, match=f"must hold all files .*, got none named {file}"):
+    with pytest.raises(ValueError, match=f"lacks {file}, which"):
         models.import_hf(tmp_path)
     index.write_text("[]")
     with pytest.raises(ValueError, match="must name the file of each tensor in its weight_map"):
@@ -290,7 +290,7 @@ def test_newer_and_older_spellings_of_rope_scaling(tmp_path):
             {"intermediate_size": 60},
             r"gate_proj.weight must have shape \(60, 32\) by config.json, got \(64, 32\)",
         ),
-        ({"num_hidden_layers": 3}, "must hold model.layers.2.input_layernorm.weight"),
+        ({"num_hidden_layers": 3}, "lacks the tensor model.layers.2.input_layernorm.weight"),
         ({"num_hidden_layers": 1}, r"with 1 layers, got also \['model.layers.1"),
     ],
 )
@@ -317,14 +317,14 @@ def test_gpt_refusals(tmp_path):
 
 
 def test_missing_files_and_keys(tmp_path):
-    with pytest.raises(ValueError, match=r"must hold config.json"):
+    with pytest.raises(ValueError, match=r"no config.json in"):
         models.import_hf(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 5}))
     with pytest.raises(ValueError, match=r"must have .*'hidden_size'.*got none"):
         models.import_hf(tmp_path)
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
     (tmp_path / "model.safetensors").unlink()
-    with pytest.raises(ValueError, match=r"must hold .safetensors files"):
+    with pytest.raises(ValueError, match=r"no .safetensors files"):
         models.import_hf(tmp_path)
 
 

@@ -129,7 +129,7 @@ def test_an_encoding_that_is_none_of_text_is_refused(tmp_path, encoding):
 
 
 REFUSED = {
-    "no such column": ("a.csv", table(names=("id", "body", "Texts")), "a.csv has no column 'text', only id, body, Texts. Use"),
+    "no such column": ("a.csv", table(names=("id", "body", "Texts")), "no column 'text', only id, body, Texts. Use"),
     "no names": ("a.csv", table().partition("\r\n")[2], r"only 0, The tide came in before noon.* --column 2"),
     "an open quote": ("a.csv", 'id,text\n1,"a"\n2,"b\n3,c\n', "one in line 3 of a.csv that is not"),
     "no such key": ("a.json", '{"data": [{"content": "x"}]}', "text in 'text', got content in a.json. Use --column"),

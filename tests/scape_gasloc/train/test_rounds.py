@@ -280,7 +280,7 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
         shutil.rmtree(half / "checkpoints" / str(step))
     ended = pretrain("--resume", str(half), cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert "going on from step 4" in ended.stdout
+    assert "resuming from step 4" in ended.stdout
     for item in ("params", "opt_state", "data_state"):
         one, two = (getattr(saved_state(setup, where, 10), item) for where in (half, folder))
         if item == "data_state":

@@ -262,7 +262,7 @@ def test_table_export_kill_and_resume(corpus, tmp_path):
     assert (nobody := look()).returncode == 2 and "no member answered" in nobody.stderr
     with group(tmp_path / "bob", ["--resume", "run"]) as bob:
         wait_for(bob, "first step after")
-        assert "going on from step" in bob.told(0)
+        assert "resuming from step" in bob.told(0)
 
 
 def test_the_command_line_takes_one_address_or_several():

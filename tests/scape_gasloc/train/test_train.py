@@ -187,7 +187,7 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
     shutil.rmtree(half / "checkpoints" / "10")
     ended = pretrain("--resume", str(half), cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert "going on from step 5" in ended.stdout
+    assert "resuming from step 5" in ended.stdout
     expected = leaves(whole.folder, 10)
     assert any("h/" in path for path in expected) and any("mask" in path for path in expected)
     helpers.assert_bit_equal(leaves(half, 10), expected)
