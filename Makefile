@@ -3,7 +3,7 @@
 
 VENV ?= .venv
 PY = $(VENV)/bin/python
-PIP_INSTALL = $(PY) -m pip install --quiet --disable-pip-version-check --no-input -c constraints.txt
+PIP_INSTALL = $(PY) -m pip install --quiet --disable-pip-version-check --no-input --no-compile -c constraints.txt
 # What the tests' targets run, and further flags for pytest.
 TESTS ?= tests
 PYTEST_FLAGS ?=
@@ -37,7 +37,7 @@ NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py 
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations \
 	tests/scape_jax/test_slips.py::test_what_cannot_work_says_what_to_write \
 	tests/scape_jax/test_slips.py::test_out_shardings_that_replicate_the_state \
-	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
+	$(if $(CHOICE),,tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes)
 
 .NOTPARALLEL:
 .PHONY: help demo test test-all test-next test-newest test-oldest lint format docs sphinx ecosystem gpu-compile s3-server tunix \

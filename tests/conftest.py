@@ -87,6 +87,7 @@ LONG = {
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     unused = {(folder, part) for folder, parts in LONG.items() for part in parts}
+    sampled = set()
     for item in items:
         folder = item.path.parent.name
         found = {(folder, part) for part in LONG.get(folder, ()) if part in item.nodeid}
@@ -94,5 +95,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # Triton's kernels run by its interpreter, where it is there.
         if found or "triton" in item.name:
             item.add_marker("long")
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
+            if (test := item.nodeid.partition("[")[0]) in sampled:
+                item.add_marker("long")
+            sampled.add(test)
     if config.args == ["tests"] and unused:
         raise pytest.UsageError(f"tests/conftest.py: LONG must name tests there are, got {sorted(unused)}")

@@ -25,6 +25,7 @@ def examples_of(name: str) -> list[doctest.DocTest]:
     return [test for test in found if test.examples]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in MODULES if examples_of(name)])
 def test_examples(name):
     runner = doctest.DocTestRunner()

@@ -64,6 +64,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., str]:
     return run
 
 
+@long
 @pytest.mark.parametrize("regular", [False, True], ids=["without __init__.py", "with __init__.py"])
 def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_path: Path, regular: bool):
     for name, text in MINE.items():
@@ -80,7 +81,7 @@ def test_earlier_names_are_found_where_nobody_else_has_them(installed: Callable[
         "import scape_gasloc.data.tokenizer as new; assert new is training.tokenizer; print(models.loss_fn.__name__)"
     )
     assert "loss_fn" in installed(tmp_path, "python", "-c", code)
-    assert "Plans a run" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
+    assert "Predicts the step time" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
 
 
 TINY = (
@@ -89,6 +90,7 @@ TINY = (
 )  # fmt: skip
 
 
+@long
 def test_the_command_trains_and_names_one_that_goes_on(installed: Callable[..., str], tmp_path: Path):
     (tmp_path / "models").mkdir()
     source = ("--data.source", str(write_corpus(tmp_path / "text")))
@@ -116,7 +118,7 @@ def test_a_second_start_compiles_no_step(
 def test_commands_that_there_are(installed: Callable[..., str], tmp_path: Path):
     assert re.search(r"^  prepare +makes token files", installed(tmp_path, "scape-gasloc"), re.MULTILINE)
     told = installed(tmp_path, "python", "-m", "scape_gasloc", "trian", code=2)
-    assert "got 'trian'. Did you mean train?" in told
+    assert "no command 'trian'. Did you mean train?" in told
     assert "usage: scape-gasloc compare" in installed(tmp_path, "scape-gasloc", "compare", "--help")
 
 

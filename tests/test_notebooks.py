@@ -136,6 +136,7 @@ def test_the_one_with_workers_runs_on_plain_loopback_too(folder):
     assert "4 workers on plain loopback" in done.stdout
 
 
+@long
 def test_an_error_names_notebook_cell_and_line(tmp_path):
     code = ["x = 1\n", "assert x == 2"]
     notebook = {"cells": [{"cell_type": "markdown", "source": ["a"]}, {"cell_type": "code", "source": code}]}

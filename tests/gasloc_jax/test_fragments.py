@@ -40,6 +40,7 @@ def masks(count: int) -> list[dict[str, np.ndarray]]:
     return out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_fragments_partition_the_model(count):
     """Each entry belongs to exactly one fragment, and putting back what was taken changes nothing else."""
@@ -103,6 +104,7 @@ STREAMS = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STREAMS)
 def test_ten_rounds_of_streaming(name):
     count, delay, steps, make_outer, make_reference = STREAMS[name]

@@ -80,6 +80,7 @@ def by_matrix(matrix: np.ndarray, tree: dict[str, np.ndarray]) -> dict[str, np.n
     return {k: np.tensordot(matrix, x.astype(np.float64), 1) for k, x in tree.items()}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "num_workers"),
     [
@@ -96,6 +97,7 @@ def test_mixing_is_the_matrix_of_the_round(name, num_workers):
         assert_close(mixed, by_matrix(pool.matrix(t), tree), "f32", terms=num_workers, dtype=jnp.float32)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("payload", PAYLOADS)
 @pytest.mark.parametrize(
     ("name", "num_workers"), [("random_pairs", 3), ("random_pairs", 4), ("random_ring", 5)]
@@ -207,6 +209,7 @@ def test_few_bits_leave_frozen_parameters_alone(payload):
         assert (np.asarray(mean["words"])[:, :6] != 0).mean() > 0.5
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("payload", PAYLOADS)
 @pytest.mark.parametrize("name", ["random_pairs", "complete"])
 def test_devices_of_an_island_send_a_part_each(name, payload):
@@ -255,6 +258,7 @@ def sent_bytes(fn: Any, *args: Any, branch: int = 0) -> dict[str, int]:
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("payload", PAYLOADS)
 @pytest.mark.parametrize("name", ["random_pairs", "random_ring", "ring"])
 def test_bytes_are_those_of_the_closed_form(name, payload):
@@ -328,6 +332,7 @@ MAKERS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "payload"),
     [*((name, payload) for name in MAKERS for payload in PAYLOADS), ("gasloc", "int4"), ("gasloc", "int1")],

@@ -47,6 +47,7 @@ def alone(worker: int) -> Any:
     return values(model)
 
 
+@pytest.mark.long
 def test_round_of_a_module_is_that_of_its_workers_alone():
     run_round = make_round(gasloc_jax.make_local_step(loss_fn, optax.sgd(0.1)), 2)
     state, _ = run_round(run_round.init(Net(nnx.Rngs(0))), batches_of(2), STEPS)
@@ -61,6 +62,7 @@ def test_round_of_a_module_is_that_of_its_workers_alone():
         assert_close([got["norm"]["mean"], got["dropout"]], [own["norm"]["mean"], own["dropout"]], "params")
 
 
+@pytest.mark.long
 def test_an_island_is_a_step_of_its_devices():
     """One worker of two devices: their gradients are averaged in every step, their statistics when the model is read."""
     tx = optax.chain(scape_jax.all_reduce_gradients("data"), optax.sgd(0.1))

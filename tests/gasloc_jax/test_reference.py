@@ -67,6 +67,7 @@ FORMS = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("make_outer", "make_reference"),
     [

@@ -33,6 +33,7 @@ def one_number(num_workers: int, outer: Any, rounds: int = 1) -> list[np.ndarray
     return out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topology", [gj.random_pairs(), gj.random_ring(), gj.complete(), gj.ring()], ids=str)
 def test_sign_and_scale_of_the_pseudo_gradient(topology):
     """Outer SGD with lr 1 ends where the worker is, lr 0.5 half-way, two workers in the middle."""
@@ -55,6 +56,7 @@ def test_nesterov_over_two_rounds_is_optax_s_own():
     )
 
 
+@pytest.mark.long
 def test_one_worker_trains_like_the_inner_optimizer_alone():
     """Outer SGD(1) on one worker is plain training, and the program has no collective."""
     outer = gj.gasloc(optax.sgd(1.0), axis_name="worker", payload_dtype=jnp.int8)
@@ -129,6 +131,7 @@ def test_drift_weighted_by_steps():
         assert np.asarray(state.params["w"]) == pytest.approx([wanted] * 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("outer", "bad"),
     [

@@ -56,6 +56,7 @@ def records(name: str, mesh: Any) -> Any:
     return found, round.mean_params(state), round.worker_params(state, 2), round.consensus_distance(state)
 
 
+@long
 @pytest.mark.parametrize("name", marked_long(CASES, *list(CASES)[4:]))
 def test_same_state_metrics_and_models(name):
     shape = CASES[name][0]
@@ -69,6 +70,7 @@ def test_other_ways_to_share(name, options):
     assert_close(records(name, shared(*shape, **options)), records(name, make_mesh(*shape)), "params")
 
 
+@long
 def test_dropout_and_statistics_are_each_workers_own():
     def trained(mesh):
         round = gj.make_round(gj.make_local_step(own_models.loss_fn, optax.sgd(0.1)), GASLOC(), mesh)

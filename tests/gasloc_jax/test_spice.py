@@ -51,6 +51,7 @@ def after_rounds(round, state, count=3):
     return state
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("topology", "mesh", "native"),
     [
@@ -88,6 +89,7 @@ def test_the_readable_form_is_the_reference():
     assert_close(got, (stacked(z)["w"], stacked(rule.residuals)["w"]), "f32", terms=9, dtype=jnp.float32)
 
 
+@pytest.mark.long
 def test_whole_chunks_are_gasloc():
     rounds = [gj.make_round(MOVE, spice(gj.ring(), payload_density=d), shared(4)) for d in (1 - 1e-9, 1.0)]
     sparse, dense = (after_rounds(round, round.init(tree(0))) for round in rounds)
@@ -124,6 +126,7 @@ def test_rounded_values_are_near_and_leave_frozen_parameters_alone():
     assert_bit_equal(rounded["small"], np.stack([tree(0)["small"]] * 3))
 
 
+@pytest.mark.long
 def test_workers_join_and_leave_with_what_waits():
     three, five = (gj.make_round(MOVE, spice(gj.random_ring(pool=2, peers=4)), shared(n)) for n in (3, 5))
     state = after_rounds(three, three.init(tree(0)))

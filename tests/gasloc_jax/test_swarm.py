@@ -50,6 +50,7 @@ def take_over(joiner, donor):
     at_once(joiner.train, lambda: (donor.is_asked("state"), donor.train()))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", marked_long(CASES, *list(CASES)[3:]))
 def test_with_nobody_missing_it_is_make_round(member, case):
     count, arguments, options = CASES[case]
@@ -165,6 +166,7 @@ def test_a_model_that_aged_on_its_way_is_replaced_before_it_is_offered(member, m
     assert guest.swarm.status.phase == "training"
 
 
+@long
 @pytest.mark.parametrize(
     "density, fragments, rounds", [(None, 3, 3), (0.25, 1, 4)], ids=["fragments", "spice"]
 )

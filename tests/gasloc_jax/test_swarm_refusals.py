@@ -186,6 +186,7 @@ def test_passwords(member, address):
     a.sees(b)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificates")
 def test_certificates_made_as_the_page_says(member, address, tmp_path, pytestconfig):
     page = (pytestconfig.rootpath / "docs" / "swarm.md").read_text(encoding="utf-8")

@@ -120,6 +120,7 @@ def check(form, rows, static, had_m, mask, seed=0, words=None):
         assert_bit_equal(np.asarray(got.age), age)
 
 
+@pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_step(form, name):
@@ -127,6 +128,7 @@ def test_a_step(form, name):
     check(form, CUTS[4], SETTINGS[name], *some_masks(CUTS[4]))
 
 
+@pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("rows", CUTS, ids=str)
 def test_a_step_of_any_length(form, rows):
@@ -170,6 +172,7 @@ def test_a_skipped_step_changes_no_bit(form, name, data):
         assert_bit_equal(np.asarray(got.age), arrays["age"])
 
 
+@pytest.mark.sampled
 @every_form
 def test_the_default_block(form):
     """k odd, whole rows of 4096 and a short one."""

@@ -86,6 +86,7 @@ def test_popcount_counts_only_the_first_entries(size):
     assert count.dtype == jnp.int32 and int(count) == size
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", [(3, 0), (3, 1), (2, 3, 33), (0, 33), (5, 64)])
 def test_leading_axes_are_kept(shape):
     mask = np.random.default_rng(0).random(shape) < 0.5

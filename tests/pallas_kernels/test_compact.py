@@ -43,6 +43,7 @@ def rows_with_k_bits(seed: int, rows: int, length: int, k: int) -> np.ndarray:
     return mask
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**32 - 1), st.sampled_from(LENGTHS), st.sampled_from(SHARES))
 def test_row_indices_are_numpys_nonzero(seed, length, share):
     k = round(share * length)
@@ -52,6 +53,7 @@ def test_row_indices_are_numpys_nonzero(seed, length, share):
     np.testing.assert_array_equal(index, mask.nonzero()[1].reshape(2, k))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("length", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("k", [0, 1, 705, BLOCK - 1])
 def test_row_indices_of_whole_blocks(length, k):
@@ -102,6 +104,7 @@ def test_mask_from_indices_known_word():
     assert mask_from_indices(ends, 2).tolist() == [0x80000000, 0x80000001]
 
 
+@pytest.mark.long
 @given(
     st.integers(0, 2**32 - 1),
     st.sampled_from((1, 31, 32, 64, 1024, 1056, BLOCK)),
@@ -123,6 +126,7 @@ def test_cumsum_rows_is_exact_up_to_its_limit():
     assert total[0, -1] == 1 << 24
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**32 - 1), st.sampled_from((1, 2, 20, 64)), st.booleans())
 def test_put_kept_by_either_way(seed, k, add):
     """3 rows of 64 in an array of (17, 10), the last row short with fewer kept; k = 1, 2 scatter, more go by rank."""

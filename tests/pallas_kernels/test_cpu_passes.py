@@ -45,6 +45,7 @@ def leaves(rows):
     return h, g, *np.packbits(bits, axis=-1, bitorder="little").view(np.uint32)
 
 
+@pytest.mark.sampled
 @SIZES
 def test_passes_over_the_kept_entries(rows, both_ways):
     def passes(h, g, last, words, ok):
@@ -63,6 +64,7 @@ def test_passes_over_the_kept_entries(rows, both_ways):
     assert_close(*both_ways(jax.vmap(passes), *leaves(rows), OK), "exact")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("rows", "finite"), [(Rows(75, 32), False), (Rows(2 * 8192 + 1001, 8192), True)])
 def test_selection_with_ties_and_what_is_not_finite(rows, finite, both_ways):
     h, g, last, _ = leaves(rows)
@@ -85,6 +87,7 @@ def test_dense_pass(moments, change, both_ways):
     assert_bit_equal([x[1] for x in ours], [x[1] for x in wanted])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -114,6 +117,7 @@ def second_update(tx):
     return tx.update(params, tx.update(params, tx.init(params), params)[1], params)[0]["w"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", [scape_jax.adamw, functools.partial(scape_jax.scape, block_size=32)])
 def test_rates_may_be_arrays_or_be_differentiated_at_zero(make):
     rates = np.linspace(0.1, 1, 32, dtype=np.float32)[None]

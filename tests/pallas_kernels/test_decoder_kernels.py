@@ -68,6 +68,7 @@ def with_gradients(fn):
     return jax.jit(jax.vmap(both))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_values_and_gradients(name):
     ours, plain, args = CASES[name]
@@ -109,6 +110,7 @@ TRANSFORMATIONS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", TRANSFORMATIONS)
 def test_transformations(name):
     x = CASES["rotate, own positions"][2][0][0]

@@ -59,6 +59,7 @@ def example(op):
     return functools.partial(function, **call.static), call.arrays
 
 
+@pytest.mark.sampled
 @each_operation
 @pytest.mark.parametrize("implementation", [None, "pallas"])
 def test_the_kernel_is_lowered_for_cuda(op, implementation):
@@ -141,6 +142,7 @@ def test_vmap_goes_on_where_no_kernel_does():
     assert got.tolist() == [bits.pack_rows(row).tolist() for row in masks]
 
 
+@pytest.mark.sampled
 @each_operation
 def test_the_reference_is_lowered_for_cpu(op):
     fn, arrays = example(op)
@@ -283,6 +285,7 @@ def test_wrong_arguments_are_named():
         compact.mask_rows(np.zeros((1, 3), np.uint16), 40, block=32)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("check_vma", [False, True])
 def test_under_shard_map(check_vma):
     """The two forms must have one type there, also where a worker's own array meets a mask that all share."""

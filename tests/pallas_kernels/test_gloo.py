@@ -36,6 +36,7 @@ def assert_same_bits(found, expected):
         assert one.dtype == other.dtype and one.shape == other.shape and one.tobytes() == other.tobytes()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [2, 4, 6, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
 def test_all_to_all(num_workers, dtype, shape):
@@ -119,6 +120,7 @@ def test_a_message_waits_for_the_last_one():
     assert (first in found) != (second in other)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [0, 1, 5, 8])
 @pytest.mark.parametrize("dtype", ["float32", "uint16", "int8"])
 def test_bits_survive_as_words(size, dtype):

@@ -64,6 +64,7 @@ def both(h, g, last, words, b1, rows, **options):
     return op.moment_pass(h, g, last, words, cut.pop("k"), b1=b1, dtype=jnp.bfloat16, **cut, **options)
 
 
+@pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("rows", CUTS, ids=str)
 def test_squares_of_whole_rows_and_a_bfloat16_payload(form, rows):
@@ -103,6 +104,7 @@ def written_into(h, g, last, words, b1, buffer, rows, first, **options):
     )[0]
 
 
+@pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("every", [1, 40], ids=["more than is kept", "fewer than is kept"])
 @pytest.mark.parametrize("rows", CUTS[3:5], ids=str)
@@ -181,6 +183,7 @@ def test_next_mask_at_the_default_block(form):
     assert_bit_equal(np.asarray(got), numpy_pack(want[4096 : 3 * 4096]))
 
 
+@long
 def test_no_entries():
     """No kernel for nothing, and no error: an empty leaf, and rows that keep nothing."""
     none, no_words = np.zeros(0, np.float32), np.zeros(0, np.uint32)

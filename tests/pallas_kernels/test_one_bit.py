@@ -45,6 +45,7 @@ def scalars(ok=(True, True, True)):
     return np.float32([1, 0.5, 2]), np.float32([0.5, 0.25, 0]), COUNTS, np.array(ok)
 
 
+@pytest.mark.sampled
 @SIZES
 def test_encode(row, k):
     g = numbers(WORKERS, ROWS, row, seed=1).reshape(WORKERS, -1)[:, :-5]
@@ -55,6 +56,7 @@ def test_encode(row, k):
     assert_close(residual, wanted_residual, "model")
 
 
+@pytest.mark.sampled
 @SIZES
 def test_combine(row, k):
     messages = jax.jit(to_bits)(numbers(WORKERS, 4, ROWS, k).reshape(-1, k))[0].reshape(WORKERS, 4, ROWS, -1)
@@ -62,6 +64,7 @@ def test_combine(row, k):
     assert_close(by_kernel(one_bit.combine, *args), plain(reference.combine, *args), "exact")
 
 
+@pytest.mark.sampled
 @SIZES
 def test_decode(row, k):
     rows = numbers(WORKERS, ROWS, k)

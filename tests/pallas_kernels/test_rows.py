@@ -129,6 +129,7 @@ def wide(x: np.ndarray, fill) -> np.ndarray:
 # Packing ----------------------------------------------------------------------------------------------------------
 
 
+@long
 @few
 @given(st.data(), st.sampled_from([(0,), (1,), (31,), (33,), (B - 1,), (B,), (B + 1,), (3, 37), (2, 2, B)]))
 def test_pack_and_unpack(data, shape):
@@ -161,6 +162,7 @@ def test_known_word():
 # Selection --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @every_form
 @few
 @given(data=st.data(), size=st.sampled_from((1, B + 1, 2 * B + 33)))
@@ -228,6 +230,7 @@ def cut_of(rows):
     return {"k": rows.k, "k_last": rows.k_last, "block": rows.block}
 
 
+@long
 @few
 @given(st.data(), many_rows)
 def test_compact_and_scatter(data, rows):
@@ -293,6 +296,7 @@ def test_select_stays_inside_its_buffers(rows, kernel):
     check_inside(kernel, numpy_pack(mask), 7, wide(x, np.inf), rows=rows)
 
 
+@long
 @pytest.mark.parametrize("every", [1, 40], ids=["more than is kept", "fewer than is kept"])
 @pytest.mark.parametrize("rows", CUTS[3:5], ids=str)
 def test_kernels_stay_inside_their_buffers(rows, every):

@@ -41,6 +41,7 @@ def problems(draw):
     return x, k, valid
 
 
+@pytest.mark.long
 @given(problems())
 def test_equals_a_stable_sort(problem):
     x, k, valid = problem
@@ -66,6 +67,7 @@ def test_exactly_k_of_the_candidates(problem):
             assert taken.tolist() == sorted(taken.tolist(), reverse=True), "a tie must go to the lower index"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("width", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("kind", ["normal", "bfloat16 steps", "equal"])
 def test_wide_rows(width, kind):
@@ -92,6 +94,7 @@ def test_zeros_of_both_signs_tie():
     ]
 
 
+@pytest.mark.long
 def test_denormals_are_ordered_by_their_bits():
     x = np.array([[1, 0x80000003, 2, 0, 0x007FFFFF, 0x80000001]], np.uint32).view(np.float32)
     for fn in (select, jit_select):
@@ -101,12 +104,14 @@ def test_denormals_are_ordered_by_their_bits():
         assert not np.asarray(jax.jit(lambda v: v != 0)(x)).any()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_narrow_floats_are_selected_by_value(dtype):
     x = jnp.asarray(np.random.default_rng(1).standard_normal((2, 65)), dtype)
     np.testing.assert_array_equal(jit_select(x, 7), numpy_select(np.asarray(x.astype(jnp.float32)), 7))
 
 
+@pytest.mark.long
 def test_k_may_be_traced_and_rows_are_independent():
     x = np.random.default_rng(2).standard_normal((3, 64)).astype(np.float32)
     k = np.array([64, 0, 9], np.int32)

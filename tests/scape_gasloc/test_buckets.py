@@ -81,6 +81,7 @@ def save(checkpoints, step):
     checkpoints.save(step, *state(step), config=Config(), data_state={}, totals={})
 
 
+@long
 def test_from_tokens_to_an_exported_model(bucket, corpus, tmp_path, capsys):
     run, model = bucket / "run", bucket / "model"
     copy(corpus, bucket / "tokens")

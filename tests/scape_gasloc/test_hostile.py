@@ -147,6 +147,7 @@ KINDS = {
 }
 
 
+@pytest.mark.long
 def test_these_are_all_kinds_of_files(checkpoint):
     for path in (path for path in checkpoint.rglob("*") if path.is_file()):
         name = path.relative_to(checkpoint).as_posix().replace("opt_state/", "params/")
@@ -198,6 +199,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", FORMS)
 def test_metadata_of_another_form(form, finished, checkpoint):
     (path, value), whole = FORMS[form], {"": json.loads((checkpoint / "meta" / "metadata").read_text())}

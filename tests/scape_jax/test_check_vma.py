@@ -51,6 +51,7 @@ def user_step(tx: Any, params: Any, *, check_vma: bool, local_gradients: bool = 
 BATCH = np.linspace(-1.0, 2.0, WORKERS, dtype=np.float32)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", COMMUNICATING)
 def test_types_prove_that_parameters_stay_equal(name):
     """out_specs=P() under check_vma=True is refused where parameters or replicated state could differ."""

@@ -202,6 +202,7 @@ def test_groups_of_an_nnx_model():
     assert {x.shape for x in jax.tree.leaves(state.mask)} == {(4,)}
 
 
+@pytest.mark.long
 def test_nnx_model_equals_the_same_arrays_in_a_dict():
     """nnx.State holds its arrays in variables with paths that end in `.value`: no reason to differ."""
     model = Tiny(nnx.Rngs(0), with_gain=False)

@@ -38,6 +38,7 @@ def run(loss: Any, tx: Any, params: Any, workers: int, accumulate: int) -> Any:
     return step, jax.device_get(params), state
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
 def test_frozen_parameters(workers, accumulate):
     """The other parameters go as if the frozen ones were constants of the loss function."""

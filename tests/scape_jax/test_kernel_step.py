@@ -231,6 +231,7 @@ def traced_kernels(**settings):
     return "pallas_call" in str(jax.make_jaxpr(update)(params, jax.eval_shape(tx.init, params), params))
 
 
+@long
 def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
     """A CPU run must not pay for tracing them; a setting that no kernel takes falls back with one line."""
     assert traced_kernels()

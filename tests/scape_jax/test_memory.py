@@ -56,6 +56,7 @@ def test_staleness_costs_one_byte_a_parameter() -> None:
     assert state_bytes_per_device(tx, 8) == [5 * P + P // 8 + P // 64 + SCALARS] * 8
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("make", "bytes_each"),
     [

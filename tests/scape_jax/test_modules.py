@@ -86,6 +86,7 @@ def by_hand(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) ->
     return losses
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 1), (1, 2), (2, 2)])
 def test_step_is_the_one_written_by_hand(workers, accumulate):
     """Another dropout mask, a forgotten statistic or a tied layer that is counted twice changes the numbers."""

@@ -200,6 +200,7 @@ def test_nearly_equal_gradients_move_all_alike() -> None:
     assert 0.4 < (np.asarray(updates["w"][0]) > 0).mean() < 0.6
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("after", [1, 3, 8])
 def test_other_workers_have_the_same(after: int) -> None:
     tx = scape_jax.onebit(1e-2, block_size=BLOCK, axis_name="data")

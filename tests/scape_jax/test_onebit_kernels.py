@@ -45,6 +45,7 @@ def steps(case: str, implementation: str | None) -> list[Any]:
     return records
 
 
+@long
 @pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=[needs_triton, long])])
 @pytest.mark.parametrize("case", [x if x == "own devices" else pytest.param(x, marks=long) for x in CASES])
 def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:

@@ -107,6 +107,7 @@ def linen_state(tx):
     return TrainState.create(apply_fn=None, tx=tx, **linen_variables())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", marked_long(KINDS, "auto"))
 def test_linen_that_closes_over_its_statistics(kind):
     with jax.numpy_rank_promotion("allow"):

@@ -46,6 +46,7 @@ def share_on_a_device(tree):
     return sum(x.addressable_data(0).nbytes for x in leaves) / sum(x.nbytes for x in leaves)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "case", marked_long(CASES, *set(CASES) - {"auto tensor scape", "explicit tensor onebit"})
 )

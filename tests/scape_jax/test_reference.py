@@ -215,6 +215,7 @@ DENSE_CASES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", DENSE_CASES.values(), ids=DENSE_CASES.keys())
 def test_dense_methods_equal_reference(case: dict) -> None:
     case = dict(case)

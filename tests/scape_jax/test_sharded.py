@@ -59,6 +59,7 @@ def test_bfloat16_copies_lose_no_decay():
     np.testing.assert_allclose(step.weights(params, state)["w"], (1 - 1e-4) ** 50, rtol=1e-5)
 
 
+@pytest.mark.long
 def test_a_skipped_step_changes_nothing():
     tx = scape_jax.scape(1e-2, 0.1, weight_decay=0.1, block_size=BLOCK, axis_name="data", sharded=True)
     step, params = make_step(tx, 2), make_params()
@@ -83,6 +84,7 @@ def test_what_a_worker_holds():
     assert held(step.init(params)) == 4 * size + 8 * size // num_workers + size // 8 + size // 64 + scalars
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_workers", [1, 2, 8])
 @pytest.mark.parametrize(
     "options", [{}, dict(payload_dtype=jnp.bfloat16, codec="index", density_warmup_steps=8, mask_every=2)]

@@ -51,6 +51,7 @@ def records(name: str, mesh: Any) -> Any:
     return run(step, make_params(shapes=SHAPES), batches)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=long)])
 @pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[3:]))
 def test_same_parameters_state_and_metrics(name, devices):
@@ -64,6 +65,7 @@ def test_other_ways_to_share(options):
     assert_close(records("onebit", shared(**options)), records("onebit", make_mesh(W)), "params")
 
 
+@long
 @pytest.mark.parametrize("devices", [1, 2])
 def test_dropout_statistics_and_weights_are_each_workers_own(devices):
     def loss_fn(model, batch):

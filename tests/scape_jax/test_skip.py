@@ -90,6 +90,7 @@ def unsent_entry(opt_state: Any, params: dict) -> tuple:
     return tuple(free[len(free) // 2]) if len(free) else (0, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", METHODS)
 def test_skipped_steps_change_nothing(name: str) -> None:
     """Bad batches before steps 1, 2, 3 and 6, on either worker; then equal to the run that never saw them."""

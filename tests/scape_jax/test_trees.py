@@ -73,6 +73,7 @@ def by_hand(model: Any, workers: int, accumulate: int) -> tuple[Any, dict[str, A
     return model, {"loss": float(loss), "worst": float(worst)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
 def test_linen_with_statistics_and_dropout(workers, accumulate):
     model = make_model()

@@ -56,6 +56,7 @@ COMBINATIONS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_workers", "options"), [(8, c) for c in COMBINATIONS] + [(2, c) for c in COMBINATIONS[1:4]]
 )

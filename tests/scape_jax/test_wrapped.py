@@ -38,6 +38,7 @@ WRAPPED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", marked_long(WRAPPED, "with another", "bare", "injected"))
 def test_the_final_program_and_the_bytes_are_those_of_the_optimizer_alone(name):
     wanted, _, alone = by_make_train_step(tree_loss, warming(), tree(), 5)

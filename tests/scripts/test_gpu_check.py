@@ -77,6 +77,7 @@ def test_quick_run(tmp_path):
     assert [goal["met"] is None for goal in found["goals"]] == [True] * 6 + [False] * 2
 
 
+@long
 def test_without_a_gpu_it_says_what_it_needs(tmp_path):
     ended = command("--out", str(tmp_path / "out.json"))
     assert ended.returncode == 2 and list(tmp_path.iterdir()) == []
@@ -112,6 +113,7 @@ def planted(op, wrong):
     return dataclasses.replace(op, function=function)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [

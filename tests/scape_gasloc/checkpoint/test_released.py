@@ -30,6 +30,7 @@ def stored(tmp_path_factory):
     return folder
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["adamw", "scape", "sharded", "onebit", "gasloc"])
 def test_a_stored_run_goes_on(name, stored, monkeypatch):
     monkeypatch.chdir(stored)

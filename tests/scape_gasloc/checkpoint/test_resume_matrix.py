@@ -130,6 +130,7 @@ def corpus(tmp_path_factory):
     return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "case",
     [pytest.param(c, marks=() if c in ("onebit", "gasloc") else long) for c in CASES],

@@ -16,6 +16,7 @@ from tests.scape_gasloc import runs_for_tests
 LARGE = [name for name in PRESETS if preset(name).data.source != "stdlib"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("gigabytes", [12, 24])
 @pytest.mark.parametrize("name", LARGE)
 def test_both_commands_are_valid(name, gigabytes, tmp_path, monkeypatch):

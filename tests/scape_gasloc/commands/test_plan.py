@@ -156,6 +156,7 @@ def test_predictions_are_held_against_measured_cells(tmp_path, capsys):
     assert "1 of 2 within 15%" in text and "-50%" in text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("reached", ["| numpy\n", "| scape_gasloc.models\n"])
 def test_ctrl_c_during_the_imports_is_a_line(reached):
     """Python tells each module that it has imported, so that the signal comes at a known place."""
@@ -256,6 +257,7 @@ def test_what_to_change_where_memory_is_short(monkeypatch):
     assert _plan_memory.verdict(totals, None) == "Memory: 70 GB of a device as configured."
 
 
+@pytest.mark.long
 def test_memory_is_compiled_on_request(capsys, monkeypatch, tmp_path):
     """Without the compiler one line says how to get it; with it every column has its figures."""
     monkeypatch.setattr(gpu_compiler, "installed", lambda: False)

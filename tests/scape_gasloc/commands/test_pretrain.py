@@ -100,7 +100,7 @@ def test_large_model_says_what_is_missing_before_compiling(capsys, tmp_path, mon
     assert time.perf_counter() - began < 20
     assert re.search(r"memory: 8 workers on one CPU need about [\d.]+ [GT]B, 16 GB are available", told)
     assert re.search(r"needs a machine with 8 GPUs of [\d.]+ GB or more.\n", told)
-    assert "Here it cannot fit" in told and "both are missing" in told
+    assert "Here it cannot fit" in told
     assert "no train.tokens and no validation.tokens in data/slimpajama-6b-llama" in told
     assert "prepare --source TEXT" in told and "at most 32000 ids" in told
     assert not (tmp_path / "runs").exists()

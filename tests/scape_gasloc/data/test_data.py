@@ -148,6 +148,7 @@ def test_reading_ahead_changes_nothing(tmp_path):
             assert take(loader, 7) == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", [0, 5, 6, 13])
 @pytest.mark.parametrize("ahead", [0, 8])
 def test_resume_continues_with_the_next_batch(tokens_24, stop, ahead):

@@ -52,6 +52,7 @@ def start(tmp_path):
         yield lambda *arguments: stack.enter_context(Run(tmp_path, *arguments))
 
 
+@long
 def test_the_others_end_when_one_is_killed_and_the_run_goes_on(corpus, start):
     """Process 0, whose end JAX's own service in the others does not survive either."""
     lost, run = 0, start(*options(update(tiny(corpus), STEPS)))

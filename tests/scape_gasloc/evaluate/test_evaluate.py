@@ -46,6 +46,7 @@ def test_every_token_but_the_first_counts_once(held_out, params):
     np.testing.assert_allclose(found.loss, total / 499, rtol=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "global_batch"), [(1, 3), (8, 16)])
 def test_batches_and_workers_do_not_matter(held_out, params, workers, global_batch):
     whole = loss_of(held_out, params, workers=4, global_batch=8)

@@ -73,6 +73,7 @@ def test_export_takes_the_mean_or_one_worker(run, exported, tmp_path):
     assert json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"] == 256
 
 
+@long
 def test_text_from_the_run_and_from_the_exported_model(run, exported, capsys):
     """Longer than the model's 32 positions, and the same text each time."""
 
@@ -115,6 +116,7 @@ def test_text_is_printed_once_characters_are_whole():
     assert seen == ["a", "a", "aé", "aé", "aé", "aé€", "aé€"] and out.getvalue() == "aé€\ufffd"
 
 
+@long
 def test_training_starts_from_a_hugging_face_model(exported, corpus, capsys):
     """With its shape, whatever the configuration's own is; settings on the command line still count."""
     arguments = [
@@ -156,6 +158,7 @@ def test_settings_can_say_every_shape(model):
         assert dataclasses.replace(built, **compute) == model
 
 
+@long
 def test_import_says_what_is_there_and_what_is_wrong(exported, tmp_path, capsys):
     import_hf.main(import_hf.Settings(folder=exported))
     told = capsys.readouterr().out

@@ -186,6 +186,7 @@ def test_a_daemon_ends_with_the_command(why_not, marker):
         assert_gone(marker)
 
 
+@pytest.mark.sampled
 def test_a_daemon_that_writes_without_pause_holds_up_nothing(loopback, marker):
     """Its pipe is never empty and never closed; once it is closed, `yes` ends with its next write."""
     lines = []

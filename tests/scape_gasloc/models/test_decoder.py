@@ -95,6 +95,7 @@ def test_remat_changes_no_gradient_and_recomputes(family, unroll):
     assert again.as_text().count("dot_general") > plain.as_text().count("dot_general")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", FAMILIES)
 def test_bfloat16_is_close_and_parameters_stay_float32(family):
     config = FAMILIES[family]
@@ -131,6 +132,7 @@ def test_bfloat16_program_multiplies_bfloat16_only():
         assert "f32" not in operands.replace("bf16", "") or "lhs_precision_type = bf16" in line, line
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["tiny", "tiny_gpt", "demo"])
 def test_initial_loss_is_that_of_a_uniform_guess(name):
     config = models.preset(name)
@@ -171,6 +173,7 @@ def test_build_and_init_params_start_equal():
     assert shapes[0] == shapes[1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_module_and_the_function_are_one(family):
     """merge/params_of round trip; the module gives the function's logits and trains under nnx.Optimizer."""
@@ -195,6 +198,7 @@ def test_the_module_and_the_function_are_one(family):
     assert losses[-1] < losses[0] - 0.01
 
 
+@pytest.mark.long
 def test_gradients_under_shard_map_equal_those_of_the_whole_batch():
     """Local gradients of 4 workers average to the global one, with chunked loss and remat, in both modes."""
     config = dataclasses.replace(FAMILIES["llama"], loss_chunk=5, remat=True)

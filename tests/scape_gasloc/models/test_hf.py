@@ -63,6 +63,7 @@ def tensors_of(folder):
     return safetensors.numpy.load_file(folder / "model.safetensors")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("config", [LLAMA, TIED, GPT, SCALED], ids=["llama", "tied", "gpt", "scaled"])
 def test_round_trip_is_exact(config, tmp_path):
     params = trained(config)[0] if config in (LLAMA, TIED) else random_params(config)

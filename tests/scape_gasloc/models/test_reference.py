@@ -30,6 +30,7 @@ CONFIGS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CONFIGS)
 def test_logits(name):
     config = CONFIGS[name]

@@ -40,6 +40,7 @@ with Progress(100) as progress:
 """
 
 
+@long
 @pytest.mark.parametrize(
     ("columns", "controls", "is_live"),
     [(80, True, True), pytest.param(0, True, False, marks=long), pytest.param(80, False, False, marks=long)],

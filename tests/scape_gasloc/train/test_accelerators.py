@@ -49,6 +49,7 @@ def exported(config, platform):
     return jax.export.export(program, platforms=[platform])(*arguments).mlir_module() + compiled_in_a_run
 
 
+@long
 @pytest.mark.parametrize(
     "changes",
     [
@@ -72,6 +73,7 @@ def test_a_tpu_gets_plain_xla(changes, monkeypatch):
     ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("shape", "together", "attention", "by_cudnn"),
     [

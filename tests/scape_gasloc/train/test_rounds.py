@@ -71,6 +71,7 @@ def whole(corpus, tmp_path_factory):
     return folder, *run(settings.update(config, {"checkpoint.keep": 9}), folder)
 
 
+@long
 def test_run_ends_in_mid_round_and_says_so(whole):
     _, _, outcome, records, told = whole
     logged = [r for r in records if "loss" in r]
@@ -212,6 +213,7 @@ def test_report_shows_the_workers(whole):
         assert words in text, words
 
 
+@long
 def test_the_mean_is_evaluated_and_taken_over(whole, corpus):
     """By hand from the saved parameters of all workers, and by a new run that starts from them."""
     folder, setup, outcome, records, _ = whole

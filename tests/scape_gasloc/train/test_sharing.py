@@ -28,6 +28,7 @@ METHODS = {
 OF_THE_MACHINE = {"secs", "tokens_per_sec", "memory_bytes", "local_secs", "exchange_secs"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[1:]))
 def test_same_metrics_and_checkpoints_that_pass_both_ways(name, tmp_path):
     config = tiny(
@@ -125,6 +126,7 @@ for keep in (False, True):
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has the settings")
 def test_freed_memory_stays_with_the_process_unless_told_otherwise():
     subprocess.run([sys.executable, "-c", HEAP], env=environment(), check=True)

@@ -117,6 +117,7 @@ def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
     assert_close(rates, np.array([setup.schedule(0), setup.schedule(500) / 20]), "model")
 
 
+@long
 @pytest.mark.parametrize(
     "inside",
     [
@@ -203,6 +204,7 @@ def last_losses(*folders):
     return [json.loads((folder / "run/summary.json").read_text())["validation_loss"] for folder in folders]
 
 
+@long
 def test_two_runs_that_wait_for_each_other_end_with_one_model(corpus, tmp_path):
     waits = {"swarm__wait_for": 2, "swarm__wait_secs": 300, "swarm__adapt": False}
     arguments = options(member(corpus, run__folder="run", **waits))

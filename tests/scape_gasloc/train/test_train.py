@@ -231,6 +231,7 @@ def test_checkpoint_of_another_run_is_refused(whole, changes, messages):
         assert message in str(refused.value), message
 
 
+@long
 def test_other_optimizer_may_start_from_the_parameters(whole):
     changes = {"optimizer.name": "adamw", "mesh.data": 2, "checkpoint.parameters_from": str(whole.folder)}
     state = start(build(settings.update(whole.setup.config, changes)))
@@ -328,6 +329,7 @@ def with_loss(setup, loss_fn):
     return dataclasses.replace(setup, step=Watched(step))
 
 
+@long
 def test_logged_learning_rate_is_the_one_applied(corpus, tmp_path):
     """Case 13."""
     config = tiny(
@@ -370,6 +372,7 @@ def test_skipped_step_is_counted_and_holds_the_schedule(corpus, tmp_path):
     assert outcome.summary["skipped"] == 1 and "1 skipped" in told
 
 
+@long
 def test_run_that_skipped_every_step_is_a_failure(corpus, tmp_path):
     """It ended with 0 and a summary."""
     config = tiny(corpus, mesh__data=1, run__steps=2, optimizer__name="adams")
@@ -467,6 +470,7 @@ def poisoned(rows, at_known, elsewhere):
     return loss
 
 
+@long
 def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_path):
     config = tiny(corpus, run__steps=40, optimizer__name="adams", run__most_skipped=3, mesh__data=2)
     setup = build(config)
@@ -483,6 +487,7 @@ def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_pat
     assert saved_state(setup, tmp_path / "run", outcome.step).step == outcome.step
 
 
+@long
 def test_a_run_goes_back_and_on_without_the_data_that_spoilt_it(corpus, tmp_path):
     """From batch 6 on three are bad: back to the checkpoint of step 6, and on with the first batch after the trouble."""
     config = tiny(
