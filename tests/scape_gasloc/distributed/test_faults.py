@@ -122,7 +122,7 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
     told = run.told(full)
     assert codes == [74, 74], run.told(0) + run.told(1)
     last = told.splitlines()[-1]
-    assert last.startswith("error: the run's folder") and "writable, with space left" in last
+    assert last.startswith("error: the run's folder") and "cannot be written" in last
     assert f"error: process {full}" in run.told(1 - full)
     saved = sealed(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 2))
