@@ -94,7 +94,7 @@ def restored(snapshot: pathlib.Path, start: Any) -> tuple[Any, list[float]]:
         return treedef.unflatten(state), list(stored["losses"])
 
 
-def held_out_loss(loss_fn: Any, params: Any, tokens: TokenFile, length: int) -> float:
+def held_out_loss(loss_fn: Any, params: Any, tokens: Any, length: int) -> float:
     """The loss on 1024 sequences."""
     evaluate = jax.jit(loss_fn)
     return float(np.mean([evaluate(params, batch) for batch in eval_batches(tokens, 64, length, 16)]))
