@@ -135,7 +135,7 @@ def test_where_none_is_whole_nothing_is_loaded(finished, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(finished[1], folder)
     paths = [hurt(folder, step) for step in (2, 4, 6)]
-    with pytest.raises(ValueError, match="there is no whole checkpoint") as refused:
+    with pytest.raises(ValueError, match="a whole checkpoint is needed") as refused:
         train(build(settings.update(config, {"run.steps": 8})), folder, resume=True, out=io.StringIO())
     assert all(str(path) in str(refused.value) for path in paths)
 
