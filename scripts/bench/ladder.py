@@ -11,21 +11,19 @@ once, one for each core or GPU; each takes the next run that no other has.
 runs.jsonl has a line for each run. tables.json, limits.json and ladder.png show the runs that are there.
 """
 
-import contextlib
 import dataclasses
-import fcntl
 import functools
-import json
 import pathlib
-from collections.abc import Iterable, Iterator
 
 from scape_gasloc.commands import _command
 from scripts.bench._ladder import plan
 from scripts.bench._ladder.picture import picture
 from scripts.bench._ladder.results import Results
-from scripts.bench._ladder.run import SHAPES, Run, train
+from scripts.bench._ladder.run import Run, train
 from scripts.bench._ladder.tables import LIMITS, SCALING
 from scripts.bench._lib.common import save
+from scripts.bench._lib.english import SHAPES
+from scripts.bench._lib.folder import bind_to_text, fill
 from scripts.bench._lib.study import Row, Study, finished, markdown
 
 TABLES = {"tables.json": SCALING, "limits.json": LIMITS}
@@ -56,47 +54,6 @@ def check(settings: Settings) -> None:
             raise ValueError(f"{name} must be among {', '.join(map(str, known))}, got {unknown[0]}.")
     if any(seed < 0 for seed in settings.seeds):
         raise ValueError(f"seeds must be at least 0, got {min(settings.seeds)}.")
-
-
-def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
-    """Notes the text of a folder; raises ValueError if it has runs on another."""
-    if not (text / "manifest.json").is_file():
-        raise ValueError(
-            f"text must be a folder that scape-gasloc prepare made, but {text} has no manifest.json."
-        )
-    parts, noted = (
-        json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"],
-        out / "text.json",
-    )
-    if not noted.exists():
-        save(noted, parts, indent=1)
-    elif json.loads(noted.read_text()) != parts:
-        raise ValueError(
-            f"{out} has runs on another text than {text}, and their losses do not compare. Use another --out."
-        )
-
-
-@contextlib.contextmanager
-def claim(lock: pathlib.Path) -> Iterator[bool]:
-    """Whether this process has the lock. The system releases it when the process ends, in whatever way."""
-    lock.parent.mkdir(exist_ok=True)
-    with lock.open("a") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            yield False
-        else:
-            yield True
-            lock.unlink(missing_ok=True)  # whoever takes it now finds the run in the journal
-
-
-def fill(study: Study[Run], runs: Iterable[Run], unfinished: pathlib.Path) -> None:
-    """Trains the runs that are neither in the journal nor in the hands of another process."""
-    done = finished(study.journal, Run)
-    for run in (run for run in runs if run not in done):
-        with claim(unfinished / f"{run.key}.lock") as is_ours:
-            if is_ours:
-                study.result(run)
 
 
 def tables_of(results: Results) -> dict[str, dict[str, list[Row]]]:

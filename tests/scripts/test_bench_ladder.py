@@ -16,7 +16,7 @@ from scripts.bench._ladder import plan
 from scripts.bench._ladder import run as ladder_run
 from scripts.bench._ladder.results import Results, lowest
 from scripts.bench._ladder.run import Run
-from scripts.bench._lib import loop
+from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
@@ -38,7 +38,7 @@ def test_the_sizes_are_what_they_are_called():
 
 def test_every_planned_run_divides_into_rounds_and_workers():
     runs = list(plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), tuple(ladder_run.SHAPES), (0, 1, 2)))
-    assert len({run.key for run in runs}) == len(runs) > 400
+    assert len({english.key_of(run) for run in runs}) == len(runs) > 400
     assert [run.size for run in runs] == sorted(run.size for run in runs)
     for run in runs:
         assert run.steps % ladder_run.ROUND == 0 == run.batch % (run.workers * ladder_run.LENGTH), run
@@ -46,7 +46,7 @@ def test_every_planned_run_divides_into_rounds_and_workers():
 
 def test_the_schedule_is_the_trainers():
     config = ScheduleConfig(learning_rate=0.5, end_learning_rate=0.05, warmup_fraction=Run.warmup)
-    ours, counts = ladder_run._schedule(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
+    ours, counts = english.schedule_of(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
     np.testing.assert_allclose(ours(counts), make_schedule(config, 70)(counts), rtol=1e-5)
 
 
@@ -91,7 +91,7 @@ def test_any_part_of_the_runs_gives_tables():
 
 def test_a_run_that_another_process_has_is_left_to_it(tmp_path):
     study, runs = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}), [Run(seed=0), Run(seed=1)]
-    with ladder.claim(tmp_path / "unfinished" / f"{runs[0].key}.lock"):
+    with folder.claim(tmp_path / "unfinished" / f"{english.key_of(runs[0])}.lock"):
         ladder.fill(study, runs, tmp_path / "unfinished")
         assert list(finished(study.journal, Run)) == runs[1:]
     ladder.fill(study, runs, tmp_path / "unfinished")

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from scripts.bench._ladder.run import ROUND, SHAPES, Run
+from scripts.bench._ladder.run import ROUND, Run
+from scripts.bench._lib.english import SHAPES
 
 SHORT, LONG, BATCH = 500, 4000, 2048
 TOKENS_A_PARAMETER = 20

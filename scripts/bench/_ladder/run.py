@@ -1,43 +1,24 @@
-"""One run of the ladder of sizes. It resumes from its last snapshot, and its rates are state, so tuning compiles nothing."""
+"""One run of the ladder of sizes."""
 
 import dataclasses
 import functools
-import hashlib
 import pathlib
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-import jax
-import jax.numpy as jnp
-import numpy as np
 import optax
 
 import gasloc_jax
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig, path_predicate
-from scape_gasloc.data import eval_batches
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._ladder import remedies
-from scripts.bench._lib import loop
+from scripts.bench._lib import english, loop
+from scripts.bench._lib.english import LENGTH, SHAPES, Trainer, model_of
 
-# Millions of parameters -> (width, layers), with 1024 token ids. The last two are shapes of recipes, with 32,000 ids.
-SHAPES = {
-    0.1: (32, 2),
-    0.3: (80, 2),
-    1.0: (144, 3),
-    3.0: (240, 4),
-    10.0: (352, 6),
-    30.0: (560, 8),
-    134.0: (768, 12),
-    500.0: (1536, 16),
-}
-LENGTH = 64
 ROUND = 10  # steps of a round of DiLoCo; every run takes its steps in such groups
-CURVE = 25  # points of the training loss
-VALIDATION_BATCHES = 64  # of 2048 tokens
 PASS_TOKENS = 8192  # more than these go through the model in turns, so that one card holds their activations
 DENSITY_WARMUP = 0.1
 REMEDIES = ("smoothing", "balance", "agreement")
@@ -91,66 +72,14 @@ class Run:
     def tokens(self) -> int:
         return self.steps * self.batch
 
-    @property
-    def key(self) -> str:
-        """A name for the run's files."""
-        return hashlib.sha256(repr(self).encode()).hexdigest()[:16]
-
-
-def model_of(size: float, vocabulary: int = 1024) -> models.LlamaConfig:
-    """A Llama like those of the recipes: a head of its own, and a feed-forward part of 8/3 of the width."""
-    width, layers = SHAPES[size]
-    return models.LlamaConfig(
-        vocab_size=vocabulary, max_length=LENGTH, n_layers=layers, width=width, n_heads=width // 16,
-        ff_width=round(width / 6) * 16, dtype="float32", scan_unroll=layers,
-    )  # fmt: skip
-
 
 def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, Any]:
-    """Returns the validation losses, the curve of the training loss, and the bytes that a worker sends for a step."""
+    """See `english.train`."""
     tokens = open_tokens(text / "train.tokens", verify=False)
     model = model_of(run.size, tokens.vocab_size)
-    trainer = _trainer(_program_of(run), model)
-    snapshot = snapshots / f"{run.key}.npz"
-    state, before = loop.restored(snapshot, trainer.start(run, models.init_params(model, run.seed)))
     shape = {"global_batch": run.batch // LENGTH, "length": LENGTH, "seed": run.seed}
-    groups = loop.groups(tokens, run.steps, ROUND, **shape, start_step=ROUND * len(before))
-    state, losses = loop.train(trainer.advance, state, groups, losses=before, snapshot=snapshot)
-    result = _validation(text, model)(trainer.params(state))
-    snapshot.unlink(missing_ok=True)
-    curve = [round(float(part.mean()), 4) for part in np.array_split(losses, min(CURVE, len(losses)))]
-    return result | {"curve": curve, "bytes": trainer.bytes_of_a_step}
-
-
-@functools.cache
-def _validation(text: pathlib.Path, model: models.LlamaConfig) -> Callable[[Any], dict[str, float]]:
-    """From parameters to the loss, and to that after and at the rarer half of the ids that the validation text has."""
-    held_out = open_tokens(text / "validation.tokens", verify=False)
-    batches = np.stack([b["tokens"] for b in eval_batches(held_out, 32, LENGTH, VALIDATION_BATCHES)])
-    counts = np.bincount(batches.reshape(-1))
-    is_rare = (counts <= np.median(counts[counts > 0]))[batches]
-
-    @jax.jit
-    def losses_of(params: Any, tokens: jax.Array) -> jax.Array:
-        logits = models.apply(model, params, tokens[:, :-1])
-        return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
-
-    def figures(params: Any) -> dict[str, float]:
-        params = jax.device_put(jax.device_get(params))
-        losses = np.stack([losses_of(params, tokens) for tokens in batches]).astype(np.float64)
-        parts = {"loss": losses, "after_rare": losses[is_rare[..., :-1]], "at_rare": losses[is_rare[..., 1:]]}
-        return {name: round(float(x.mean()), 5) for name, x in parts.items()}
-
-    return figures
-
-
-class _Trainer(NamedTuple):
-    """Steps or rounds behind one interface."""
-
-    start: Callable[[Run, Any], Any]  # (run, parameters) -> state
-    advance: loop.Advance
-    params: Callable[[Any], Any]
-    bytes_of_a_step: int
+    groups = lambda done: loop.groups(tokens, run.steps, ROUND, **shape, start_step=ROUND * done)  # noqa: E731
+    return english.train(_trainer(_program_of(run), model), model, run, groups, text, snapshots)
 
 
 def _program_of(run: Run) -> Run:
@@ -162,23 +91,11 @@ def _program_of(run: Run) -> Run:
 
 
 @functools.lru_cache(4)
-def _trainer(program: Run, model: models.LlamaConfig) -> _Trainer:
+def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
     return (_in_rounds if program.method.startswith("diloco") else _in_steps)(program, model)
 
 
-def _schedule(peak: Any, numbers: dict[str, Any]) -> optax.Schedule:
-    """The trainer's warm-up and cosine, for numbers that are traced."""
-    warmup, floor = jnp.round(numbers["warmup"] * numbers["steps"]), numbers["floor"]
-
-    def schedule(count: Any) -> jax.Array:
-        update = count + 1
-        cosine = (1 + jnp.cos(jnp.pi * (update - warmup) / (numbers["steps"] - warmup))) / 2
-        return peak * jnp.where(update < warmup, update / warmup, floor + (1 - floor) * cosine)
-
-    return schedule
-
-
-def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, numbers: dict[str, Any]) -> Any:
+def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, numbers: english.Numbers) -> Any:
     """The library's optimizer of a method; DiLoCo's inner one is AdamW."""
     defaults = OptimizerConfig(no_decay=(*OptimizerConfig.no_decay, "embed"))
     common: dict[str, Any] = dict(
@@ -199,10 +116,10 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
     )
 
 
-def _optimizer(program: Run, axis_name: str | None, numbers: dict[str, Any]) -> Any:
+def _optimizer(program: Run, axis_name: str | None, numbers: english.Numbers) -> Any:
     """The rule with the rates of muP, and with the remedies that the run tries."""
     share = numbers["base_width"] / SHAPES[program.size][0]
-    rule = _rule(program, axis_name, _schedule(share * numbers["rate"], numbers), numbers)
+    rule = _rule(program, axis_name, english.schedule_of(share * numbers["rate"], numbers), numbers)
     if program.agreement:
         rule = remedies.by_agreement(rule, numbers["b1"], numbers["agreement"], "data")
     return optax.chain(
@@ -213,35 +130,15 @@ def _optimizer(program: Run, axis_name: str | None, numbers: dict[str, Any]) -> 
     )
 
 
-def _with_numbers(state: Any, numbers: dict[str, Any]) -> Any:
-    """`state` with these numbers in every dict that has their names."""
-    changed = optax.tree.set(state, **{name: np.float32(value) for name, value in numbers.items()})
-    like = lambda x, old: x if x is old else jax.device_put(np.full(old.shape, x), old.sharding)  # noqa: E731
-    return jax.tree.map(like, changed, state)
-
-
 def _numbers_of(run: Run) -> dict[str, Any]:
-    return {f"the_{name}": getattr(run, name) for name in NUMBERS}
+    return {name: getattr(run, name) for name in NUMBERS}
 
 
 def _holding_numbers(program: Run, axis_name: str | None) -> optax.GradientTransformationExtraArgs:
-    """The optimizer, with the numbers of a run in its state."""
-
-    def of(held: dict[str, Any]) -> Any:
-        return _optimizer(program, axis_name, {name: held[f"the_{name}"] for name in NUMBERS})
-
-    def init(params: Any) -> Any:
-        held = {name: jnp.float32(value) for name, value in _numbers_of(Run()).items()}
-        return held, of(held).init(params)
-
-    def update(grads: Any, state: Any, params: Any, **extra: Any) -> Any:
-        updates, inner = of(state[0]).update(grads, state[1], params, **extra)
-        return updates, (state[0], inner)
-
-    return optax.GradientTransformationExtraArgs(init, update)
+    return english.holding(_numbers_of(Run()), functools.partial(_optimizer, program, axis_name))
 
 
-def _in_steps(program: Run, model: models.LlamaConfig) -> _Trainer:
+def _in_steps(program: Run, model: models.LlamaConfig) -> Trainer:
     # Dense AdamW takes the same steps with any number of workers, and one is the quickest.
     workers = 1 if program.method == "adamw" else program.workers
     tx = _holding_numbers(program, "data")
@@ -251,14 +148,14 @@ def _in_steps(program: Run, model: models.LlamaConfig) -> _Trainer:
     )
 
     def start(run: Run, params: Any) -> Any:
-        return step.place(params), _with_numbers(step.init(params), _numbers_of(run))
+        return step.place(params), english.with_numbers(step.init(params), _numbers_of(run))
 
     rule = _rule(program, "data", 1.0, dataclasses.asdict(Run()))
     sent = rule.wire(models.abstract_params(model), num_workers=program.workers).total_bytes
-    return _Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent))
+    return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent))
 
 
-def _in_rounds(program: Run, model: models.LlamaConfig) -> _Trainer:
+def _in_rounds(program: Run, model: models.LlamaConfig) -> Trainer:
     chain = optax.inject_hyperparams(optax.sgd)(0.7, momentum=0.9, nesterov=True)
     outer = gasloc_jax.gasloc(
         outer=chain,
@@ -271,9 +168,9 @@ def _in_rounds(program: Run, model: models.LlamaConfig) -> _Trainer:
 
     def start(run: Run, params: Any) -> Any:
         of_outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
-        return _with_numbers(round_.init(params), _numbers_of(run) | of_outer)
+        return english.with_numbers(round_.init(params), _numbers_of(run), **of_outer)
 
-    return _Trainer(
+    return Trainer(
         start,
         loop.in_rounds(round_),
         round_.mean_params,

@@ -8,7 +8,8 @@ import numpy as np
 from scripts.bench._ladder import plan
 from scripts.bench._ladder.plan import METHODS, ONEBIT, SMALLEST, at_batch, ruled, times
 from scripts.bench._ladder.results import NAMES, Results, cell, lowest, millions
-from scripts.bench._ladder.run import CURVE, SHAPES, Run
+from scripts.bench._ladder.run import Run
+from scripts.bench._lib.english import CURVE, SHAPES
 from scripts.bench._lib.study import Row
 
 

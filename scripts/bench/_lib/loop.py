@@ -10,6 +10,7 @@ import numpy as np
 
 from scape_gasloc._files import replace_atomically
 from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data._mixture import Mixture
 from scape_gasloc.data.token_file import TokenFile
 
 # (state, tokens of several steps: (steps, batch, length + 1)) -> (state, their losses)
@@ -89,12 +90,12 @@ def restored(snapshot: pathlib.Path, start: Any) -> tuple[Any, list[float]]:
     if not snapshot.exists():
         return start, []
     leaves, treedef = jax.tree.flatten(start)
-    with np.load(snapshot) as stored:
-        state = [jax.device_put(stored[f"arr_{i}"], x.sharding) for i, x in enumerate(leaves)]
+    with np.load(snapshot) as stored:  # which has bfloat16 as bare bytes
+        state = [jax.device_put(stored[f"arr_{i}"].view(x.dtype), x.sharding) for i, x in enumerate(leaves)]
         return treedef.unflatten(state), list(stored["losses"])
 
 
-def held_out_loss(loss_fn: Any, params: Any, tokens: Any, length: int) -> float:
+def held_out_loss(loss_fn: Callable[[Any, Any], Any], params: Any, tokens: Mixture, length: int) -> float:
     """The loss on 1024 sequences."""
     evaluate = jax.jit(loss_fn)
     return float(np.mean([evaluate(params, batch) for batch in eval_batches(tokens, 64, length, 16)]))
