@@ -167,7 +167,8 @@ class _Worker:
         loss, whole, changes = agreed((found.loss, whole, changes), self.axes)
         # Statistics of a batch that is not finite would stay in the model for good.
         pairs = zip(jax.tree.leaves(call), changes, strict=True)
-        changes = [None if new is None else jnp.where(jnp.isfinite(loss), new, old) for old, new in pairs]
+        ok = jnp.isfinite(loss)
+        changes = [None if new is None else jnp.where(ok, _lying_like(new, old), old) for old, new in pairs]
         return (loss, whole | {"sum": sums}, changes), (found.grads, rows)
 
     def on_all(self, mesh: AbstractMesh, trained: Any, call: Call, batch: list[Any]) -> Any:
@@ -210,6 +211,11 @@ class _Worker:
         count = self.count(mesh)
         own = [like((len(x) // count, *x.shape[1:]), x, typed_spec(x)) for x in batch]
         return *whole[:2], own, *whole[2:]
+
+
+def _lying_like(new: jax.Array, old: jax.Array) -> jax.Array:
+    """Along Explicit axes, the statistics of sharded activations come out sharded, wherever the model keeps them."""
+    return new if typed_spec(new) == typed_spec(old) else jax.reshard(new, typed_spec(old))
 
 
 def _aux(call: Call, whole: dict[str, list[Any]], rows: list[Any]) -> Any:
