@@ -29,6 +29,7 @@ from scape_jax._step.on_parts import on_parts
 from scape_jax._step.train_step import TrainStep
 from scape_jax._step.value_and_grad import value_and_grad
 from scape_jax._step.worker_step import loss_and_grads
+from scape_jax._whiten.transformation import WhitenState, whiten
 
 __all__ = [
     "STATIC_ARGS",
@@ -46,6 +47,7 @@ __all__ = [
     "StepStats",
     "TopKState",
     "TrainStep",
+    "WhitenState",
     "WireBytes",
     "adams",
     "adams_rule",
@@ -74,6 +76,7 @@ __all__ = [
     "topk_gradients",
     "traffic",
     "value_and_grad",
+    "whiten",
     "wire_bytes",
 ]
 

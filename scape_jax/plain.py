@@ -1,4 +1,4 @@
-"""SCAPE and onebit in a few lines each: one step of all workers for one matrix, beside its equations.
+"""SCAPE, onebit and whitening in a few lines each: one step of all workers for one matrix, beside its equations.
 
 Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours;
 `_onebit/optimizer.py` says where its parts come from.
@@ -138,6 +138,54 @@ def onebit_step(
     q = _one_bit(s + momentum * m, now)  # times a size for each row, which the sign below does not see
     step = jnp.where(moves, jnp.sign(_rotated(q)).reshape(theta.shape), 0.0)
     return theta - learning_rate * (step + weight_decay * theta), m, r
+
+
+def whiten_step(
+    factor: Array,
+    root: Array,
+    c: Array,
+    g: Array,
+    t: int | Array,
+    *,
+    decay: float = 0.95,
+    eps: float = 1e-3,
+    every: int = 10,
+) -> tuple[Array, Array, Array, Array]:
+    """Step t = 1, 2, ... of whitening; returns the whitened g, for either step above, and the new (factor, root, c).
+
+    There is no `.mean(0)`: nothing crosses the network. With G the gradient of one worker, of n <= m rows and columns:
+
+        U  = G / |G|
+        F  = decay F + U U^T                                      how strong each direction of the shorter side is
+        P  = (F + (eps mean eigenvalue + 1e-5 |F|) I)^(-1/2)      in steps 1 to 4, and then in every tenth
+        X  = P U (c / mean(c) + 0.01)^(-1/2)
+        c  = 0.99 c + sum_i U_ij^2                                how strong each column is
+        G' = |G| X / |X|
+
+    Args:
+      factor, root: F and P, (W, n, n), 0 at first.
+      c: (W, m), 0 at first.
+      g: (W, n, m), none of them 0.
+      t: number of this step, from 1 on.
+
+    Example:
+      >>> import jax.numpy as jnp
+      >>> from scape_jax.plain import whiten_step
+      >>> g = jnp.array([[[7.0, 0.0, 0.0], [0.0, 1.0, 0.0]]])  # one worker, with a strong and a weak direction
+      >>> zeros = jnp.zeros((1, 2, 2))
+      >>> whitened, factor, root, c = whiten_step(zeros, zeros, jnp.zeros((1, 3)), g, 1)
+      >>> [round(float(x)) for x in whitened[0].diagonal()]
+      [5, 5]
+    """
+    norm = jnp.linalg.norm(g, axis=(1, 2), keepdims=True)
+    u = g / norm
+    factor = decay * factor + u @ u.mT
+    values, vectors = jnp.linalg.eigh(factor)
+    values += eps * values.mean(1, keepdims=True) + 1e-5 * jnp.linalg.norm(values, axis=1, keepdims=True)
+    root = jnp.where((t <= 4) | (t % every == 0), vectors / jnp.sqrt(values[:, None]) @ vectors.mT, root)
+    x = root @ u / jnp.sqrt(jnp.where(t == 1, 1.0, c / c.mean(1, keepdims=True)) + 0.01)[:, None]
+    c = 0.99 * c + (u**2).sum(1)
+    return norm * x / jnp.linalg.norm(x, axis=(1, 2), keepdims=True), factor, root, c
 
 
 def _rotated(x: Array) -> Array:

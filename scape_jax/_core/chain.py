@@ -36,6 +36,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       mask_every: steps for which one mask is used.
       learning_rate: as it was given; None for a bare rule.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
+      in_front: whether it only changes each worker's own gradients, for an optimizer behind it to exchange.
     """
 
     apply: Callable[..., Any] | None = None
@@ -45,6 +46,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     mask_every: int = 1
     learning_rate: Any = None
     sharded: Sharded | None = None
+    in_front: bool = False
 
 
 def widening_float16(rule: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
@@ -104,6 +106,24 @@ def keep_if(ok: jax.Array, new_state: Any, old_state: Any) -> Any:
         old_state,
         is_leaf=communicates,
     )
+
+
+def behind(front: optax.GradientTransformationExtraArgs, tx: Optimizer) -> Optimizer:
+    """`optax.chain(front, tx)` inside a worker, which keeps all that `tx` knows of its exchange, and its `apply`."""
+
+    def call(method: Any, grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+        grads, first = front.update(grads, state[0], params, parts=extra.get("parts"))
+        results, second = method(grads, state[1], params, **extra)
+        return results, (keep_if(step_was_taken(state[1], second), first, state[0]), second)
+
+    made = Optimizer(optax.chain(front, tx).init, functools.partial(call, tx.update))
+    made.__dict__.update(vars(tx), apply=tx.apply and functools.partial(call, tx.apply))
+    if (sharded := tx.sharded) is not None:
+        made.sharded = sharded._replace(
+            weights=lambda params, state: sharded.weights(params, state[1]),
+            gather=lambda params, state: sharded.gather(params, state[1]),
+        )
+    return made
 
 
 def decay_of_leaves(weight_decay: Any, weight_decay_mask: Any, params: Any) -> list[Any] | None:

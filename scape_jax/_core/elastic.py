@@ -20,7 +20,7 @@ from pallas_kernels.workers.resized import resized
 from pallas_kernels.workers.trees import named_leaves
 from scape_jax._core.boxes import unboxed
 from scape_jax._core.checks import check_one_of, check_whole_number
-from scape_jax._core.exchange import communicates
+from scape_jax._core.exchange import communicates, is_in_front
 from scape_jax._core.layout import BLOCK_SIZE
 
 
@@ -59,7 +59,7 @@ def resize_workers(
     rows = None if "leaf" in (selection, block_size) else int(block_size)
 
     def resize(node: Any) -> Any:
-        if not (communicates(node) and hasattr(node, "per_worker")):
+        if not hasattr(type(node), "per_worker"):
             return node
         _check_global(node)
         if hasattr(node, "_resized"):
@@ -67,13 +67,15 @@ def resize_workers(
         own = {name: getattr(node, name) for name in node.per_worker}
         return node._replace(**jax.tree.map(lambda x: resized(x, num_workers), own))
 
-    resized_state = jax.tree.map(resize, unboxed(opt_state), is_leaf=communicates)
+    resized_state = jax.tree.map(
+        resize, unboxed(opt_state), is_leaf=lambda x: communicates(x) or is_in_front(x)
+    )
     return jax.tree.structure(opt_state).unflatten(jax.tree.leaves(resized_state))
 
 
 def _check_global(node: Any) -> None:
     """Raises ValueError unless it is the state of all workers of a step."""
-    if np.ndim(node.stats.skipped):
+    if np.ndim(node.stats.skipped if communicates(node) else getattr(node, "count", 0)):
         raise ValueError(
             f"opt_state must be that of a step, got a {type(node).__name__} from inside a round, with an axis of its "
             "workers before all others. gasloc_jax.Round.resize converts the state of a round."

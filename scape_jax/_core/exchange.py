@@ -53,6 +53,11 @@ def communicates(state: Any) -> bool:
     return isinstance(getattr(state, "stats", None), StepStats)
 
 
+def is_in_front(state: Any) -> bool:
+    """Whether this is the state of a transformation that remembers each worker's gradients before their exchange."""
+    return hasattr(type(state), "per_worker") and not communicates(state)
+
+
 def communicating_states(opt_state: Any) -> list[Any]:
     """All such states inside an optax state."""
     return [x for x in jax.tree.leaves(opt_state, is_leaf=communicates) if communicates(x)]

@@ -25,6 +25,11 @@ INDEX16_MAX_ROW = 1 << 16
 _DENSE_NAME = re.compile(r"(^|[/_.])(bias|scale|norm\w*|\w*norm)($|[/_.])", re.IGNORECASE)
 
 
+def is_named_dense(path: str) -> bool:
+    """Whether the path is that of a norm scale or a bias, which stacked layers make look like a matrix."""
+    return bool(_DENSE_NAME.search(path))
+
+
 def keep_of(length: int, density: float) -> int:
     """Entries kept in a row of `length` entries."""
     return max(1, int(np.floor(density * length + 0.5)))
@@ -124,7 +129,7 @@ def leaf_layouts(
             density < 1
             and len(shape) > 1
             and size >= block_size
-            and not _DENSE_NAME.search(name)
+            and not is_named_dense(name)
             and not (dense is not None and dense(name))
         )
         if sparse:

@@ -35,3 +35,8 @@ def own_on_workers(x: jax.Array, axis_name: AxisName) -> jax.Array:
         return x
     typed = varying_axes(lax.axis_index(axes)) - varying_axes(x)
     return lax.pcast(x, tuple(a for a in axes if a in typed), to="varying")
+
+
+def varying_like(x: jax.Array, other: jax.Array) -> jax.Array:
+    """`x`, typed as different on each worker wherever `other` is, as the two sides of a loop or a branch must be."""
+    return own_on_workers(x, tuple(sorted(varying_axes(other))))

@@ -16,8 +16,8 @@ from scape_jax._core.chain import Optimizer
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.own_state import OwnState, own_state
 from scape_jax._core.worker_types import AxisName, axes_of
-from scape_jax._entry import slips
-from scape_jax._entry.own_gradient import is_own
+from scape_jax._entry import neighbours, slips
+from scape_jax._entry.own_gradient import SOURCE, OwnGradient, is_own
 from scape_jax._entry.placement import Placement, check_whole_in_workers
 from scape_jax._entry.preflight import check_equal_on_workers
 
@@ -37,7 +37,7 @@ def entering(
       compresses: whether it sends fewer bytes than the all-reduce that jit would make.
       **attributes: further ones of `Optimizer`.
     """
-    entry = _Entry(tx, axis_name, learning_rate, compresses)
+    entry = Entry(tx, axis_name, learning_rate, compresses)
     made = Optimizer(entry.init, functools.partial(entry.call, "update"))
     made.__dict__.update(getattr(tx, "__dict__", {}), learning_rate=learning_rate, **attributes)
     if made.apply is not None:
@@ -51,7 +51,9 @@ def _is_traced(tree: Any) -> bool:
 
 
 @dataclasses.dataclass(eq=False)
-class _Entry:
+class Entry:
+    """The calls of `made`, which is `tx` for wherever it is called."""
+
     tx: Any
     axis_name: AxisName
     learning_rate: Any
@@ -63,8 +65,13 @@ class _Entry:
         # Jitted, since shard_map alone would run its operations one by one for a caller outside jit.
         self._init = jax.jit(self._init_on_devices, static_argnums=0, inline=True, keep_unused=True)
         self._call = jax.jit(self._call_on_devices, static_argnums=(0, 1, 2, 3), inline=True)
+        # What it returns counts as fresh gradients, whose origin the next transformation does not search.
+        renewing = functools.partial(self._call_on_devices)
+        renewing.__name__ = SOURCE  # type: ignore[attr-defined]
+        self._call_in_front = jax.jit(renewing, static_argnums=(0, 1, 2, 3))
 
     def init(self, params: Any) -> Any:
+        neighbours.answer(self.axis_name)
         placement = self._placement(params, jax.tree.leaves(params))
         if placement is None:
             # Inside a step or a round these are parts or copies, whose step has looked at the parameters.
@@ -73,39 +80,51 @@ class _Entry:
             return self.tx.init(params)
         if self.workers:
             slips.check_wrappers()
-        slips.check_resolution(params, self.learning_rate)
         check_whole_in_workers(params, self.workers, placement.mesh)
-        self._check_hosts(params)
+        if not self.made.in_front:
+            slips.check_resolution(params, self.learning_rate)
+            self._check_hosts(params)
         return self._init(placement, params)
 
     def call(self, method: str, updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         """`update` or `apply`."""
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.made, updates, state, params, extra)
+        is_held = extra.pop(
+            "is_held", False
+        )  # by the caller, which keeps the whole state if the step is skipped
+        results, new_state = self._here_or_on_devices(method, updates, state, params, extra)
+        if not is_held:
+            neighbours.hold_those_in_front(state, new_state)
+        return results, new_state
+
+    def _here_or_on_devices(self, method: str, updates: Any, state: Any, params: Any, extra: Any) -> Any:
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_own)
         own = self._are_own(nodes)
         values = [x.value for x in nodes] if own else nodes
         like = (values, int(own)) if params is None else (jax.tree.leaves(params), 0)
         placement = self._placement((params, values), *like)
+        warns = self.compresses and not self.made.in_front
         if placement is None:
-            if self.compresses and not self.workers:
+            if warns and not self.workers:
                 updates = slips.watch_devices(updates)
             elif self.compresses:
                 slips.check_not_averaged(updates, self.workers)
-            return getattr(self.tx, method)(updates, state, params, **extra)
+            return getattr(self.tx, method)(updates, state, params, is_held=True, **extra)
         if own:
             slips.check_not_clipped(values)
-        elif self.compresses and any(
-            placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names
-        ):
+        elif warns and any(placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names):
             slips.warn_summed(self.axis_name or "data")
         check_whole_in_workers(params, self.workers, placement.mesh)
         if "value" not in extra and any(s.stats.usual_loss is not None for s in communicating_states(state)):
             raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
         numbers = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
-        return self._call(
+        results, state = (self._call_in_front if self.made.in_front else self._call)(
             placement, method, own, extra.get("level"), treedef.unflatten(values), state, params, numbers
         )
+        if own and self.made.in_front:
+            results = jax.tree.map(lambda x: OwnGradient(x, self.workers), results)
+        return results, state
 
     def _placement(self, arrays: Any, leaves: list[Any], lead: int = 0) -> Placement | None:
         """Where to run; None for here and now."""
@@ -199,8 +218,11 @@ class _Entry:
             getattr(self.tx, method), level=level, parts=replica and replica.parts
         )
 
+        stay_own = own and self.made.in_front
+
         def on_device(grads: Any, state: Any, params: Any, numbers: Any) -> Any:
-            return step(jax.tree.map(lambda g: g[0] if own else g, grads), state, params, **numbers)
+            results, state = step(jax.tree.map(lambda g: g[0] if own else g, grads), state, params, **numbers)
+            return jax.tree.map(lambda x: x[None] if stay_own else x, results), state
 
         of_grads = jax.tree.map(lambda spec: PartitionSpec(self.workers, *spec) if own else spec, specs)
         in_specs = (
@@ -210,7 +232,7 @@ class _Entry:
             dict.fromkeys(numbers, PartitionSpec()),
         )
         grads, params = placement.shielded((grads, params))
-        results, state = placement.mapped(on_device, in_specs, (specs, kind.specs))(
+        results, state = placement.mapped(on_device, in_specs, (of_grads if stay_own else specs, kind.specs))(
             grads, state, params, numbers
         )
         if any(placement.mesh.shape[a] > 1 for a in self.workers):

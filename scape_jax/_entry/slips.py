@@ -51,12 +51,12 @@ def no_mesh(axis_name: Any) -> ValueError:
 def warn(message: str) -> None:
     """Warns at the line of the user's code, however many frames of libraries lie between."""
     ours = ("scape_jax", "pallas_kernels", "optax", "jax", "flax", "contextlib")
-    callers = list(_frames())
-    depth = next((i for i, frame in enumerate(callers) if _package(frame) not in ours), 1)
+    callers = list(frames())
+    depth = next((i for i, frame in enumerate(callers) if package(frame) not in ours), 1)
     warnings.warn(message, stacklevel=depth + 1)
 
 
-def _frames() -> Iterator[FrameType]:
+def frames() -> Iterator[FrameType]:
     """Those of the caller and of its callers."""
     here = inspect.currentframe()
     frame = here and here.f_back
@@ -65,7 +65,7 @@ def _frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _package(frame: FrameType) -> str:
+def package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
@@ -84,7 +84,7 @@ def watch_devices(grads: Any) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.manual_axes:
         # In a shard_map, workers may well take steps of their own, as between GASLoC's exchanges.
-        if mesh.size > 1 and any(Path(f.f_code.co_filename).match("jax/_src/pmap.py") for f in _frames()):
+        if mesh.size > 1 and any(Path(f.f_code.co_filename).match("jax/_src/pmap.py") for f in frames()):
             warn(
                 "an optimizer without axis_name under pmap saves no bytes if the gradients are averaged before it, and "
                 f"lets the replicas drift apart if they are not. {in_pmap(mesh.manual_axes[0])}"
@@ -183,9 +183,9 @@ _WRAPPERS = {
 
 def check_wrappers() -> None:
     """Raises ValueError inside a wrapper of optax that cannot work. Only the callers show it to what is wrapped."""
-    for frame in _frames():
+    for frame in frames():
         name = frame.f_code.co_qualname.partition(".")[0]
-        if name in _WRAPPERS and _package(frame) == "optax":
+        if name in _WRAPPERS and package(frame) == "optax":
             raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]}")
 
 
@@ -204,7 +204,7 @@ def check_not_clipped(values: list[Any]) -> None:
 
 def _trace_chains() -> None:
     """Outside jit, arrays do not tell where they come from, so the surrounding chains are traced to find out."""
-    for frame in _frames():
+    for frame in frames():
         found = frame.f_locals if frame.f_code.co_qualname == "chain.<locals>.update_fn" else {}
         if not {"update_fns", "fn", "updates", "state", "params"} <= set(found):
             continue

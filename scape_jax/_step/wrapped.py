@@ -16,7 +16,7 @@ from jax import lax
 
 from pallas_kernels.workers.replica import Replica
 from pallas_kernels.workers.trees import named_leaves
-from scape_jax._core.chain import Optimizer
+from scape_jax._core.chain import Optimizer, behind
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._core.worker_types import AxisName, axes_of
@@ -24,13 +24,14 @@ from scape_jax._step.on_parts import on_parts
 
 
 class _Call(NamedTuple):
-    """One of our optimizers as it was called in a trace; `given` and `returned` are flat."""
+    """One of our optimizers as it was called in a trace."""
 
     tx: Optimizer
     grads: Any
     state: Any
-    given: list[Any]
-    returned: list[Any]
+    params: Any
+    results: Any
+    new_state: Any
 
 
 @jax.tree_util.register_static
@@ -47,18 +48,17 @@ class _InStep:
         extra["value"] = extra.pop("own_value")
         if self.final:
             extra["level"] = tx.final_level
-        update = tx.update
+        update = functools.partial(tx.update, is_held=True)
         if self.replica is not None:
             replica = dataclasses.replace(self.replica, specs=_matching(self.replica.specs, grads))
             if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
                 extra["parts"] = replica.parts
             else:
                 level = {"level": extra.pop("level", None)}
-                update = on_parts(Optimizer(tx.init, functools.partial(tx.update, **level)), replica).update
+                update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
         results = update(grads, state, params, **extra)
-        self.calls.append(
-            _Call(tx, grads, state, jax.tree.leaves((grads, state, params)), jax.tree.leaves(results))
-        )
+        # Copies of the trees: what stands behind may change the containers in place.
+        self.calls.append(_Call(tx, *jax.tree.map(lambda x: x, (grads, state, params, *results))))
         return results
 
 
@@ -102,7 +102,7 @@ def unwrapped(
     def look(grads: Any, state: Any, params: Any) -> None:
         calls: list[_Call] = []
         results = update(grads, state, params, calls=calls)
-        if len(calls) == len(communicating_states(state)):
+        if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
             _learn(made, calls, (grads, state, params), results)
         elif replica is not None:
             raise ValueError(
@@ -116,6 +116,8 @@ def unwrapped(
 
 def _learn(made: Optimizer, calls: list[_Call], given: tuple[Any, ...], returned: Any) -> None:
     """Sets the attributes of `made` from a trace with these arguments and results."""
+    made.apply = _fused(calls, given, returned)
+    calls = [call for call in calls if not call.tx.in_front]
     made.final_level = max(call.tx.final_level for call in calls)
     made.final_count = max(call.tx.final_count for call in calls)
     made.mask_every = max(call.tx.mask_every for call in calls)
@@ -124,13 +126,24 @@ def _learn(made: Optimizer, calls: list[_Call], given: tuple[Any, ...], returned
     if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):
         kinds = [(call.tx.wire, jax.tree.map(lambda _: 0, call.grads)) for call in calls]
         made.wire = functools.partial(_wire, kinds)
-    (tx, _, state, *seen), *others = calls
-    is_same = [list(map(id, x)) for x in seen] == [
-        list(map(id, jax.tree.leaves(x))) for x in (given, returned)
+
+
+def _fused(calls: list[_Call], given: tuple[Any, ...], returned: Any) -> Callable[..., Any] | None:
+    """An `apply`, if the wrappers do nothing but call one optimizer of ours, perhaps with one transformation in front."""
+    *fronts, last = calls
+    if last.tx.apply is None or len(fronts) > 1 or not all(call.tx.in_front for call in fronts):
+        return None
+    first, states = calls[0], tuple(call.state for call in calls)
+    flows = [
+        (given, (first.grads, states, last.params)),
+        (returned, (last.results, [call.new_state for call in calls])),
+        *((call.results, last.grads) for call in fronts),
     ]
     # Under inject_hyperparams the optimizer is made anew in each trace, but then the state has more leaves.
-    if is_same and not others and tx.apply is not None:
-        made.apply = functools.partial(_apply_alone, tx, jax.tree.structure(state))
+    if any(list(map(id, jax.tree.leaves(x))) != list(map(id, jax.tree.leaves(y))) for x, y in flows):
+        return None
+    tx, state = (behind(first.tx, last.tx), states) if fronts else (last.tx, last.state)
+    return functools.partial(_apply_alone, tx, jax.tree.structure(state))
 
 
 def _apply_alone(tx: Any, kind: Any, grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:

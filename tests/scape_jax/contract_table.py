@@ -43,6 +43,7 @@ COMMUNICATING = {
     ),
     "scape replay": lambda axis: SCAPE(rule="replay_adam", b2=0.99, axis_name=axis),
 }
+COMMUNICATING["whitened onebit"] = lambda axis: optax.chain(scape_jax.whiten(), COMMUNICATING["onebit"](axis))
 TABLE = {**COMMUNICATING, "scale_by_adams": lambda axis: scape_jax.scale_by_adams()}
 NEEDS_PARAMS = ("adams bf16 decay", "onebit warm-up decay", "scape warm-up decay")
 

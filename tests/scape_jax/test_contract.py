@@ -101,7 +101,7 @@ def test_every_entry_moves_in_the_first_step(name):
     # The odd leaf has chunks of 5 for DeMo, whose waves have zeros, and for SparseLoCo.
     moved = {"topk": {192: 48, 65: 16}, "sparseloco": {192: 48, 65: 13}}.get(name.partition(" ")[0], {})
     for update in jax.tree.leaves(run(name).updates[0]):
-        if name.startswith("onebit") and update.size >= 64:  # the bits that meet in an entry may sum to 0
+        if "onebit" in name and update.size >= 64:  # the bits that meet in an entry may sum to 0
             assert (update != 0).mean() > 0.7
         elif not (name == "demo" and update.size == 65):
             assert int((update != 0).sum()) == moved.get(update.size, update.size)
@@ -158,7 +158,12 @@ def test_specs_of_a_nested_state_match_its_structure(name):
             {"a": tx, "b": optax.sgd(0.1, momentum=0.9)}, {"layer": "a", "odd": "b", "temp": "a"}
         ),
     )
-    kinds = (scape_jax.SparseLoCoState, scape_jax.ShardedScapeState, scape_jax.LingeringOneBitState)
+    kinds = (
+        scape_jax.SparseLoCoState,
+        scape_jax.ShardedScapeState,
+        scape_jax.LingeringOneBitState,
+        scape_jax.WhitenState,
+    )
     per_worker = [field for kind in kinds for field in kind.per_worker]
     for transformation in (tx, nested):
         state = jax.eval_shape(transformation.init, params)
@@ -169,7 +174,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         paths = [jax.tree_util.keystr(k) for k, spec in found if spec == PartitionSpec("data")]
         assert all(any(f".{f}" in p for f in per_worker) for p in paths)
         with_own = ("scape", "scale_by_scape", "topk", "demo", "sparseloco", "onebit", "distributed_lion")
-        assert bool(paths) == name.startswith(with_own)
+        assert bool(paths) == name.startswith((*with_own, "whitened"))
 
 
 @pytest.mark.parametrize("name", ["adams", "scape", "topk adams"])

@@ -1,0 +1,66 @@
+"""Which parameters are whitened, and how each is read as a stack of matrices with the shorter side first."""
+
+import dataclasses
+import math
+import re
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels.workers.trees import named_leaves
+from scape_jax._core.layout import is_named_dense
+
+_EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
+_ATTENTION_OUTPUT = re.compile(r"(^|/)(out|o_proj)($|/)")
+
+
+@dataclasses.dataclass(frozen=True)
+class Matrices:
+    """A parameter as `count` matrices. Everything here is static.
+
+    Attributes:
+      is_embedding: whether its longer side is left as it is. A step that is as long for a rare token as for a frequent one
+        is what the optimizers make of it anyway, and a tied head would get too much of the noise of rare tokens.
+    """
+
+    count: int
+    rows: int
+    columns: int
+    is_embedding: bool
+
+    @property
+    def short(self) -> int:
+        return min(self.rows, self.columns)
+
+    @property
+    def long(self) -> int:
+        return max(self.rows, self.columns)
+
+    def stacked(self, x: jax.Array) -> jax.Array:
+        """(count, short, long). A square matrix stays as it is, so that Flax's have the side of their inputs first."""
+        x = x.reshape(self.count, self.rows, self.columns)
+        return x.mT if self.rows > self.columns else x
+
+    def unstacked(self, x: jax.Array, like: jax.Array) -> jax.Array:
+        """The other way, to the shape and type of `like`."""
+        return (x.mT if self.rows > self.columns else x).reshape(like.shape).astype(like.dtype)
+
+
+def matrices_of(tree: Any) -> list[Matrices | None]:
+    """For each leaf; None for vectors, norm scales, biases and whatever is no real floating-point array."""
+    return [_matrices(name, jnp.shape(x), jnp.result_type(x)) for name, x in named_leaves(tree)]
+
+
+def _matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
+    if len(shape) < 2 or is_named_dense(name) or not jnp.issubdtype(dtype, jnp.floating):
+        return None
+    *stack, rows, columns = shape
+    # Stacked layers, experts and the window of a convolution come first. Attention has heads in an axis of their own.
+    if stack and stack[-1] > rows:  # (inputs, heads, size of a head)
+        rows, columns = stack.pop(), rows * columns
+    elif stack and stack[-1] * rows == columns and _ATTENTION_OUTPUT.search(name):  # (heads, size, outputs)
+        rows *= stack.pop()
+    if min(rows, columns) < 2 or 0 in stack:
+        return None
+    return Matrices(math.prod(stack), rows, columns, bool(_EMBEDDING.search(name)))

@@ -1,0 +1,186 @@
+"""Whitening of each worker's gradients by statistics of its own, which never travel.
+
+Ours, from Shampoo's factors (arXiv 1802.09568). A compressor's error is about as large in every direction, while a
+gradient's strength differs by orders of magnitude, so the error drowns the weak directions, by which Muon gains. Whitening
+is nearly linear in the gradient, so the workers' mean still averages their noise. For G with its shorter side first:
+
+    U  = G / |G|
+    F <- decay F + U U^T                      a whole factor for the shorter side
+    P  = (F + damping I)^(-1/2)               renewed in the first steps, and then every few
+    X  = P U (c / mean(c) + 0.01)^(-1/2)      a diagonal one for the longer side
+    c <- 0.99 c + squares of U's columns
+    G' = |G| X / |X|
+
+c is the one from before the step. With this step's squares in it, the rare large gradient of a token in the head would be
+cut and its frequent small ones not, which biases their mean.
+
+`plain.whiten_step` is the same in a few lines of readable JAX.
+"""
+
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from scape_jax._core.checks import check_number, check_whole_number
+from scape_jax._core.own_state import check_own_part
+from scape_jax._core.worker_types import AxisName, varying_like
+from scape_jax._entry.in_front import in_front
+from scape_jax._whiten.matrices import Matrices, matrices_of
+from scape_jax._whiten.roots import inverse_root
+
+EVERY = 10
+FIRST_STEPS = 4  # in which the factors change too fast to wait
+COLUMN_DECAY, COLUMN_EPS = 0.99, 0.01
+ROOT_DTYPE = jnp.bfloat16
+
+
+class WhitenState(NamedTuple):
+    """State of `whiten`, for one worker (local: W is 1 below) or W workers (global).
+
+    Each tree has None for a parameter that is not whitened, and else an array for its K matrices of n by m entries, n <= m.
+    If a worker spans several devices, the matrices of their parts follow each other along K.
+
+    Attributes:
+      count: int32 (), steps taken.
+      factor: F, float32 (W, K, n, n).
+      root: P, bfloat16 (W, K, n, n).
+      columns: c, float32 (W, K, m); None for an embedding.
+    """
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    factor: Any
+    root: Any
+    columns: Any
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        # Worker i goes on as worker i mod W. Keeping the mean by a shift, as residuals do, could make a factor indefinite.
+        own = {name: getattr(self, name) for name in ("factor", "root", "columns")}
+        return self._replace(**jax.tree.map(lambda x: x[jnp.arange(num_workers) % len(x)], own))
+
+
+WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
+
+
+def whiten(
+    *, decay: float = 0.95, eps: float = 1e-3, every: int | None = None, axis_name: AxisName = None
+) -> optax.GradientTransformationExtraArgs:
+    r"""Whitens each worker's own gradients. Chained before `onebit` or `scape`, it lowers the loss and sends no byte.
+
+    Each matrix G, with its shorter side first, becomes
+
+    .. math::
+      G' \propto (F + \epsilon\,\bar\lambda I)^{-1/2}\, G\, \mathrm{diag}(c / \bar c + 0.01)^{-1/2}
+
+    with the norm of G, so that clipping acts as before. F is a running sum of this worker's G G^T, and c one of the squares
+    of G's columns. Rows and columns without a gradient stay zero, and a matrix that is not finite passes unchanged.
+
+    The last two axes of a parameter are the matrix, so layers may be stacked, and the kernels of Flax's attention are read
+    as (inputs, heads * size). Vectors, norm scales and biases pass unchanged; use optax.masked for others. Parameters with
+    "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its own part.
+
+    State on each worker: 6 n^2 + 4 m bytes for a matrix of n by m entries, n <= m. That is about 2.5 bytes a parameter for a
+    Llama. If the optimizer in the same optax.chain skips a step, the state stands still.
+
+    Args:
+      decay: of F, in [0, 1).
+      eps: added to F's eigenvalues, relative to their mean.
+      every: steps between two inverse roots; 10 by default.
+      axis_name: mesh axis (or axes) of the workers. None takes that of the optimizer in the same optax.chain.
+
+    Raises:
+      ValueError: a setting is outside its range.
+
+    Example:
+      >>> import jax.numpy as jnp, optax, scape_jax
+      >>> tx = optax.chain(scape_jax.whiten(), scape_jax.onebit(1e-3))
+      >>> params = {"w": jnp.ones((64, 128))}
+      >>> updates, state = tx.update(params, tx.init(params), params)
+
+    References:
+      The factors are those of Shampoo, arXiv 1802.09568, and SOAP, arXiv 2409.11321, which take the mean gradient.
+    """
+    every = EVERY if every is None else every  # inject_hyperparams would trace a number that it finds there
+    check_number("decay", decay, "in [0, 1)", lambda x: 0 <= x < 1, "0.95 is usual.")
+    check_number("eps", eps, "a finite number >= 0", lambda x: 0 <= x < math.inf, "1e-3 is usual.")
+    if not isinstance(every, jax.Array):
+        check_whole_number("every", every, 1, f"{EVERY} is usual.")
+
+    def update(updates, state, params=None, **extra_args):
+        check_own_part(state, _init, updates, extra_args.get("parts"))
+        grads, treedef = jax.tree.flatten(updates)
+        count = optax.safe_increment(state.count)
+        renews = (count <= FIRST_STEPS) | (count % every == 0)
+        # Leaves in the order of the parameters, whatever boxes Flax has put around them.
+        own = [iter(jax.tree.leaves(tree)) for tree in state[1:]]
+        new: list[list[Any]] = [[], [], []]
+        for i, kind in enumerate(matrices_of(updates)):
+            if kind is None:
+                continue
+            old = [next(arrays)[0] for arrays in own[: 3 - kind.is_embedding]]
+            whitened, *arrays = _whitened(kind.stacked(grads[i]), renews, decay, eps, *old)
+            grads[i] = kind.unstacked(whitened, grads[i])
+            for field, x in zip(new, arrays, strict=False):
+                field.append(x[None])
+        fields = [jax.tree.structure(tree).unflatten(x) for tree, x in zip(state[1:], new, strict=True)]
+        return treedef.unflatten(grads), WhitenState(count, *fields)
+
+    return in_front(optax.GradientTransformationExtraArgs(_init, update), axis_name, "whiten")
+
+
+def _init(params: Any) -> WhitenState:
+    def each(make: Any) -> Any:
+        return jax.tree.structure(params).unflatten([kind and make(kind) for kind in matrices_of(params)])
+
+    def squares(kind: Matrices, diagonal: float, dtype: Any) -> jax.Array:
+        return jnp.tile(diagonal * jnp.eye(kind.short, dtype=dtype), (1, kind.count, 1, 1))
+
+    return WhitenState(
+        count=jnp.zeros((), jnp.int32),
+        factor=each(lambda kind: squares(kind, 0.0, jnp.float32)),
+        root=each(lambda kind: squares(kind, 1.0, ROOT_DTYPE)),
+        columns=each(
+            lambda kind: None if kind.is_embedding else jnp.zeros((1, kind.count, kind.long), jnp.float32)
+        ),
+    )
+
+
+def _norms(x: jax.Array) -> jax.Array:
+    return jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
+
+
+@jax.jit  # layers that are not stacked are traced once
+def _whitened(
+    grads: jax.Array,
+    renews: jax.Array,
+    decay: Any,
+    eps: Any,
+    factor: jax.Array,
+    root: jax.Array,
+    columns: jax.Array | None = None,
+) -> tuple[jax.Array, ...]:
+    """(G', F, P) and perhaps c, from those of K matrices."""
+    g = grads.astype(jnp.float32)
+    norm = _norms(g)
+    usable = (norm > 0) & jnp.isfinite(norm)
+    unit = jnp.where(usable, g / norm, 0.0)
+    factor = jnp.where(usable, decay * factor + unit @ unit.mT, factor).astype(jnp.float32)
+    old_root = varying_like(root, factor)
+    root = lax.cond(renews, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)
+    # `onebit` moves only what has a gradient, and the root would spread the other rows into those without.
+    x = jnp.where((unit != 0).any(2, keepdims=True), root.astype(jnp.float32) @ unit, 0.0)
+    if columns is None:
+        return _sized(x, norm, usable, g), factor, root
+    mean = columns.mean(1, keepdims=True)
+    x *= lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS)[:, None]
+    columns = jnp.where(usable[:, 0], COLUMN_DECAY * columns + jnp.sum(unit**2, 1), columns)
+    return _sized(x, norm, usable, g), factor, root, columns
+
+
+def _sized(x: jax.Array, norm: jax.Array, usable: jax.Array, g: jax.Array) -> jax.Array:
+    """`x` with the gradient's norm, or else the gradient."""
+    own = _norms(x)
+    return jnp.where(usable & (own > 0), x * (norm / own), g)

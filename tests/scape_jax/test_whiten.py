@@ -1,0 +1,163 @@
+"""Whitening on one worker: the reference, the plain form and the library agree, and odd gradients do no harm."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import scape_jax
+from scape_jax import plain, reference_whiten
+from scape_jax._whiten import cost, matrices, roots
+from tests.helpers import assert_bit_equal
+from tests.quick_compile import quickest_compile  # noqa: F401
+
+ROUNDING = 0.03  # of the root to bfloat16, 2**-9, times the ratio of its eigenvalues
+
+
+def uneven(seed, *shape):
+    """Gradients whose directions differ a hundredfold in strength, and whose columns tenfold."""
+    *_, rows, columns = shape
+    fixed = np.linalg.qr(np.random.default_rng(rows).standard_normal((rows, rows)))[0]
+    noise = np.random.default_rng(seed).standard_normal(shape)
+    return (fixed * np.geomspace(1, 0.01, rows) @ noise * np.geomspace(1, 0.1, columns)).astype(np.float32)
+
+
+def error(actual, desired):
+    return np.linalg.norm(np.asarray(actual, np.float64) - desired) / np.linalg.norm(desired)
+
+
+def whitened(grads, **options):
+    """(what comes out for each of the gradients, the last state)"""
+    tx = scape_jax.whiten(**options)
+    state, update, found = tx.init(grads[0]), jax.jit(tx.update), []
+    for g in grads:
+        x, state = update(g, state)
+        found.append(x)
+    return found, state
+
+
+def test_the_plain_form_follows_the_reference():
+    workers = [reference_whiten.Whitening((12, 20), every=3) for _ in range(2)]
+    state = jnp.zeros((2, 12, 12)), jnp.zeros((2, 12, 12)), jnp.zeros((2, 20))
+    step = jax.jit(plain.whiten_step, static_argnames="every")
+    for t in range(1, 11):
+        g = uneven(t, 2, 12, 20)
+        x, *state = step(*state, g, t, every=3)
+        assert error(x, np.stack([w.step(own) for w, own in zip(workers, g, strict=True)])) < 3e-4
+
+
+def test_the_library_follows_the_plain_form_and_the_reference():
+    shapes = {"wide": (12, 20), "tall": (20, 12), "stacked": (3, 8, 8), "embed": (20, 12)}
+    grads = [
+        {name: uneven(t, *shape) for name, shape in shapes.items()} | {"norm": uneven(t, 3, 8), "v": np.ones(3, np.float32)}
+        for t in range(22)
+    ]  # fmt: skip
+    found, _ = whitened(grads, decay=0.9, eps=0.01)
+    for name, shape in shapes.items():
+        for layer in np.ndindex(shape[:-2]):
+            reference = reference_whiten.Whitening(
+                shape[-2:], decay=0.9, eps=0.01, is_embedding=name == "embed"
+            )
+            for x, g in zip(found, grads, strict=True):
+                assert error(x[name][layer], reference.step(g[name][layer])) < ROUNDING, name
+    state = jnp.zeros((1, 12, 12)), jnp.zeros((1, 12, 12)), jnp.zeros((1, 20))
+    for t, (x, g) in enumerate(zip(found, grads, strict=True), 1):
+        wanted, *state = jax.jit(plain.whiten_step)(*state, g["wide"][None], t, decay=0.9, eps=0.01)
+        assert error(x["wide"], wanted[0]) < ROUNDING
+        assert_bit_equal((x["norm"], x["v"]), (g["norm"], g["v"]))
+
+
+def test_directions_come_out_about_equally_strong_and_the_norm_stays():
+    grads = [uneven(t, 16, 64) for t in range(20)]
+    found, _ = whitened(grads, eps=1e-4)
+    before, after = (np.linalg.svd(np.hstack(x[10:]), compute_uv=False) for x in (grads, found))
+    assert before[0] / before[-1] > 80 and after[0] / after[-1] < 2
+    np.testing.assert_allclose(*(np.linalg.norm(x, axis=(1, 2)) for x in (found, grads)), rtol=1e-5)
+
+
+@pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
+def test_roots_by_products_are_those_by_eigenvalues(size, rank):
+    half = np.random.default_rng(0).standard_normal((size, rank)) * np.geomspace(1, 1e-3, rank)
+    factor = (half @ half.T).astype(np.float32)
+    for eps in (0.0, 1e-3):
+        found = np.asarray(jax.jit(roots.inverse_root)(factor[None], eps)[0], np.float64)
+        # In every direction, also in the strong ones, in which the root is smallest.
+        ratios = np.linalg.eigvals(
+            found @ np.linalg.inv(reference_whiten.inverse_root(np.float64(factor), eps))
+        ).real
+        assert ratios.min() > 0.98 * ratios.max()
+
+
+def test_odd_gradients_do_no_harm():
+    usual = uneven(0, 16, 24)
+    rank_one = np.outer(usual[:, 0], usual[0])
+    gaps = usual * (np.arange(16) % 4 > 0)[:, None] * (np.arange(24) % 3 > 0)
+    passing = [
+        0 * usual,
+        1e-30 * usual,
+        1e30 * usual,
+        np.where(gaps == 0, np.float32(np.inf), usual),
+        np.nan * usual,
+    ]
+    grads = [*passing, *[rank_one] * 15, usual, gaps, *passing]
+    found, state = whitened(grads)
+    assert_bit_equal(found[:5] + found[-5:], 2 * passing)
+    assert np.vdot(found[19], rank_one) > 0.5 * np.vdot(rank_one, rank_one), "it still points downhill"
+    np.testing.assert_array_equal(found[21] == 0, gaps == 0)
+    _, earlier = whitened(grads[:-5])
+    assert_bit_equal((state.factor, state.columns), (earlier.factor, earlier.columns))
+    assert all(np.isfinite(np.float32(x)).all() for x in jax.tree.leaves((state, found[5:-5])))
+
+
+def test_how_the_parameters_of_flax_are_read():
+    class Model(nnx.Module):
+        def __init__(self, rngs):
+            self.attention = nnx.MultiHeadAttention(4, 32, decode=False, rngs=rngs)
+            self.conv = nnx.Conv(8, 16, (3, 3), rngs=rngs)
+            self.table = nnx.Embed(100, 32, rngs=rngs)
+            self.unembed = nnx.Linear(32, 100, rngs=rngs)
+            self.value_head = nnx.Linear(32, 1, rngs=rngs)
+
+    params = nnx.to_pure_dict(nnx.state(nnx.eval_shape(lambda: Model(nnx.Rngs(0)))))
+    names = ["/".join(key.key for key in path) for path, _ in jax.tree.leaves_with_path(params)]
+    found = {name: kind for name, kind in zip(names, matrices.matrices_of(params), strict=True) if kind}
+    square = matrices.Matrices(1, 32, 32, False)
+    assert found == {f"attention/{name}/kernel": square for name in ("query", "key", "value", "out")} | {
+        "conv/kernel": matrices.Matrices(9, 8, 16, False),
+        "table/embedding": matrices.Matrices(1, 100, 32, True),
+        "unembed/kernel": matrices.Matrices(1, 32, 100, False),
+    }
+    state = jax.eval_shape(scape_jax.whiten().init, params)
+    assert cost.cost_of(params).state_bytes == sum(
+        x.size * x.dtype.itemsize for x in jax.tree.leaves(state[1:])
+    )
+
+
+@pytest.mark.parametrize("chain", ["chain", "named", "nested", "injected"])
+def test_it_stands_still_when_the_optimizer_behind_it_skips_a_spike(chain):
+    def make(decay=0.95):
+        front, tx = scape_jax.whiten(decay=decay), scape_jax.adamw(0.1, skip_spike=1.0)
+        if chain == "named":
+            return optax.named_chain(("front", front), ("tx", tx))
+        return (
+            optax.chain(optax.chain(front), optax.chain(tx)) if chain == "nested" else optax.chain(front, tx)
+        )
+
+    tx = optax.inject_hyperparams(make)() if chain == "injected" else make()
+    params, update = uneven(0, 8, 8), jax.jit(tx.update)
+    states = [tx.init(params)]
+    for t, loss in enumerate((1.0, 9.0, 1.0)):
+        states.append(update(uneven(t, 8, 8), states[-1], params, value=loss)[1])
+    _, before, skipped, after = (optax.tree.get(state, "WhitenState") for state in states)
+    assert_bit_equal(skipped, before)
+    assert int(after.count) == 2 and (after.factor != before.factor).all()
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"decay": 1.0}, {"decay": -0.1}, {"eps": -1.0}, {"eps": np.nan}, {"every": 0}, {"every": 2.5}]
+)
+def test_settings_out_of_range(wrong):
+    with pytest.raises(ValueError, match=f"{next(iter(wrong))} must be"):
+        scape_jax.whiten(**wrong)
