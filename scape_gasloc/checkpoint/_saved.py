@@ -9,7 +9,6 @@ from scape_gasloc._files import Place
 from scape_gasloc._here import quoted
 from scape_gasloc.checkpoint._leaves import as_saved, by_path, changed, differences, like, shapes
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._stored_settings import completed
 
 _ITEMS = ("params", "opt_state")
@@ -96,13 +95,13 @@ class Saved:
     def check_parts(self, config: Config) -> None:
         """Raises ValueError if the state depends on the devices of a worker, and these are divided in another way.
 
-        Each device makes its own masks for scape, rows for onebit, and residual of a narrow payload.
+        Each device makes its own masks for scape, rows for onebit, factors for whitening, and residual of a narrow payload.
         """
         owes = config.outer.has_residual
         keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if owes else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
         divided = max(before[:2]) > 1 or max(now[:2]) > 1
-        if before != now and divided and (owes or OPTIMIZERS[config.optimizer.name].has_rows):
+        if before != now and divided and (owes or config.optimizer._depends_on_parts):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
                 "devices a worker its state is of their parts. Resume with these, or start from its parameters: "

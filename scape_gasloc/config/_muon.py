@@ -1,5 +1,6 @@
 """optax's Muon for the trainer's models, behind a dense all-reduce."""
 
+import functools
 import inspect
 from typing import Any
 
@@ -14,7 +15,8 @@ from scape_jax._core.checks import check_hyperparameters
 _UPDATE_RMS = 0.2
 
 
-def muon(
+def muon_with(
+    momentum: Any,
     learning_rate: optax.ScalarOrSchedule,
     *,
     b1: float = 0.9,
@@ -28,13 +30,14 @@ def muon(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> scape_jax.Optimizer:
-    """Muon with a momentum of 0.95 for the layers' matrices, and Nesterov AdamW with `b1` and `b2` for the rest."""
+    """Muon with this momentum for the layers' matrices, and Nesterov AdamW with `b1` and `b2` for the rest."""
     check_hyperparameters(b1, b2, eps)
     if "consistent_rms" not in inspect.signature(optax.contrib.muon).parameters:
         raise ValueError(f"name muon needs a newer optax than {optax.__version__}. Run pip install -U optax.")
     # At -1 it returns the bare direction. Its own weight decay for AdamW would take no mask.
     direction = optax.contrib.muon(
         -1.0,
+        beta=momentum,
         eps=eps,
         adam_b1=b1,
         adam_b2=b2,
@@ -46,6 +49,9 @@ def muon(
     return make_optimizer(
         optax.chain(mean, direction), *rates, method="all_reduce", payload_dtype=payload_dtype
     )
+
+
+muon = functools.partial(muon_with, 0.95)
 
 
 def _matrices(params: Any) -> Any:

@@ -91,6 +91,9 @@ class OptimizerConfig(Settings):
     embedding_factor: float = 1.0
     """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. Our scaling study
     uses width / 8 and no decay for the embedding."""
+    whiten: bool = False
+    """Each worker whitens its own gradients before the optimizer compresses them. That lowers the loss of scape and onebit
+    and sends no more bytes, for about 2.5 bytes of state per parameter."""
 
     @property
     def _kind(self) -> Kind:
@@ -103,6 +106,15 @@ class OptimizerConfig(Settings):
     @property
     def has_density(self) -> bool:
         return self._kind.takes("density")
+
+    @property
+    def _title(self) -> str:
+        return f"whitened {self.name}" if self.whiten else self.name
+
+    @property
+    def _depends_on_parts(self) -> bool:
+        """Whether the state fits only one division of the model over a worker's devices."""
+        return self._kind.has_rows or self.whiten
 
     @property
     def offload_wanted(self) -> bool | Literal["auto"]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax.numpy as jnp
 
@@ -13,7 +13,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.simulate._methods import METHODS, Method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
-from scape_gasloc.train._hardware import Device, flops_per_token, update_secs
+from scape_gasloc.train._hardware import Device, flops_per_token, update_secs, whitening_secs
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import make_outer
 
@@ -60,17 +60,20 @@ class Plan:
     def predict(self, method: Method, workers: int | None = None, tokens: float | None = None) -> Prediction:
         """Predicts a step with `workers` workers and `tokens` tokens on each, by default those of the plan."""
         inner = "adamw" if method.in_rounds else method.name.partition("_")[0]
-        return self._predict(method, inner, workers or self.workers, tokens)
+        return self._predict(
+            method, self.machine(inner, tokens or self.tokens(workers)), workers or self.workers
+        )
 
     def predict_own(self) -> Prediction:
         """Predicts a step by the method that the settings name."""
-        name = self.config.optimizer.name
-        return self._predict(configured(self.config), name, self.workers, None, self.config.outer.delay)
+        config = self.config
+        machine = self.machine(config.optimizer.name, self.tokens())
+        if config.optimizer.whiten and self.device is not None:
+            whitening = whitening_secs(self.device, config.model.build())
+            machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
+        return self._predict(configured(config), machine, self.workers, config.outer.delay)
 
-    def _predict(
-        self, method: Method, inner: str, workers: int, tokens: float | None, delay: int = 0
-    ) -> Prediction:
-        machine = self.machine(inner, tokens or self.tokens(workers))
+    def _predict(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
         params = models.abstract_params(self.config.model.build())
         return predict(
             method, params, workers, self.network, machine, local_steps=self.local_steps, delay=delay
@@ -99,7 +102,7 @@ def configured(config: Config) -> Method:
     optimizer = config.optimizer
     density = f" d={optimizer.density:g}" if optimizer.has_density else ""
     return Method(
-        f"config: {optimizer.name}{density}", lambda: make_optimizer(config, lambda step: 0.0, "data")
+        f"config: {optimizer._title}{density}", lambda: make_optimizer(config, lambda step: 0.0, "data")
     )
 
 

@@ -16,6 +16,7 @@ except ImportError:  # Windows
 from scape_gasloc import models
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._problems import did_you_mean
+from scape_jax._whiten.cost import cost_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -98,3 +99,11 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
     """Seconds of one update by the optimizer of this `optimizer.name`, or by the "outer" optimizer."""
     moved = _OUTER_BYTES if optimizer == "outer" else OPTIMIZERS[optimizer].update_bytes
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)
+
+
+def whitening_secs(device: Device, model: models.Config) -> float:
+    """Seconds that `optimizer.whiten` adds to a step, on average."""
+    cost = cost_of(models.abstract_params(model))
+    # Products in float32 run on tensor cores at half the peak; those of the roots, in full precision, at a sixteenth.
+    products = (2 * cost.operations + 16 * cost.root_operations) / (UTILISATION * device.flops)
+    return products + cost.moved_bytes / (_MEMORY_SHARE * device.memory_bytes_per_sec)

@@ -12,12 +12,15 @@ from typing import Any
 import jax
 
 from pallas_kernels import decoder
+from pallas_kernels.workers.replica import make_replica
 from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._available_memory import available_bytes, device_bytes
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
+from scape_jax._whiten.cost import Cost, cost_of
 
 _TRUSTED = 0.8  # share of the memory that recommended settings may take, since the estimate is not exact
 
@@ -65,7 +68,7 @@ def estimate_memory(
         parameters_bytes=parameters * copies,
         gradients_bytes=parameters * 4 * (2 if config.data.accumulate > 1 else 1),
         optimizer_bytes=int(parameters * _state_bytes_per_parameter(config, on_gpu)),
-        update_bytes=parameters * 4,
+        update_bytes=parameters * 4 + _whitening(config).scratch_bytes,
         activations_bytes=_activations_bytes(config, on_gpu),
         outer_bytes=parameters * outer,
     )
@@ -133,6 +136,8 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
     """Bytes of the optimizer's state on a device, without what `optimizer.offload` keeps in the host's memory."""
     optimizer, workers = config.optimizer, config.mesh.data
+    parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
+    whitening = _whitening(config).state_bytes / parameters
     replays = optimizer.rule != "paper"
     ages = optimizer.staleness_power > 0 or replays
     kind = OPTIMIZERS[optimizer.name]
@@ -143,8 +148,21 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
         offloadable += (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
         size = offloadable + 0.25 + ages / workers
     if optimizer.offload != "off" and on_gpu and kind.takes("sharded") and config.outer.name == "none":
-        size -= offloadable
-    return size
+        return size - offloadable
+    return size + whitening
+
+
+def _whitening(config: Config) -> Cost:
+    """What `optimizer.whiten` costs for a device's part of the model; nothing if it is off."""
+    if not config.optimizer.whiten:
+        return cost_of({})
+    model, division = config.model.build(), division_of(config)
+    params = models.abstract_params(model)
+    if division is not None:
+        names, sizes = zip(*division.sizes, strict=True)
+        mesh: Any = jax.sharding.AbstractMesh(sizes, names)
+        params = make_replica(params, models.param_specs(model, division), mesh, ()).part(params)
+    return cost_of(params)
 
 
 def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> int:

@@ -14,6 +14,7 @@ import scape_jax
 from scape_gasloc.config import Config, OptimizerConfig, path_predicate
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train.schedules import Schedule
+from scape_jax._core.chain import behind
 
 
 def density_warmup_steps(config: Config) -> int:
@@ -26,7 +27,8 @@ def make_optimizer(
 ) -> optax.GradientTransformationExtraArgs:
     """The optimizer that `config.optimizer` describes, with its exchange over `axis_name`."""
     tx, factor = _at_one_rate(config, schedule, axis_name), config.optimizer.embedding_factor
-    return tx if factor == 1 else _with_embedding_factor(tx, factor)
+    tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
+    return behind(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
 
 
 def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:
@@ -53,7 +55,7 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
     return with_methods(tx, update, apply)
 
 
-def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> optax.GradientTransformationExtraArgs:
+def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> Any:
     o = config.optimizer
     arguments = dataclasses.asdict(o) | dict(
         weight_decay_mask=decay_mask(o),

@@ -25,7 +25,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     """Describes the run that is about to start, in a few aligned lines."""
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
-    optimizer, device = config.optimizer.name + density, setup.mesh.devices.flat[0].device_kind
+    optimizer, device = config.optimizer._title + density, setup.mesh.devices.flat[0].device_kind
     divided = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
     devices = f" x {divided}{device}"
     if setup.workers_per_device > 1:

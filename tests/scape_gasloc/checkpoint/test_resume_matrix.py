@@ -58,6 +58,13 @@ CASES = {
     "distributed_lion": ({**SCAPE, "optimizer.name": "distributed_lion"}, 3, ["momentum", "count"]),
     "muon": ({**SCAPE, "optimizer.name": "muon"}, 2, ["mu", "nu"]),
     "muon in rounds": ({**ROUNDS, "optimizer.name": "muon"}, 4, ["mu", "trace"]),
+    "whitened": ({**SCAPE, "optimizer.whiten": True}, 5, ["factor", "root", "columns"]),
+    "whitened, sharded": (
+        {**SCAPE, "optimizer.whiten": True, "optimizer.sharded": True},
+        2,
+        ["factor", "master"],
+    ),
+    "whitened islands": ({**ISLANDS, "optimizer.whiten": True}, 2, ["factor", "h"]),
     "gasloc": ({**ROUNDS, "optimizer.offload": "on"}, 6, ["trace", "m", "round"]),
     "fragments in flight": ({**ROUNDS, **INT8}, 4, ["residual", "anchor"]),
     "spice": (
