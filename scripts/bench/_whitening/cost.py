@@ -1,0 +1,95 @@
+"""What whitening adds to a step of llama500m, by the program that XLA compiles for eight H100s. No GPU is needed."""
+
+import json
+import math
+import re
+from collections.abc import Iterator
+
+import jax
+
+from pallas_kernels.workers.hlo_text import _called, _computations
+from scape_gasloc import config as settings
+from scape_gasloc import models
+from scape_gasloc.simulate import gpu_compiler
+from scape_gasloc.simulate.compiled_memory import _lowered
+from scape_gasloc.train._memory import estimate_memory
+from scape_gasloc.train._setup import make_step, mesh_of
+from scape_gasloc.train.schedules import make_schedule
+from scape_jax._whiten.transformation import EVERY
+from scripts.bench._lib.study import Row
+
+WAYS = {
+    "AdamW": ("llama500m", {"optimizer.name": "adamw"}),
+    "onebit": ("llama500m-onebit", {"optimizer.whiten": False}),
+    "whitened onebit": ("llama500m-onebit", {"optimizer.whiten": True}),
+    "whitened SCAPE": ("llama500m", {"optimizer.whiten": True}),
+}
+
+
+def measured(way: str) -> dict[str, float]:
+    """Compiles in a process that has the compiler."""
+    (found,) = gpu_compiler.run(__name__, way)
+    return found
+
+
+def rows() -> Iterator[Row]:
+    found = {way: measured(way) for way in WAYS}
+    for way, x in found.items():
+        yield {
+            "optimizer": way,
+            "operations, against AdamW": f"{x['operations'] / found['AdamW']['operations'] - 1:+.2%}",
+            "state, bytes per parameter": f"{x['state_bytes']:.1f}",
+            "GB on a GPU": f"{x['planned_bytes'] / 1e9:.1f}",
+            "GB by the trainer's estimate": f"{x['estimated_bytes'] / 1e9:.1f}",
+        }
+
+
+def operations(text: str) -> float:
+    """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
+    computations = _computations(text)
+
+    def sizes(types: str) -> list[int]:
+        return [int(n) for n in re.findall(r"\d+", re.findall(r"\[([\d,]*)\]", types)[0])]
+
+    def inside(name: str) -> float:
+        total = 0.0
+        for result, opcode, rest in computations[name].values():
+            if summed := re.search(r'lhs_contracting_dim\w+"?[:=][\[{]([^\]}]*)', rest):
+                if opcode == "dot" or "__cublas" in rest:
+                    left = sizes(computations[name][re.findall(r"%([\w.\-]+)", rest)[0]].result)
+                    total += 2 * math.prod(
+                        sizes(result) + [left[int(i)] for i in re.findall(r"\d+", summed[1])]
+                    )
+            elif opcode == "while":
+                times = re.search(r'"known_trip_count":\{"n":"?(\d+)', rest)
+                each = inside(_called(rest, "body")[0])
+                assert times or not each, "a loop of unknown length has products"
+                total += each * int(times[1]) if times else 0
+            elif opcode == "conditional":  # the only ones with products renew the roots
+                names = _called(rest, "branch_computations", "false_computation", "true_computation")
+                total += max(map(inside, names)) / EVERY
+            elif opcode in ("call", "fusion"):
+                total += sum(map(inside, _called(rest, "to_apply", "calls")))
+        return total
+
+    return inside("ENTRY")
+
+
+def main(way: str) -> None:
+    """Prints the figures as a line of JSON."""
+    name, changes = WAYS[way]
+    config = settings.update(settings.preset(name), {**changes, "model.attention": "cudnn"})
+    gpu_compiler.allow_cudnn()
+    workers = mesh_of(config, gpu_compiler.devices(config.mesh.devices))
+    _, step = make_step(config, make_schedule(config.schedule, config.run.steps), workers)
+    with jax.sharding.use_abstract_mesh(step.mesh.abstract_mesh):
+        program = _lowered(config, step, step.mesh).compile()
+    memory, parameters = program.memory_analysis(), models.num_params(config.model.build())
+    assert memory is not None
+    found = {
+        "operations": operations(program.as_text() or ""),
+        "state_bytes": memory.argument_size_in_bytes / parameters - 4,
+        "planned_bytes": memory.argument_size_in_bytes + memory.temp_size_in_bytes,
+        "estimated_bytes": estimate_memory(config, on_gpu=True).total_bytes,
+    }
+    print(json.dumps(found), flush=True)

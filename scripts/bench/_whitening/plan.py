@@ -1,0 +1,121 @@
+"""The methods of the study, and how each is tuned: along equally many ladders, from the best guess there was for it."""
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from scripts.bench._lib.english import SHAPES
+from scripts.bench._lib.study import Study
+from scripts.bench._whitening import forms
+from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run
+
+SEEDS = {TUNED_SIZE: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
+SHORT = 1020  # steps of the runs that compare forms and look for limits
+
+
+def on_grid(rate: float) -> float:
+    """The nearest power of the root of 2, times 0.001."""
+    return float(f"{0.001 * 2 ** (round(2 * math.log2(rate / 0.001)) / 2):.3g}")
+
+
+LADDERS: dict[str, Sequence[float]] = {
+    "rate": [on_grid(0.00025 * 2 ** (i / 2)) for i in range(17)],
+    "embedding_rate": [on_grid(0.002 * 2**i) for i in range(9)],
+    "head_factor": (0.125, 0.25, 0.5, 1.0, 2.0, 4.0),
+    "b1": (0.5, 0.8, 0.9, 0.95, 0.975, 0.9875, 0.994),
+    "momentum": (0.5, 0.8, 0.9, 0.95, 0.975),
+    "outer_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8),
+    "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
+    "density": (1 / 128, 1 / 64, 1 / 32, 1 / 16),
+}
+_ADAM = ("rate", "embedding_rate", "head_factor", "b1")
+_ROUNDS = ("rate", "outer_rate", "outer_momentum", "embedding_rate")
+
+
+class Method(NamedTuple):
+    """Where tuning starts, and the settings that it moves one after the other."""
+
+    start: Run
+    ladders: tuple[str, ...] = _ADAM
+
+
+_muon = Run("muon", rate=0.008, momentum=0.95)
+_onebit = Run("onebit", rate=0.004, b1=0.95, momentum=0.3)
+_quarter = replace(_onebit, density=0.25, b1=0.9875, momentum=0.45)
+_scape = Run("scape", density=0.1, rate=0.004)
+_local = Run(rate=0.00566, b1=0.8, outer_rate=0.7, outer_momentum=0.7)
+_local_muon = replace(_local, optimizer="muon", rate=0.008, momentum=0.9)
+_isotropic: dict[str, Any] = {"isotropic": True, "outer_rate": 1.4}
+
+DENSE, MUON, WHITENED = "AdamW", "Muon", "whitened onebit"
+METHODS = {
+    DENSE: Method(Run()),
+    MUON: Method(_muon, ("rate", "embedding_rate", "head_factor", "momentum")),
+    "onebit": Method(_onebit),
+    WHITENED: Method(replace(_onebit, whiten="yes", rate=0.00566, b1=0.9)),
+    "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.00566, b1=0.975)),
+    "whitened SCAPE, density 0.1": Method(replace(_scape, whiten="yes", rate=0.008)),
+    "whitened SCAPE, density 0.1, staleness_power=1": Method(
+        replace(_scape, whiten="yes", staleness_power=1.0)
+    ),
+    "SCAPE, density 0.1": Method(_scape),
+    "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
+    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
+    "GASLoC, isotropic outer step": Method(replace(_local, outer="gasloc", **_isotropic), _ROUNDS),
+    "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
+    "MuLoCo": Method(replace(_local_muon, outer="diloco"), _ROUNDS),
+    "IsoLoCo": Method(replace(_local, outer="diloco", **_isotropic), _ROUNDS),
+    "SparseLoCo": Method(
+        replace(_local, outer="sparseloco", density=1 / 32, outer_rate=1.0, outer_momentum=0.0),
+        ("rate", "outer_rate", "density", "embedding_rate"),
+    ),
+}
+
+
+def tuned(study: Study[Run], name: str, size: float) -> Run:
+    """The method's best run of a size.
+
+    All ladders are climbed at the smallest size, and that of the rate again at the second, from the guess that it falls as
+    the root of the width. The largest size continues the power law through those two, but falls no faster than in muP.
+    """
+    small, middle, _ = SEEDS
+    method = METHODS[name]
+    if size == small:
+        return study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
+    first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}
+    guess = replace(first, size=middle, rate=on_grid(first.rate * (widths[small] / widths[middle]) ** 0.5))
+    second = study.tuned(guess, {"rate": LADDERS["rate"]})
+    if size == middle:
+        return second
+    fall = math.log(first.rate / second.rate) / math.log(widths[middle] / widths[small])
+    rate = second.rate * (widths[middle] / widths[size]) ** min(max(fall, 0), 1)
+    return replace(second, size=size, rate=on_grid(rate))
+
+
+def shortened(run: Run, **changes: Any) -> Run:
+    """The run in `SHORT` steps; rates fall as the cube root of the steps."""
+    factor = (STEPS / SHORT) ** (1 / 3)
+    rates = {name: on_grid(factor * getattr(run, name)) for name in ("rate", "embedding_rate")}
+    return dataclasses.replace(run, **{"steps": SHORT} | rates | changes)  # type: ignore[arg-type]
+
+
+# Changes of whitened onebit.
+FORMS: dict[str, dict[str, Any]] = {
+    "the library's": {},
+    **{name: {"whiten": name} for name in forms.FORMS},
+    "the embedding sent whole, to Adam": {"whiten": "the embedding left alone", "whole": "embed"},
+    "the head sent whole, to Adam": {"whiten": "the head left alone", "whole": "head"},
+}
+# Changes of Muon, onebit and whitened onebit alike.
+LIMITS: dict[str, Callable[[Run], Run]] = {
+    "as in the study": lambda run: run,
+    "workers with unlike text": lambda run: replace(run, unlike=True),
+    "2 workers": lambda run: replace(run, workers=2),
+    "32 workers of 64 tokens": lambda run: replace(run, workers=32),
+    "8 workers of 64 tokens": lambda run: replace(run, batch=512, rate=on_grid(run.rate / 2**0.5)),
+    # The embedding's rate would be far too high for a head.
+    "a tied head": lambda run: replace(run, tied=True, embedding_rate=run.rate),
+    "a model in bfloat16": lambda run: replace(run, dtype="bfloat16"),
+}

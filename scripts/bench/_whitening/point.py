@@ -1,0 +1,58 @@
+"""All that tells the runs of the study on one text apart."""
+
+import dataclasses
+from typing import Literal
+
+ROUND = 30  # local steps between two exchanges; every run takes its steps in such groups
+STEPS = 2460  # of 2048 tokens: 5.04 M
+TUNED_SIZE = 0.3
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """A run. The defaults are dense AdamW as the scaling study tuned it.
+
+    Attributes:
+      optimizer: adamw, muon, onebit or scape; with `outer` the inner one.
+      whiten: "" for none, "yes" for the library's, or the name of another form in forms.py.
+      outer: "" for an exchange in every step, gasloc (two random peers), diloco or sparseloco.
+      isotropic: the outer optimizer evens out the singular values of its gradient, as in IsoLoCo.
+      density: of onebit, scape or sparseloco.
+      whole: further parameters that are sent whole.
+      size: a key of `english.SHAPES`.
+      batch: tokens in a step of all workers together.
+      rate: the peak for the layers, after a warm-up over a fifth of the steps; a cosine leads to a tenth of it.
+      embedding_rate: the embedding's own, which has no weight decay.
+      head_factor: the head's rate over that of the layers.
+      b1: with Muon, of the parameters that take Adam.
+      momentum: Muon's, or that of onebit.
+      unlike: each worker reads its own part of the text, in which the sources follow each other.
+      tied, dtype: of the model.
+    """
+
+    optimizer: str = "adamw"
+    whiten: str = ""
+    outer: str = ""
+    isotropic: bool = False
+    density: float = 1.0
+    staleness_power: float = 0.0
+    whole: str = ""
+    size: float = TUNED_SIZE
+    steps: int = STEPS
+    batch: int = 2048
+    workers: int = 8
+    rate: float = 0.004
+    embedding_rate: float = 0.032
+    head_factor: float = 1.0
+    b1: float = 0.9
+    momentum: float = 0.0
+    outer_rate: float = 0.0
+    outer_momentum: float = 0.0
+    unlike: bool = False
+    tied: bool = False
+    dtype: Literal["float32", "bfloat16"] = "float32"
+    seed: int = 0
+
+
+# Those that a run's state holds, so that runs which differ only in them share a program.
+NUMBERS = ("steps", "rate", "embedding_rate", "head_factor", "b1", "momentum", "outer_rate", "outer_momentum")

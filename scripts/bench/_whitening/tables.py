@@ -1,0 +1,134 @@
+"""The study as tasks that train what they need, and as tables of the runs that there are."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from scripts.bench._lib.study import Row, Study, with_error
+from scripts.bench._whitening import plan
+from scripts.bench._whitening.plan import DENSE, METHODS, MUON, SEEDS, WHITENED
+from scripts.bench._whitening.point import TUNED_SIZE, Run
+
+
+class Missing(Exception):
+    """A run is not in the journal, and the study is not to train it."""
+
+
+class Task(NamedTuple):
+    """Runs that follow from each other, and so belong to one process.
+
+    Attributes:
+      part, method, size: what --parts, --methods and --sizes choose by.
+      losses: trains the runs, or finds them, and returns the loss of each seed.
+    """
+
+    name: str
+    part: str
+    method: str
+    size: float
+    losses: Callable[[Study[Run]], np.ndarray]
+
+
+def _of_seeds(study: Study[Run], run: Run, seeds: Sequence[int]) -> np.ndarray:
+    """The first seed must be there. Of the others, those count that follow it without a gap."""
+    losses = [study.result(replace(run, seed=seeds[0]))["loss"]]
+    with contextlib.suppress(Missing):
+        for seed in seeds[1:]:
+            losses.append(study.result(replace(run, seed=seed))["loss"])
+    return np.array(losses)
+
+
+def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
+    return _of_seeds(study, plan.tuned(study, name, size), SEEDS[size])
+
+
+def _short(name: str, change: Callable[[Run], Run], study: Study[Run]) -> np.ndarray:
+    return _of_seeds(study, change(plan.shortened(plan.tuned(study, name, TUNED_SIZE))), (0,))
+
+
+def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
+    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]))
+
+
+def tasks() -> Iterator[Task]:
+    """In the order in which they are wanted: the smallest size, then what could change the method, then the larger sizes."""
+    for size in SEEDS:
+        for name in METHODS:
+            yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
+        if size == TUNED_SIZE:
+            yield from (Task(form, "forms", WHITENED, size, _form(form)) for form in plan.FORMS)
+            for limit, change in plan.LIMITS.items():
+                for name in (MUON, "onebit", WHITENED):
+                    yield Task(
+                        f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
+                    )
+
+
+def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
+    """The loss, or how far it lies above another with the same seeds; nothing if a run is missing."""
+    try:
+        found = losses(study)
+        if base is None:
+            return with_error(found)
+        other = base(study)
+    except Missing:
+        return ""
+    seeds = min(len(found), len(other))
+    return with_error(found[:seeds] - other[:seeds], "+")
+
+
+def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
+    """Each method that is tuned, with its runs of the sizes at which it is."""
+    for name in METHODS:
+        runs = {}
+        with contextlib.suppress(Missing):
+            for size in SEEDS:
+                study.result(run := plan.tuned(study, name, size))
+                runs[size] = run
+        if runs:
+            yield name, runs
+
+
+def methods(study: Study[Run]) -> Iterator[Row]:
+    """Dense AdamW's loss, and each method's minus that. Bytes are those of the largest size that all rows have."""
+    found = dict(_tuned(study))
+    if DENSE not in found:
+        return
+    largest = min(max(runs) for runs in found.values())
+    for name, runs in found.items():
+        ratio = study.result(found[DENSE][largest])["bytes"] / study.result(runs[largest])["bytes"]
+        row = {"method": name, "bytes": "1" if ratio == 1 else f"1/{ratio:.0f}"}
+        for size in found[DENSE]:
+            base = None if name == DENSE else functools.partial(_main, DENSE, size)
+            row[f"{size:g} M"] = _cell(study, functools.partial(_main, name, size), base)
+        yield row
+
+
+def settings(study: Study[Run]) -> Iterator[Row]:
+    for name, runs in _tuned(study):
+        first = runs[TUNED_SIZE]
+        others = (f"{x} {getattr(first, x):g}" for x in METHODS[name].ladders if x != "rate")
+        rates = ", ".join(f"{run.rate:g}" for run in runs.values())
+        yield {"method": name, "learning rate, by size": rates, "other settings": ", ".join(others)}
+
+
+def forms(study: Study[Run]) -> Iterator[Row]:
+    ours, *others = plan.FORMS
+    for form in others:
+        if gap := _cell(study, _form(form), _form(ours)):
+            yield {"whitening with": form, "loss minus that of the library's form": gap}
+
+
+def limits(study: Study[Run]) -> Iterator[Row]:
+    for limit, change in plan.LIMITS.items():
+        muon, *others = (functools.partial(_short, name, change) for name in (MUON, "onebit", WHITENED))
+        cells = [_cell(study, muon), *(_cell(study, other, muon) for other in others)]
+        if all(cells):
+            yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
+
+
+TABLES = {table.__name__: table for table in (methods, settings, forms, limits)}

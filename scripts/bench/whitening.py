@@ -1,0 +1,97 @@
+"""Whitened compressors beside dense AdamW, dense Muon and the methods with local steps, each tuned with the same effort.
+
+    python scripts/bench/whitening.py --text data/ladder --out runs/whitening --methods AdamW --sizes 0.3
+    python scripts/bench/whitening.py --text data/ladder --out runs/whitening
+    python scripts/bench/whitening.py --out runs/whitening
+
+The first command takes an hour, the second more than a day of a CPU core, and the third only writes the tables. A command
+resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at once, one for each core or
+GPU; each takes the next method and size that no other has.
+
+runs.jsonl has a line for each run, and tables.json shows the runs that are there.
+"""
+
+import dataclasses
+import functools
+import pathlib
+from typing import Any
+
+from scape_gasloc.commands import _command
+from scripts.bench._lib.common import save
+from scripts.bench._lib.english import key_of
+from scripts.bench._lib.folder import bind_to_text, claim
+from scripts.bench._lib.study import Row, Study, markdown
+from scripts.bench._whitening import cost, plan, tables
+from scripts.bench._whitening.point import Run
+from scripts.bench._whitening.run import train
+
+PARTS = ("table", "forms", "limits")
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The study of whitening."""
+
+    out: pathlib.Path
+    """Folder for the runs on one text, and for their tables."""
+    text: pathlib.Path | None = None
+    """A folder that scape-gasloc prepare made. Without it nothing is trained."""
+    parts: tuple[str, ...] = PARTS
+    """table tunes and compares the methods, forms varies the whitening, and limits varies the workers, text and model."""
+    methods: tuple[str, ...] = tuple(plan.METHODS)
+    """Methods to train."""
+    sizes: tuple[float, ...] = tuple(plan.SEEDS)
+    """Millions of parameters."""
+    cost: bool = False
+    """Only write cost.json: the operations and memory of llama500m on an H100. It needs `make gpu-compile`, but no GPU."""
+
+
+def _missing(run: Run) -> dict[str, Any]:
+    raise tables.Missing
+
+
+class _Shared(Study[Run]):
+    """A larger size needs the tuning of a smaller one. If another process has that run in hand, this one waits for it."""
+
+    def result(self, point: Run) -> dict[str, Any]:
+        with claim(self.journal.with_name("unfinished") / f"{key_of(point)}.lock", wait=True):
+            return super().result(point)
+
+
+def tables_of(out: pathlib.Path) -> dict[str, list[Row]]:
+    """The rows of the tables by name, without empty tables."""
+    study = Study(out / "runs.jsonl", _missing)
+    return {name: rows for name, table in tables.TABLES.items() if (rows := list(table(study)))}
+
+
+def fill(settings: Settings, study: Study[Run], unfinished: pathlib.Path) -> None:
+    """Does the chosen tasks that no other process has in hand."""
+    for task in tables.tasks():
+        if task.part in settings.parts and task.method in settings.methods and task.size in settings.sizes:
+            with claim(unfinished / f"{key_of(task.name)}.lock") as is_ours:
+                if is_ours:
+                    task.losses(study)
+
+
+def main(settings: Settings) -> None:
+    """Trains what the folder lacks, and writes the tables."""
+    for name, known in (("parts", PARTS), ("methods", plan.METHODS), ("sizes", plan.SEEDS)):
+        if unknown := [x for x in getattr(settings, name) if x not in known]:
+            raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
+    if settings.cost:
+        save(settings.out / "cost.json", {"cost": (rows := list(cost.rows()))}, indent=1)
+        print(markdown(rows))
+        return
+    journal, unfinished = settings.out / "runs.jsonl", settings.out / "unfinished"
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        fill(settings, _Shared(journal, functools.partial(train, settings.text, unfinished)), unfinished)
+    elif not journal.exists():
+        raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
+    save(settings.out / "tables.json", found := tables_of(settings.out), indent=1)
+    for name, rows in found.items():
+        print(f"\n{name}\n\n{markdown(rows)}")
+
+
+if __name__ == "__main__":
+    _command.run(main, Settings, __doc__)

@@ -1,0 +1,105 @@
+"""The study of whitening: its tuning and tables on made-up losses, and each kind of run for two rounds."""
+
+import math
+from dataclasses import replace
+
+import jax
+import numpy as np
+import pytest
+
+import scape_jax
+from scripts.bench import whitening
+from scripts.bench._lib import english, folder, loop
+from scripts.bench._lib.study import Study, finished
+from scripts.bench._whitening import forms, plan, rivals, tables
+from scripts.bench._whitening import run as runs
+from scripts.bench._whitening.point import ROUND, Run
+from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import write_corpus
+
+
+def made_up(run):
+    """Lowest at a rate of 0.64 / width, whitened 0.1 lower, and 0.01 higher with each seed."""
+    off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
+    return {"loss": 3 + off**2 - 0.1 * bool(run.whiten) + 0.01 * run.seed, "bytes": 10 if run.whiten else 300}
+
+
+def test_all_methods_get_the_same_tuning_and_runs_of_whole_rounds():
+    for start, ladders in plan.METHODS.values():
+        assert len(ladders) == 4 and all(getattr(start, name) in plan.LADDERS[name] for name in ladders)
+        assert start.steps % ROUND == 0 == plan.SHORT % ROUND and start.steps * start.batch >= 5e6
+
+
+def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
+    study, unfinished = Study(tmp_path / "runs.jsonl", made_up), tmp_path / "unfinished"
+    chosen = whitening.Settings(tmp_path, parts=("table",), methods=(plan.DENSE, plan.WHITENED))
+    with folder.claim(unfinished / f"{english.key_of('AdamW at 3 M')}.lock"):
+        whitening.fill(chosen, study, unfinished)
+    assert not any(run.size == 3 and not run.whiten for run in finished(study.journal, Run))
+    found = whitening.tables_of(tmp_path)
+    assert found.keys() == {"methods", "settings"}
+    assert found["methods"][1] == {
+        "method": plan.WHITENED, "bytes": "1/30", "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
+    }  # fmt: skip
+    assert found["settings"][1]["learning rate, by size"] == "0.008, 0.004, 0.00283"
+
+
+def test_choices_that_the_study_does_not_have(tmp_path):
+    with pytest.raises(ValueError, match="methods must be among 'AdamW', "):
+        whitening.main(whitening.Settings(tmp_path, methods=("adam",)))
+    with pytest.raises(ValueError, match="has no runs yet"):
+        whitening.main(whitening.Settings(tmp_path))
+    assert len({task.name for task in tables.tasks()}) == len(list(tables.tasks()))
+
+
+def test_the_isotropic_step_keeps_the_mean_singular_value():
+    drift = {"w": np.random.default_rng(0).standard_normal((2, 6, 9), np.float32)}
+    evened, _ = rivals.isotropic().update(drift, None)
+    before, after = (np.linalg.svd(x["w"], compute_uv=False) for x in (drift, evened))
+    np.testing.assert_allclose(after, np.tile(before.mean(1, keepdims=True), 6), rtol=1e-5)
+
+
+@long
+def test_the_first_of_the_other_forms_is_the_librarys():
+    rng = np.random.default_rng(0)
+    shapes = {"layers": {"up": (2, 8, 20), "norm": (2, 8)}, "head": (8, 30), "embed": (30, 8)}
+    draw = lambda: jax.tree.map(rng.standard_normal, shapes, is_leaf=lambda x: isinstance(x, tuple))  # noqa: E731
+    grads, found = [jax.tree.map(np.float32, draw()) for _ in range(12)], []
+    for tx in (scape_jax.whiten(), forms.whitening(forms.Form())):
+        state, update = tx.init(grads[0]), jax.jit(tx.update)
+        for g in grads:
+            x, state = update(g, state)
+        found.append(x)
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=0.03), *found)
+
+
+@pytest.fixture(scope="module")
+def text(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("text"))
+
+
+def small(name, **changes):
+    return replace(plan.METHODS[name].start, size=0.1, steps=2 * ROUND, batch=256, workers=4, **changes)
+
+
+@long
+@pytest.mark.parametrize("name", ["Muon", "GASLoC, isotropic outer step", "SparseLoCo"])
+def test_rivals_learn(text, tmp_path, name):
+    result = runs.train(text, tmp_path, small(name))
+    assert result["loss"] < 0.9 * math.log(61) and result["curve"][1] < result["curve"][0]
+
+
+@long
+def test_a_stopped_whitened_run_on_unlike_text_goes_on_and_ends_the_same(text, tmp_path, monkeypatch):
+    run = small(plan.WHITENED, unlike=True)
+    whole, store = runs.train(text, tmp_path, run), loop._store
+
+    def stop_after(*arguments):
+        store(*arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(loop, "PAUSE_SECS", 0)
+        patch.setattr(loop, "_store", stop_after)
+        runs.train(text, tmp_path, run)
+    assert runs.train(text, tmp_path, run) == whole
