@@ -37,6 +37,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       learning_rate: as it was given; None for a bare rule.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
       in_front: whether it only changes each worker's own gradients, for an optimizer behind it to exchange.
+      is_injected: whether it makes an optimizer anew in each update, as optax.inject_hyperparams does.
     """
 
     apply: Callable[..., Any] | None = None
@@ -47,6 +48,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     learning_rate: Any = None
     sharded: Sharded | None = None
     in_front: bool = False
+    is_injected: bool = False
 
 
 def widening_float16(rule: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:

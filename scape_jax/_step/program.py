@@ -54,9 +54,9 @@ def _update(
     figures: Callable[..., Any] = functools.partial(telemetry, axis_name=layout.axis_name, parts=layout.parts)
     if replica is not None:
         figures = replica.on_parts(figures, (state,), whole)
-        if (
-            not layout.has_other_transformations
-        ):  # which need whole parameters; ours then go to the parts themselves
+        # Other transformations need whole parameters, and ours then go to the parts themselves. An injected one cannot: JAX
+        # does not let a nested shard_map close over its traced hyperparameters.
+        if not layout.has_other_transformations or layout.tx.is_injected:
             step = replica.on_parts(
                 step, (replica.specs, state, replica.specs, whole), (replica.specs, state, whole)
             )

@@ -20,6 +20,7 @@ from scape_jax._core.chain import Optimizer, behind
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._core.worker_types import AxisName, axes_of
+from scape_jax._entry import slips
 from scape_jax._step.on_parts import on_parts
 
 
@@ -104,6 +105,16 @@ def unwrapped(
         results = update(grads, state, params, calls=calls)
         if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
             _learn(made, calls, (grads, state, params), results)
+            if replica is not None:
+                again: list[_Call] = []
+                update(grads, state, params, calls=again)
+                made.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
+                if made.is_injected and not _stand_alone(calls, grads, results[0]):
+                    slips.warn(
+                        "with param_specs and optax.inject_hyperparams, the transformations around the optimizer see "
+                        "each device's part of the parameters, so any norm that they take is that of a part. If they take "
+                        "one, leave out inject_hyperparams and give the optimizer a schedule."
+                    )
         elif replica is not None:
             raise ValueError(
                 "with param_specs every wrapper around the optimizer must pass on the further arguments of update, as "
@@ -128,22 +139,30 @@ def _learn(made: Optimizer, calls: list[_Call], given: tuple[Any, ...], returned
         made.wire = functools.partial(_wire, kinds)
 
 
+def _are_same(*pairs: tuple[Any, Any]) -> bool:
+    """Whether the trees of each pair hold the very same arrays."""
+    return all(list(map(id, jax.tree.leaves(x))) == list(map(id, jax.tree.leaves(y))) for x, y in pairs)
+
+
+def _stand_alone(calls: list[_Call], grads: Any, updates: Any) -> bool:
+    """Whether nothing but these calls, one after the other, turns the gradients into the updates."""
+    given, taken = [grads, *(call.results for call in calls)], [*(call.grads for call in calls), updates]
+    return _are_same(*zip(given, taken, strict=True))
+
+
 def _fused(calls: list[_Call], given: tuple[Any, ...], returned: Any) -> Callable[..., Any] | None:
     """An `apply`, if the wrappers do nothing but call one optimizer of ours, perhaps with one transformation in front."""
     *fronts, last = calls
     if last.tx.apply is None or len(fronts) > 1 or not all(call.tx.in_front for call in fronts):
         return None
-    first, states = calls[0], tuple(call.state for call in calls)
-    flows = [
-        (given, (first.grads, states, last.params)),
-        (returned, (last.results, [call.new_state for call in calls])),
-        *((call.results, last.grads) for call in fronts),
-    ]
+    (grads, state, params), (updates, new_state) = given, returned
+    states, new_states = tuple(call.state for call in calls), [call.new_state for call in calls]
     # Under inject_hyperparams the optimizer is made anew in each trace, but then the state has more leaves.
-    if any(list(map(id, jax.tree.leaves(x))) != list(map(id, jax.tree.leaves(y))) for x, y in flows):
+    only_nests = _are_same((state, states), (new_state, new_states), (params, last.params))
+    if not (only_nests and _stand_alone(calls, grads, updates)):
         return None
-    tx, state = (behind(first.tx, last.tx), states) if fronts else (last.tx, last.state)
-    return functools.partial(_apply_alone, tx, jax.tree.structure(state))
+    tx, own = (behind(fronts[0].tx, last.tx), states) if fronts else (last.tx, last.state)
+    return functools.partial(_apply_alone, tx, jax.tree.structure(own))
 
 
 def _apply_alone(tx: Any, kind: Any, grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:

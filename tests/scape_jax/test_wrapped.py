@@ -125,3 +125,19 @@ def test_a_plateau_is_judged_by_the_mean_loss_on_every_worker():
     assert_bit_equal(best, best[:1] * 4)
     assert_close(best[0], metrics["loss"])
     assert_close(metrics["loss"], jax.jit(tree_loss)(tree(), batch_of(0)), "model")
+
+
+def test_injected_hyperparameters_with_param_specs():
+    def inject(*others):
+        make = lambda rate: optax.chain(scape_jax.adams(rate, axis_name="data"), *others)  # noqa: E731
+        return optax.inject_hyperparams(make)(1e-3)
+
+    mesh = mesh_of(data=2, model=2)
+    wanted, _, _ = by_make_train_step(tree_loss, inject(), tree(), 2, mesh_of(data=2))
+    found, _, _ = by_make_train_step(tree_loss, inject(), tree(), 2, mesh, param_specs=SPECS)
+    assert_close(found, wanted, "params")
+    step = scape_jax.make_train_step(
+        tree_loss, inject(optax.clip_by_global_norm(0.1)), mesh, param_specs=SPECS
+    )
+    with pytest.warns(UserWarning, match="any norm that they take is that of a part"):
+        step.abstract_state(tree())
