@@ -59,7 +59,7 @@ def resize_workers(
     rows = None if "leaf" in (selection, block_size) else int(block_size)
 
     def resize(node: Any) -> Any:
-        if not hasattr(type(node), "per_worker"):
+        if not (is_in_front(node) or (communicates(node) and hasattr(node, "per_worker"))):
             return node
         _check_global(node)
         if hasattr(node, "_resized"):
@@ -75,7 +75,7 @@ def resize_workers(
 
 def _check_global(node: Any) -> None:
     """Raises ValueError unless it is the state of all workers of a step."""
-    if np.ndim(node.stats.skipped if communicates(node) else getattr(node, "count", 0)):
+    if np.ndim(node.stats.skipped if communicates(node) else node.count):
         raise ValueError(
             f"opt_state must be that of a step, got a {type(node).__name__} from inside a round, with an axis of its "
             "workers before all others. gasloc_jax.Round.resize converts the state of a round."

@@ -55,7 +55,7 @@ def communicates(state: Any) -> bool:
 
 def is_in_front(state: Any) -> bool:
     """Whether this is the state of a transformation that remembers each worker's gradients before their exchange."""
-    return hasattr(type(state), "per_worker") and not communicates(state)
+    return getattr(type(state), "in_front", False)
 
 
 def communicating_states(opt_state: Any) -> list[Any]:

@@ -108,8 +108,9 @@ class Entry:
         if placement is None:
             if warns and not self.workers:
                 updates = slips.watch_devices(updates)
-            elif self.compresses:
-                slips.check_not_averaged(updates, self.workers)
+            elif warns:
+                # Of what a transformation in front has changed, the origin no longer shows.
+                slips.check_not_averaged(updates, self.workers, any if neighbours.has_one_in_front() else all)
             return getattr(self.tx, method)(updates, state, params, is_held=True, **extra)
         if own:
             slips.check_not_clipped(values)

@@ -51,7 +51,7 @@ def _check_workers(own: Any, state: Any, name: str) -> None:
     if own is None and max(rows, default=1) > 1:
         raise ValueError(
             f"{name} has a state for each of {max(rows)} workers, but got gradients that are already summed over them. "
-            + slips.two_lines("data")
+            "It must stand in front of the optimizer. " + slips.two_lines("data")
         )
     if own is not None and rows == {1} and own.value.shape[0] > 1:
         axis = own.axes[0] if len(own.axes) == 1 else own.axes

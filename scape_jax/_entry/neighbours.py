@@ -59,8 +59,17 @@ def hold_those_in_front(old_state: Any, new_state: Any) -> None:
     for chain in _chains("update_fn"):
         collected = chain["new_state"]
         for key in collected if isinstance(collected, dict) else range(len(collected)):
-            if any(map(is_in_front, jax.tree.leaves(collected[key], is_leaf=is_in_front))):
+            if _has_front(collected[key]):
                 collected[key] = jax.tree.map(held, collected[key], chain["state"][key], is_leaf=is_in_front)
+
+
+def has_one_in_front() -> bool:
+    """Inside an optimizer's `update`: whether its gradients have been through such a transformation."""
+    return any(_has_front(chain["new_state"]) for chain in _chains("update_fn"))
+
+
+def _has_front(state: Any) -> bool:
+    return any(map(is_in_front, jax.tree.leaves(state, is_leaf=is_in_front)))
 
 
 def _chains(function: str) -> Iterator[dict[str, Any]]:

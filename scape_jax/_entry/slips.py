@@ -3,7 +3,7 @@
 import inspect
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -156,10 +156,10 @@ mlir.register_lowering(_kept_p, _kept_lowered)
 batching.defvectorized(_kept_p)
 
 
-def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
-    """Warns inside a worker if the pmean of a dense loop was kept."""
+def check_not_averaged(grads: Any, axes: tuple[str, ...], of_leaves: Callable[[Any], bool]) -> None:
+    """Warns inside a worker if the pmean of a dense loop was kept; of_leaves: `all` or `any`."""
     leaves = jax.tree.leaves(grads)
-    if leaves and jax.lax.axis_size(axes) > 1 and all(is_averaged(x, axes) for x in leaves):
+    if leaves and jax.lax.axis_size(axes) > 1 and of_leaves(is_averaged(x, axes) for x in leaves):
         warn(
             f"the gradients were averaged over axis_name={axes[0]!r} before the optimizer, which sends all of them, so "
             "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself."

@@ -93,8 +93,9 @@ def optimizer(
 
     def update(*_: Any, **__: Any) -> Any:
         raise ValueError(
-            "scape(..., sharded=True) changes a working copy of the parameters, which no optax update can do. Use it "
-            "through scape_jax.make_train_step, or call its apply(grads, state, params). For optax leave sharded out."
+            "scape(..., sharded=True) changes a working copy of the parameters, which no optax update can do. Give it "
+            "to scape_jax.make_train_step by itself, or call its apply(grads, state, params). In an optax.chain leave "
+            "sharded out."
         )
 
     made = Optimizer(functools.partial(init, opts), update)

@@ -12,7 +12,8 @@ from pallas_kernels.workers.trees import named_leaves
 from scape_jax._core.layout import is_named_dense
 
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
-_ATTENTION_OUTPUT = re.compile(r"(^|/)(out|o_proj)($|/)")
+_TO_HEADS = re.compile(r"(^|/)(query|key|value|[qkv]_proj)/kernel")
+_FROM_HEADS = re.compile(r"(^|/)(out|o_proj)/kernel")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,9 +58,9 @@ def _matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
         return None
     *stack, rows, columns = shape
     # Stacked layers, experts and the window of a convolution come first. Attention has heads in an axis of their own.
-    if stack and stack[-1] > rows:  # (inputs, heads, size of a head)
+    if stack and stack[-1] > rows and _TO_HEADS.search(name):  # (inputs, heads, size of a head)
         rows, columns = stack.pop(), rows * columns
-    elif stack and stack[-1] * rows == columns and _ATTENTION_OUTPUT.search(name):  # (heads, size, outputs)
+    elif stack and stack[-1] * rows == columns and _FROM_HEADS.search(name):  # (heads, size, outputs)
         rows *= stack.pop()
     if min(rows, columns) < 2 or 0 in stack:
         return None

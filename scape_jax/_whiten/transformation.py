@@ -63,6 +63,7 @@ class WhitenState(NamedTuple):
 
 
 WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
+WhitenState.in_front = True  # type: ignore[attr-defined]
 
 
 def whiten(
@@ -83,7 +84,8 @@ def whiten(
     "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its own part.
 
     State on each worker: 6 n^2 + 4 m bytes for a matrix of n by m entries, n <= m. That is about 2.5 bytes a parameter for a
-    Llama. If the optimizer in the same optax.chain skips a step, the state stands still.
+    Llama. If the optimizer in the same optax.chain skips a step, the state stands still. `scape(sharded=True)` cannot
+    stand in a chain; shard the parameters inside the workers instead.
 
     Args:
       decay: of F, in [0, 1).

@@ -129,6 +129,8 @@ def test_how_the_parameters_of_flax_are_read():
         "table/embedding": matrices.Matrices(1, 100, 32, True),
         "unembed/kernel": matrices.Matrices(1, 32, 100, False),
     }
+    stacked = {"query": {"lora_b": np.ones((32, 8, 64))}, "experts": np.ones((128, 4, 16))}
+    assert [kind.count for kind in matrices.matrices_of(stacked)] == [128, 32]
     state = jax.eval_shape(scape_jax.whiten().init, params)
     assert cost.cost_of(params).state_bytes == sum(
         x.size * x.dtype.itemsize for x in jax.tree.leaves(state[1:])

@@ -207,3 +207,17 @@ def test_what_cannot_work_says_what_to_write():
             trace(optax.chain(optax.clip_by_global_norm(1.0), scape_jax.whiten(), scape()), own)
         mask = {"in": True, "bias": False, "out": False}
         trace(optax.chain(optax.masked(scape_jax.whiten(), mask), scape()), own)
+
+
+def test_a_pmean_that_was_kept_is_still_noticed():
+    tx = optax.chain(scape_jax.whiten(), scape())
+
+    def step(params, batch):
+        grads = jax.lax.pmean(jax.grad(tree_loss)(params, batch), "data")
+        return tx.update(grads, tx.init(params), params)[0]
+
+    with pytest.warns(UserWarning, match="Leave out their pmean"):
+        on_each = jax.shard_map(
+            step, mesh=mesh_of(), in_specs=(P(), P("data")), out_specs=P(), check_vma=False
+        )
+        jax.eval_shape(on_each, tree(), batch_of(0))
