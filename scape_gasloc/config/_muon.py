@@ -17,6 +17,7 @@ _UPDATE_RMS = 0.2
 
 def muon_with(
     momentum: Any,
+    nesterov: bool,
     learning_rate: optax.ScalarOrSchedule,
     *,
     b1: float = 0.9,
@@ -30,7 +31,7 @@ def muon_with(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> scape_jax.Optimizer:
-    """Muon with this momentum for the layers' matrices, and Nesterov AdamW with `b1` and `b2` for the rest."""
+    """Muon with this momentum for the layers' matrices, and AdamW with `b1` and `b2` for the rest."""
     check_hyperparameters(b1, b2, eps)
     if "consistent_rms" not in inspect.signature(optax.contrib.muon).parameters:
         raise ValueError(f"name muon needs a newer optax than {optax.__version__}. Run pip install -U optax.")
@@ -38,6 +39,7 @@ def muon_with(
     direction = optax.contrib.muon(
         -1.0,
         beta=momentum,
+        nesterov=nesterov,
         eps=eps,
         adam_b1=b1,
         adam_b2=b2,
@@ -51,7 +53,7 @@ def muon_with(
     )
 
 
-muon = functools.partial(muon_with, 0.95)
+muon = functools.partial(muon_with, 0.95, True)
 
 
 def _matrices(params: Any) -> Any:

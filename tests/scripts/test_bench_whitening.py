@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 import scape_jax
+from scape_gasloc import config as settings
+from scape_gasloc.train.outer import disagreement_growth
 from scripts.bench import whitening
 from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
@@ -21,12 +23,14 @@ from tests.scape_gasloc.runs_for_tests import write_corpus
 def made_up(run):
     """Lowest at a rate of 0.64 / width, whitened 0.1 lower, and 0.01 higher with each seed."""
     off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
-    return {"loss": 3 + off**2 - 0.1 * bool(run.whiten) + 0.01 * run.seed, "bytes": 10 if run.whiten else 300}
+    sent = {"bytes": 10, "mean_bytes": 12} if run.whiten else {"bytes": 300, "mean_bytes": 300}
+    return {"loss": 3 + off**2 - 0.1 * bool(run.whiten) + 0.01 * run.seed, **sent}
 
 
 def test_all_methods_get_the_same_tuning_and_runs_of_whole_rounds():
     for start, ladders in plan.METHODS.values():
-        assert len(ladders) == 4 and all(getattr(start, name) in plan.LADDERS[name] for name in ladders)
+        assert len(ladders) == 4 + bool(start.outer)
+        assert all(getattr(start, name) in plan.LADDERS[name] for name in ladders)
         assert start.steps % ROUND == 0 == plan.SHORT % ROUND and start.steps * start.batch >= 5e6
 
 
@@ -39,9 +43,17 @@ def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
     found = whitening.tables_of(tmp_path)
     assert found.keys() == {"methods", "settings"}
     assert found["methods"][1] == {
-        "method": plan.WHITENED, "bytes": "1/30", "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
+        "method": plan.WHITENED, "bytes": "1/30", "with the density warm-up": "1/25",
+        "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
     }  # fmt: skip
     assert found["settings"][1]["learning rate, by size"] == "0.008, 0.004, 0.00283"
+
+
+def test_no_gossip_starts_where_the_workers_drift_apart():
+    ring = {"outer.topology": "random_ring"}
+    for start in (method.start for method in plan.METHODS.values() if method.start.outer == "gasloc"):
+        step = {"outer.learning_rate": start.outer_rate, "outer.momentum": start.outer_momentum}
+        assert disagreement_growth(settings.update(settings.preset("gasloc-demo"), ring | step)) < 1
 
 
 def test_choices_that_the_study_does_not_have(tmp_path):

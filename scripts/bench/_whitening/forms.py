@@ -15,7 +15,7 @@ class Form:
 
     Attributes:
       both_sides: a whole factor on the longer side of the layers' matrices, too.
-      blocks: the factors of the layers' matrices are so many blocks on the diagonal, as with a sharded model.
+      blocks: the factors of the layers' matrices are so many blocks on the diagonal.
       factors, columns: the parts of the model that get a whole factor, and those that get a diagonal one.
       dtype: of the factors.
     """

@@ -1,4 +1,4 @@
-"""The methods of the study, and how each is tuned: along equally many ladders, from the best guess there was for it."""
+"""The methods of the study, and how each is tuned: from the best guess there was for it, along the same kinds of ladders."""
 
 import dataclasses
 import math
@@ -28,10 +28,11 @@ LADDERS: dict[str, Sequence[float]] = {
     "momentum": (0.5, 0.8, 0.9, 0.95, 0.975),
     "outer_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8),
     "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
-    "density": (1 / 128, 1 / 64, 1 / 32, 1 / 16),
+    "density": (1 / 64, 1 / 32, 1 / 16, 1 / 8),  # the last still sends less than any other method
 }
 _ADAM = ("rate", "embedding_rate", "head_factor", "b1")
-_ROUNDS = ("rate", "outer_rate", "outer_momentum", "embedding_rate")
+_ROUNDS = ("rate", "outer_rate", "outer_momentum", "embedding_rate", "b1")
+_MUON_ROUNDS = (*_ROUNDS[:-1], "momentum")
 
 
 class Method(NamedTuple):
@@ -46,8 +47,9 @@ _onebit = Run("onebit", rate=0.004, b1=0.95, momentum=0.3)
 _quarter = replace(_onebit, density=0.25, b1=0.9875, momentum=0.45)
 _scape = Run("scape", density=0.1, rate=0.004)
 _local = Run(rate=0.00566, b1=0.8, outer_rate=0.7, outer_momentum=0.7)
-_local_muon = replace(_local, optimizer="muon", rate=0.008, momentum=0.9)
-_isotropic: dict[str, Any] = {"isotropic": True, "outer_rate": 1.4}
+_local_muon = replace(_local, optimizer="muon", rate=0.008, b1=0.9, momentum=0.9)
+# On a ring of eight, an outer rate of 1.4 drives the workers apart.
+_isotropic: dict[str, Any] = {"outer": "gasloc", "isotropic": True, "outer_rate": 1.0}
 
 DENSE, MUON, WHITENED = "AdamW", "Muon", "whitened onebit"
 METHODS = {
@@ -61,15 +63,18 @@ METHODS = {
         replace(_scape, whiten="yes", staleness_power=1.0)
     ),
     "SCAPE, density 0.1": Method(_scape),
+    "SCAPE, density 0.1, staleness_power=1": Method(replace(_scape, staleness_power=1.0)),
     "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
-    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
-    "GASLoC, isotropic outer step": Method(replace(_local, outer="gasloc", **_isotropic), _ROUNDS),
+    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _MUON_ROUNDS),
+    "GASLoC, isotropic outer step": Method(replace(_local, **_isotropic), _ROUNDS),
+    "GASLoC with both": Method(replace(_local_muon, **_isotropic), _MUON_ROUNDS),
     "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
-    "MuLoCo": Method(replace(_local_muon, outer="diloco"), _ROUNDS),
-    "IsoLoCo": Method(replace(_local, outer="diloco", **_isotropic), _ROUNDS),
+    # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
+    "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _MUON_ROUNDS),
+    "IsoLoCo": Method(replace(_local, outer="diloco", isotropic=True, outer_rate=1.4), _ROUNDS),
     "SparseLoCo": Method(
-        replace(_local, outer="sparseloco", density=1 / 32, outer_rate=1.0, outer_momentum=0.0),
-        ("rate", "outer_rate", "density", "embedding_rate"),
+        replace(_local, outer="sparseloco", density=1 / 64, outer_rate=1.0, outer_momentum=0.0),
+        ("rate", "outer_rate", "density", "embedding_rate", "b1"),
     ),
 }
 
@@ -83,7 +88,8 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     small, middle, _ = SEEDS
     method = METHODS[name]
     if size == small:
-        return study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
+        once = study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
+        return study.tuned(once, {"rate": LADDERS["rate"]})  # which the other settings may have moved
     first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}
     guess = replace(first, size=middle, rate=on_grid(first.rate * (widths[small] / widths[middle]) ** 0.5))
     second = study.tuned(guess, {"rate": LADDERS["rate"]})

@@ -18,6 +18,7 @@ class Run:
       outer: "" for an exchange in every step, gasloc (two random peers), diloco or sparseloco.
       isotropic: the outer optimizer evens out the singular values of its gradient, as in IsoLoCo.
       density: of onebit, scape or sparseloco.
+      nesterov: of Muon, and of the AdamW beside it.
       whole: further parameters that are sent whole.
       size: a key of `english.SHAPES`.
       batch: tokens in a step of all workers together.
@@ -36,6 +37,7 @@ class Run:
     isotropic: bool = False
     density: float = 1.0
     staleness_power: float = 0.0
+    nesterov: bool = True
     whole: str = ""
     size: float = TUNED_SIZE
     steps: int = STEPS

@@ -27,7 +27,7 @@ _SCHEDULE = {"warmup": 0.2, "floor": 0.1}
 
 
 def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, Any]:
-    """See `english.train`."""
+    """See `english.train`; also returns `mean_bytes`."""
     tokens = open_tokens(text / "train.tokens", verify=False)
     model = dataclasses.replace(
         english.model_of(run.size, tokens.vocab_size), tied_head=run.tied, dtype=run.dtype
@@ -36,7 +36,16 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     if run.density < 1:
         del free["steps"]  # the warm-up of the density is compiled
     trainer = _trainer(dataclasses.replace(run, **free), model)
-    return english.train(trainer, model, run, functools.partial(_groups, tokens, run), text, snapshots)
+    result = english.train(trainer, model, run, functools.partial(_groups, tokens, run), text, snapshots)
+    return result | {"mean_bytes": result["bytes"] if run.outer else _mean_bytes(run, model)}
+
+
+def _mean_bytes(run: Run, model: models.LlamaConfig) -> int:
+    """Of a step, with those of the density warm-up."""
+    wire, params = _rule(run, "data", 1.0, _numbers(run)).wire, models.abstract_params(model)
+    early = range(1, round(DENSITY_WARMUP * run.steps) + 2)
+    *sent, final = (wire(params, num_workers=run.workers, step=step).total_bytes for step in (*early, None))
+    return int(sum(sent) + (run.steps - len(early)) * final) // run.steps
 
 
 def _groups(tokens: TokenFile, run: Run, done: int) -> Iterator[np.ndarray]:
@@ -64,7 +73,7 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
     if program.optimizer == "adamw":
         return scape_jax.adamw(rate, b2=0.99, **common)
     if program.optimizer == "muon":
-        return muon_with(numbers["momentum"], rate, b2=0.99, **common)
+        return muon_with(numbers["momentum"], program.nesterov, rate, b2=0.99, **common)
     common |= dict(
         block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
         dense=path_predicate((*defaults.dense, *program.whole.split())),

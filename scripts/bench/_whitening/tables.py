@@ -46,12 +46,14 @@ def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
     return _of_seeds(study, plan.tuned(study, name, size), SEEDS[size])
 
 
-def _short(name: str, change: Callable[[Run], Run], study: Study[Run]) -> np.ndarray:
-    return _of_seeds(study, change(plan.shortened(plan.tuned(study, name, TUNED_SIZE))), (0,))
+def _short(
+    name: str, change: Callable[[Run], Run], study: Study[Run], seeds: Sequence[int] = (0,)
+) -> np.ndarray:
+    return _of_seeds(study, change(plan.shortened(plan.tuned(study, name, TUNED_SIZE))), seeds)
 
 
 def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
-    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]))
+    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]), seeds=(0, 1))
 
 
 def tasks() -> Iterator[Task]:
@@ -93,6 +95,10 @@ def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
             yield name, runs
 
 
+def _share(sent: int, dense: int) -> str:
+    return "1" if sent == dense else f"1/{dense / sent:.0f}"
+
+
 def methods(study: Study[Run]) -> Iterator[Row]:
     """Dense AdamW's loss, and each method's minus that. Bytes are those of the largest size that all rows have."""
     found = dict(_tuned(study))
@@ -100,8 +106,9 @@ def methods(study: Study[Run]) -> Iterator[Row]:
         return
     largest = min(max(runs) for runs in found.values())
     for name, runs in found.items():
-        ratio = study.result(found[DENSE][largest])["bytes"] / study.result(runs[largest])["bytes"]
-        row = {"method": name, "bytes": "1" if ratio == 1 else f"1/{ratio:.0f}"}
+        dense, own = (study.result(of[largest]) for of in (found[DENSE], runs))
+        shares = [_share(own[key], dense["bytes"]) for key in ("bytes", "mean_bytes")]
+        row = dict(zip(("method", "bytes", "with the density warm-up"), (name, *shares), strict=True))
         for size in found[DENSE]:
             base = None if name == DENSE else functools.partial(_main, DENSE, size)
             row[f"{size:g} M"] = _cell(study, functools.partial(_main, name, size), base)
