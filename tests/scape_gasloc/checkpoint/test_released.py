@@ -52,7 +52,7 @@ def test_a_run_of_the_second_release_goes_on(name, tmp_path):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
-    ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path)
+    ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path, timeout=400)
     assert ended.returncode == 0, ended.stderr
     expected = json.loads((tmp_path / "expected.json").read_text())[name]
     summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
