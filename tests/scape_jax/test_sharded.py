@@ -114,7 +114,7 @@ def test_fewer_bytes_than_the_replicated_form():
 def test_outside_of_the_train_step():
     tx = scape_jax.scape(1e-3, 0.1, sharded=True)
     params = {"w": jnp.ones((64, 128))}
-    with pytest.raises(ValueError, match=r"which no optax update can do\. Use it through"):
+    with pytest.raises(ValueError, match=r"which no optax update can do\. Give it to"):
         tx.update(params, tx.init(params), params)
 
 

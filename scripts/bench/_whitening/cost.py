@@ -18,7 +18,7 @@ from scape_gasloc.train.schedules import make_schedule
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.study import Row
 
-WAYS = {
+WAYS: dict[str, tuple[str, dict[str, object]]] = {
     "AdamW": ("llama500m", {"optimizer.name": "adamw"}),
     "onebit": ("llama500m-onebit", {"optimizer.whiten": False}),
     "whitened onebit": ("llama500m-onebit", {"optimizer.whiten": True}),
