@@ -30,14 +30,16 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 	{ command -v "$$p"; break; }; done)
 # What its API could break: the optimizers' contract, types under shard_map, the kernels, the code of the README, and
 # the private names that hosts and the checks of a user's step need.
-NEXT_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_check_vma.py \
-	tests/scape_jax/test_kernel_step.py::test_the_kernels_themselves tests/pallas_kernels/test_dispatch.py \
+NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
 	tests/scape_jax/test_shared_devices.py::test_other_ways_to_share \
 	tests/pallas_kernels/test_decoder_kernels.py::test_transformations \
 	tests/scape_jax/test_slips.py::test_what_cannot_work_says_what_to_write \
 	tests/scape_jax/test_slips.py::test_out_shardings_that_replicate_the_state \
-	$(if $(CHOICE),,tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes)
+	$(if $(CHOICE),,$(NEXT_LONG_TESTS))
+NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_the_kernels_themselves \
+	tests/scape_jax/test_whiten_workers.py \
+	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
 .PHONY: help demo test test-all test-next test-newest test-oldest lint format docs sphinx ecosystem gpu-compile s3-server tunix \
@@ -91,6 +93,7 @@ oldest = $(shell sed -n 's/^ *"$(1)>=\([0-9.]*\)[,"].*/$(1)==\1/p' pyproject.tom
 OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
 	-c .venv-oldest/constraints.txt
 OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
+	tests/scape_jax/test_whiten.py tests/scape_jax/test_whiten_workers.py \
 	tests/scape_jax/test_slips.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
 	tests/scape_gasloc/train/test_embedding_factor.py tests/scape_gasloc/train/test_outer.py tests/scape_gasloc/train/test_schedules.py \
 	tests/scape_gasloc/models/test_hf.py

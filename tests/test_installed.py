@@ -75,6 +75,7 @@ def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_pat
     assert installed(tmp_path, "python", "-m", "scripts.base_train") == "3 2 True\n"
 
 
+@long
 def test_earlier_names_are_found_where_nobody_else_has_them(installed: Callable[..., str], tmp_path: Path):
     code = (
         "import models, scripts.generate, training.tokenizer; from training import presets;"
@@ -115,6 +116,7 @@ def test_a_second_start_compiles_no_step(
     )
 
 
+@long
 def test_commands_that_there_are(installed: Callable[..., str], tmp_path: Path):
     assert re.search(r"^  prepare +makes token files", installed(tmp_path, "scape-gasloc"), re.MULTILINE)
     told = installed(tmp_path, "python", "-m", "scape_gasloc", "trian", code=2)

@@ -4,6 +4,7 @@ Read from the source with `ast`, so an import inside a function or under TYPE_CH
 """
 
 import ast
+import functools
 import graphlib
 import re
 import sys
@@ -65,6 +66,7 @@ def modules() -> list[Path]:
     return sorted(p.relative_to(ROOT) for package in MAY_IMPORT for p in (ROOT / package).rglob("*.py"))
 
 
+@functools.cache
 def imports_of(path: Path) -> list[tuple[int, str]]:
     source = (ROOT / path).read_text(encoding="utf-8")
     return list(imported_names(source, ".".join(path.parent.parts), str(path)))

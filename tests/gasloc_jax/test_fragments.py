@@ -175,6 +175,7 @@ def test_delayed_exchange_keeps_what_was_learned_meanwhile():
         assert np.asarray(state.params["w"]).tolist() == wanted
 
 
+@pytest.mark.long
 def test_non_finite_worker_with_fragments_and_delay():
     """All of the worker's fragments come back, not only the one that is exchanged next."""
     round = make_round(gj.gasloc(axis_name="worker"), 4, optax.adamw(0.02), fragments=2, delay=1)

@@ -24,6 +24,7 @@ def mean_after_a_round(mesh: Mesh, place: Any) -> Any:
 
 
 @pytest.mark.parametrize("placed", [False, True])
+@pytest.mark.long
 def test_default_mesh_of_jax(placed):
     mesh = jax.make_mesh((WORKERS,), ("worker",), devices=jax.devices()[:WORKERS])
     assert mesh.axis_types == (AxisType.Explicit,)

@@ -209,6 +209,7 @@ def test_the_last_mean_waits_for_a_member_that_lags(member):
     assert a.notes[-1] == b.notes[-1] == "the last model is the mean of a, b"
 
 
+@long
 def test_a_fast_member_that_was_cut_off_does_not_replace_the_swarms_model(member, monkeypatch):
     a, b, c = (member(name=name, patience=0.0, max_age=0).start() for name in "abc")
     with monkeypatch.context() as cut:
@@ -229,6 +230,7 @@ def test_a_fast_member_that_was_cut_off_does_not_replace_the_swarms_model(member
     assert_close(c.params, a.params, "exact")
 
 
+@long
 def test_a_restored_state_goes_on_alone_or_leads(member):
     ordinary = gj.make_round(STEP, gj.gasloc(), 1)
     state = ordinary.init(make_params())
@@ -258,6 +260,7 @@ def test_a_member_that_comes_back_at_once_keeps_its_model(member):
     assert b.swarm.status.phase == "joining"
 
 
+@long
 def test_a_guest_at_the_end_takes_the_others_mean(member, monkeypatch):
     host, guest = guest_of(member, monkeypatch, MEAN(), {"fragments": 3})
     host.sees(guest)
@@ -315,6 +318,7 @@ def test_members_that_cannot_listen_meet_through_one_that_does(member, monkeypat
     b.sees(again, c)
 
 
+@long
 def test_a_slower_member_takes_fewer_steps(member):
     fast = member(round_secs=0.0, adapt=True).start()
     slow = member(round_secs=1.0, adapt=True, patience=0.0).start()
@@ -336,6 +340,7 @@ def test_a_member_of_several_workers_offers_their_mean(member, inside):
     assert_close([many.params, one.params], [mean, mean], "params")
 
 
+@long
 def test_an_onlooker_gets_the_mean_model(member, address):
     a, b = pair(member, about={"model": "toy"}, patience=0.0)
     with gj.Onlooker(address) as onlooker:

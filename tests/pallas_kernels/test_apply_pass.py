@@ -149,6 +149,7 @@ def test_any_masks(form, data, rows):
 @pytest.mark.parametrize("name", SETTINGS)
 @given(data=st.data())
 @settings(max_examples=3)
+@pytest.mark.sampled
 def test_a_skipped_step_changes_no_bit(form, name, data):
     """Whatever came from the other workers: NaN, infinities, denormals in every array."""
     rows, static = CUTS[4], SETTINGS[name]

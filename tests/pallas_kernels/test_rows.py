@@ -190,6 +190,7 @@ def test_select_of_bfloat16_with_a_static_k(form, x, k):
 
 
 @every_form
+@long
 def test_select_of_float16(form):
     """Infinity and NaN have other bits there."""
     x = np.random.default_rng(3).standard_normal(2 * B + 33).astype(np.float16)
@@ -205,6 +206,7 @@ def window(x, first, **options):
 @every_form
 @few
 @given(x=leaves(2 * B + 33), first=st.integers(0, 5))
+@long
 def test_select_of_a_window(form, x, first):
     """One worker's rows, which may end behind the last one: no bits there, and nothing of other rows here."""
     got = jitted(window, form, block=B)(x, np.int32(first))

@@ -51,6 +51,7 @@ def test_equals_a_stable_sort(problem):
 
 
 @given(problems())
+@pytest.mark.long
 def test_exactly_k_of_the_candidates(problem):
     """Says the contract once more without the reference above, so that both cannot be wrong in one way."""
     x, k, valid = problem

@@ -66,6 +66,7 @@ def executing(source):
     return found
 
 
+@pytest.mark.long
 def test_nothing_can_execute_what_is_in_a_file():
     found = {(str(p), name) for p in modules() for name in executing((ROOT / p).read_text(encoding="utf-8"))}
     assert found == EXCEPTIONS
@@ -156,6 +157,7 @@ def test_these_are_all_kinds_of_files(checkpoint):
 
 
 @pytest.mark.parametrize("pattern", KINDS)
+@pytest.mark.long
 def test_a_pickle_in_a_checkpoint(pattern, finished, checkpoint, hostile):
     """Nothing is loaded, or the whole state."""
     replace(checkpoint, pattern, pickle.dumps(hostile))

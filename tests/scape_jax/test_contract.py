@@ -188,6 +188,7 @@ def test_chain_changes_nothing(name):
 
 
 @pytest.mark.parametrize("name", ["scale_by_adams", "adams", "scape leaf index stale", "topk adams"])
+@pytest.mark.long
 def test_update_under_vmap(name):
     """Two independent runs at once, as in a sweep over seeds, equal one run each."""
     tx, params = TABLE[name](None), make_params()

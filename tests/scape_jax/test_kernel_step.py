@@ -78,6 +78,7 @@ def assert_same(got, want):
 
 
 @pytest.mark.parametrize("case", marked_long(CASES, "bitmap, bfloat16 payload, no decay"))
+@long
 def test_same_masks_and_numbers(on_gpu, case):
     """Four workers; a dense step, then sparse ones, in which every worker's buffer differs."""
     shapes = SHAPES if case == "default" else LEAVES

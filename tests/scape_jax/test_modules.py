@@ -98,6 +98,7 @@ def test_step_is_the_one_written_by_hand(workers, accumulate):
     assert values(ours, nnx.RngCount)["dropout"]["rngs"]["count"] == 2 * accumulate
 
 
+@pytest.mark.long
 def test_run_goes_on_after_a_restart():
     """The model and the state hold all there is: also the random numbers of each worker go on."""
     whole = Net(nnx.Rngs(0))

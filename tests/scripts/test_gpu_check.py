@@ -85,6 +85,7 @@ def test_without_a_gpu_it_says_what_it_needs(tmp_path):
     assert "Use --quick to run every check on a CPU" in ended.stderr
 
 
+@long
 def test_needs_little_else_installed():
     """Imports in a process where what the other scripts need is not to be found."""
     code = f"import sys\nfor name in {ABSENT}: sys.modules[name] = None\nfrom scripts import gpu_check"
@@ -122,6 +123,7 @@ def planted(op, wrong):
         (lambda x: 1 / 0, "ZeroDivisionError"),
     ],
 )
+@long
 def test_wrong_kernel_is_told_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(OPS, "compact_rows", planted(OPS["compact_rows"], wrong))
     code, result = run(tmp_path, ["check compact_rows", "check pack_rows"], monkeypatch)
@@ -145,6 +147,7 @@ def test_zeros_of_either_sign_differ_where_bits_count():
         assert _gpu_tasks.judge(wrong, near, (0,))["status"] == "wrong"
 
 
+@long
 def test_process_that_ends_or_hangs_costs_its_task_only(monkeypatch):
     assert dying_process.UNUSABLE == _gpu_tasks.UNUSABLE
     monkeypatch.setattr(_gpu_tasks, "work", dying_process.work)

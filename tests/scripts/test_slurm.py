@@ -102,6 +102,7 @@ def test_a_job_that_lost_a_task_is_queued_again_a_few_times(tmp_path, code, rest
     assert (tmp_path / "scontrol").exists() == again
 
 
+@long
 def test_xla_knows_the_flags(tmp_path):
     """It aborts the process at one that it does not know."""
     flags = {told(file, tmp_path)[2] for file in JOBS}

@@ -112,6 +112,7 @@ def test_exit_code_and_words_of_the_first_failure(trace):
     assert done.returncode == 7 and "\nworker 1 failed with exit code 7; ending the others\n" in done.stderr
 
 
+@long
 def test_a_reader_that_leaves_ends_all(trace):
     with start(trace, "--workers", "2", "--", "yes") as launcher:
         launcher.stdout.readline()
@@ -128,6 +129,7 @@ def test_a_reader_that_leaves_ends_all(trace):
         ("> /dev/full", 1, "error: the workers were ended: .*No space left"),
     ],
 )
+@long
 def test_output_that_cannot_be_written_is_an_error(trace, redirection, exit_code, message):
     command = [
         "sh",
@@ -173,6 +175,7 @@ def wait_for_ready(launcher, workers=2):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@long
 def test_a_signal_to_the_whole_group_reaches_each_worker_once(trace, number):
     """As a terminal's Ctrl-C, which the launcher passes on to workers that did not get it from the terminal."""
     with start(trace, "--workers", "2", "--", *PYTHON, SAVING, start_new_session=True) as launcher:
@@ -183,6 +186,7 @@ def test_a_signal_to_the_whole_group_reaches_each_worker_once(trace, number):
     assert sorted(said.splitlines()) == [f"[{worker}] saved [{int(number)}]" for worker in (0, 1)]
 
 
+@long
 def test_a_second_signal_ends_at_once(trace):
     code = "import signal, time\nsignal.signal(2, signal.SIG_IGN)\nprint('ready')\ntime.sleep(1000)"
     with start(trace, "--workers", "2", "--", *PYTHON, code) as launcher:
@@ -194,6 +198,7 @@ def test_a_second_signal_ends_at_once(trace):
         assert launcher.communicate(timeout=20)[0] == "" and launcher.returncode == 130
 
 
+@long
 def test_a_second_signal_ends_at_once_even_if_nobody_reads(trace):
     """The first one then waits for the supervisor, which waits for the reader of the output."""
     with start(trace, "--workers", "2", "--", "yes") as launcher:
@@ -209,6 +214,7 @@ def test_a_second_signal_ends_at_once_even_if_nobody_reads(trace):
             launcher.kill()
 
 
+@long
 def test_a_supervisor_that_is_killed_is_an_error(trace):
     """As by a machine without memory: all workers go, and the launcher says so."""
     with start(trace, "--workers", "2", "--", *STUBBORN) as launcher:
@@ -258,6 +264,7 @@ def test_killed_at_any_moment_it_leaves_nothing(trace, why_not, kind):
         )  # four of three processes, at least once
 
 
+@long
 def test_without_permission_it_says_so_and_runs(trace):
     if os.geteuid() != 0 or shutil.which("setpriv") is None:
         pytest.skip("only root can give up what namespaces need, with setpriv")
@@ -269,6 +276,7 @@ def test_without_permission_it_says_so_and_runs(trace):
     )
 
 
+@long
 def test_loopback_says_what_it_ignores(trace):
     done = launch(trace, "--workers", "1", "--loopback", "--latency", "1ms", "--", "echo", "alive")
     assert (done.returncode, done.stdout) == (0, "[0] alive\n")
@@ -310,6 +318,7 @@ def test_jax_joins_over_the_links(trace, why_not):
         (["--", "no-such-program"], "no program 'no-such-program'"),
     ],
 )
+@long
 def test_wrong_commands(trace, arguments, message):
     done = launch(trace, *arguments)
     assert done.returncode == 2 and done.stdout == ""

@@ -68,6 +68,7 @@ def interrupted(arguments, number, cwd):
     return process.returncode, int(step), go_on.split(), told
 
 
+@long
 def test_ctrl_c_and_sigterm_save_and_say_how_to_resume(corpus, tmp_path):
     code, first, go_on, _ = interrupted(options(tiny(corpus, **ENDLESS)), signal.SIGINT, tmp_path)
     assert code == 130
@@ -219,6 +220,7 @@ def test_memory_estimate_follows_the_settings():
 
 
 @pytest.mark.parametrize(("backend", "is_kept"), [("gpu", True), pytest.param("cpu", False, marks=long)])
+@long
 def test_what_is_printed_below_python_is_kept_on_gpus(backend, is_kept, tmp_path):
     """NCCL writes its warnings to C's standard output; gloo, on CPUs, only chatter."""
     program = (

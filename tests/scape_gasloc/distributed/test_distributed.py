@@ -256,6 +256,7 @@ def test_a_late_process_0_still_waits_its_own_time():
         (({"count": 4}, {}), "^all processes must give the same number .* got 3 in process 0 and 4 in process 1 "),
     ],
 )  # fmt: skip
+@long
 def test_numbers_that_cannot_be_are_told_to_all(changes, message):
     """Also to a process that comes after process 0 has found them."""
     one, two = ({"count": 3} | own for own in changes)
@@ -381,6 +382,7 @@ def test_pretrain_names_a_setting_that_differs(tmp_path):
 
 
 @pytest.mark.parametrize("there", [0, pytest.param(1, marks=long)])
+@long
 def test_a_process_that_never_comes_is_named(there):
     command = pair("scripts.pretrain", [], [])[there]
     ((code, _, errors),) = together([*command, "--start-timeout", 1], variables=({},), secs=60)
@@ -395,6 +397,7 @@ def test_a_loss_is_told_although_jax_aborts():
     assert "error: process 0 (" in found[1][2] and "was lost" in found[1][2]
 
 
+@long
 def test_an_abort_after_the_end_is_a_loss():
     """JAX aborts a process that is done, too, where process 0 is killed before its own end."""
     code = (

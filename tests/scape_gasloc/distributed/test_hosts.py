@@ -69,7 +69,8 @@ def arguments_of(corpus, changes):
     return options(update(tiny(corpus), changes))
 
 
-def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path):
+@pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=long)])
+def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(resumes, corpus, tmp_path):
     """Each has the tokens in its home folder, and a cache of programs that the other one does not see."""
     hosts = [Host(tmp_path / f"host{index}") for index in range(2)]
     for host in hosts:
@@ -78,12 +79,14 @@ def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path
     at_home = [*arguments_of(corpus, STEPS | {"run.folder": str(run)}), "--data.source", "~/tokens"]
     trained(tmp_path, at_home, hosts)
     expected = losses(run)
+    assert len(expected) == 6 and list((hosts[0].home / "runs" / ".compiled").iterdir())
+    if not resumes:
+        return
     shutil.rmtree(run / "checkpoints" / "6")
     (run / "summary.json").unlink()
-    assert list((hosts[0].home / "runs" / ".compiled").iterdir())
     told = trained(tmp_path, ["--resume", str(run), "--data.source", "~/tokens"], hosts)
     assert "resuming from step 4" in told[0]
-    assert losses(run) == expected and len(expected) == 6
+    assert losses(run) == expected
 
 
 @long

@@ -33,6 +33,7 @@ def wait_until(condition):
 @pytest.mark.parametrize(
     ("first", "second"), [(signal.SIGINT, signal.SIGINT), (signal.SIGINT, signal.SIGTERM)]
 )
+@pytest.mark.long
 def test_second_signal_ends_a_busy_process(first, second):
     process = subprocess.Popen(
         [sys.executable, "-c", BUSY], env=environment(), stdout=subprocess.PIPE, text=True

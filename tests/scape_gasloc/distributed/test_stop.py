@@ -128,6 +128,7 @@ def test_all_name_process_0_when_it_is_lost(group):
     assert found.lost[1] == ["process 0 (host0) was lost: it ended or cannot be reached"]
 
 
+@pytest.mark.long
 def test_who_is_done_or_failed_is_not_lost(group):
     found = group(4)
     found.peers[1].close()
@@ -284,6 +285,7 @@ def test_a_run_that_stands_still_is_reported_once_and_one_that_goes_on_is_not():
         ([7, 7, 7], None, "all processes came equally far"),
     ],
 )
+@pytest.mark.long
 def test_the_one_that_holds_all_up_is_named(group, monkeypatch, capfd, places, silent, expected):
     monkeypatch.setattr("scape_gasloc.distributed._watchdog._ANSWER_SECS", 0.3)
     found = group(3)

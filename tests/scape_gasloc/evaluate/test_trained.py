@@ -88,6 +88,7 @@ def test_text_from_the_run_and_from_the_exported_model(run, exported, capsys):
     assert " tokens, the first after" in capsys.readouterr().err
 
 
+@long
 def test_a_hub_models_prompt_begins_as_with_transformers(exported, tmp_path, monkeypatch):
     """By what its tokenizer adds in front; not a run's model, nor an exported one."""
     hub = shutil.copytree(exported, tmp_path / "hub")

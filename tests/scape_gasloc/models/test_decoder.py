@@ -141,6 +141,7 @@ def test_initial_loss_is_that_of_a_uniform_guess(name):
     assert abs(float(loss) - math.log(config.vocab_size)) < 0.1
 
 
+@pytest.mark.long
 def test_initial_values():
     """Std 0.02, the projections into the residual stream divided by sqrt(2 layers), norms 1, biases 0."""
     config = models.GPTConfig(
@@ -165,6 +166,7 @@ def test_initial_values():
     assert_bit_equal(models.init_params(config, 0), params)
 
 
+@pytest.mark.long
 def test_build_and_init_params_start_equal():
     config = FAMILIES["llama"]
     built = models.params_of(models.build(config, 5))

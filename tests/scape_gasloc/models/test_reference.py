@@ -64,6 +64,7 @@ def test_loss_and_weights(name, chunk):
 
 
 @pytest.mark.parametrize("name", ["gpt", "llama_tied"])
+@pytest.mark.long
 def test_gradient_by_central_differences(name):
     """The directional derivative of the float64 reference loss: catches any gradient lost on the way."""
     config = CONFIGS[name]

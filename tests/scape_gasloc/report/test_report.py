@@ -59,6 +59,7 @@ def test_report_is_self_contained_and_complete(tmp_path):
     assert "&quot;staleness_power&quot;" in text
 
 
+@pytest.mark.long
 def test_report_of_an_unfinished_run(tmp_path):
     text = report.write_report(make_run(tmp_path / "a", finished=False)).read_text()
     assert "not finished" in text and "<svg" in text
@@ -139,6 +140,7 @@ def test_numbers_of_each_worker(tmp_path):
     assert "local steps of the last round" not in as_set
 
 
+@pytest.mark.long
 def test_plots_of_a_run_in_rounds(tmp_path):
     """A gradient alone stood without a name over words on the residual; rows were told of where there were lines."""
     run = report.read_run(make_run(tmp_path / "a"))
@@ -166,6 +168,7 @@ def test_label_names_the_optimizer_once(tmp_path):
     assert [report.read_run(run).label for run in runs] == ["adams", "adams-2", "run (adams)"]
 
 
+@pytest.mark.long
 def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     runs = [make_run(tmp_path / "a_name_of_some_length"), make_run(tmp_path / "going", finished=False)]

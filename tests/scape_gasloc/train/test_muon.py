@@ -20,6 +20,7 @@ def random_like(tree, seed, lead=()):
     return jax.tree.map(lambda x: rng.standard_normal(lead + x.shape, np.float32), tree)
 
 
+@pytest.mark.long
 def test_steps_are_those_of_optax_on_each_matrix_and_a_bad_one_is_skipped():
     like = models.abstract_params(models.preset("tiny"))
     kernel, norm, table = (

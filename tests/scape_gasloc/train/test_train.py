@@ -383,6 +383,7 @@ def test_run_that_skipped_every_step_is_a_failure(corpus, tmp_path):
     assert [r["skipped"] for r in records] == [1, 2]
 
 
+@long
 def test_one_worker_sends_nothing(corpus, tmp_path):
     setup = with_loss(
         build(tiny(corpus, mesh__data=1, run__steps=2, optimizer__name="adams")), without_gradient
