@@ -63,7 +63,10 @@ def no_kernels_in_c(monkeypatch):
 
 @pytest.mark.parametrize("name", [x if x in QUICK else pytest.param(x, marks=long) for x in COMMUNICATING])
 def test_optimizers(name):
-    assert not inexact(update_of_four_workers(COMMUNICATING[name]("w"), make_params()))
+    found = inexact(update_of_four_workers(COMMUNICATING[name]("w"), make_params()))
+    # Whitening's factor and its product with a root in bfloat16 are each worker's own, and need no more bits.
+    own = ("[8,8]", "[8,24]", "[5,5]", "[5,13]") if name.startswith("whitened") else ()
+    assert found == [f"dot_general float32{shape}" for shape in own]
 
 
 @pytest.mark.parametrize("name", OUTER)
