@@ -4,9 +4,9 @@
     python scripts/bench/whitening.py --text data/ladder --out runs/whitening
     python scripts/bench/whitening.py --out runs/whitening
 
-The first command takes an hour, the second more than a day of a CPU core, and the third only writes the tables. A command
-resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at once, one for each core or
-GPU; each takes the next method and size that no other has.
+The first command tunes one method at the smallest size, the second runs the whole study, and the third only writes the
+tables. A command resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at once, one
+for each core or GPU; each takes the next method and size that no other has.
 
 runs.jsonl has a line for each run, and tables.json shows the runs that are there.
 """

@@ -10,7 +10,7 @@ TUNED_SIZE = 0.3
 
 @dataclasses.dataclass(frozen=True)
 class Run:
-    """A run. The defaults are dense AdamW as the scaling study tuned it.
+    """A run. The defaults are dense AdamW, near the rates that the scaling study found.
 
     Attributes:
       optimizer: adamw, muon, onebit or scape; with `outer` the inner one.
