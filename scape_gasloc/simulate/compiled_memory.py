@@ -79,18 +79,24 @@ def main(values: str) -> None:
 
 
 def _memory_of(config: settings.Config) -> Any:
-    # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
     count = devices_for(config, config.mesh.devices)
-    offload = config.optimizer.offload != "off" and count == config.mesh.devices
-    if offload:
-        config = _with_kernels(config)
-    workers = mesh_of(config, jax.devices("cpu")[:count] if offload else gpu_compiler.devices(count))
-    _, step = make_step(config, make_schedule(config.schedule, config.run.steps), workers)
-    mesh = step.mesh
-    if offload:
-        return gpu_compiler.compiled(_lowered(config, step, mesh), count).get_compiled_memory_stats()
-    with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
-        return _lowered(config, step, mesh).compile().memory_analysis()
+    if config.optimizer.offload == "off" or count != config.mesh.devices:
+        return _compiled(config, count).memory_analysis()
+    # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
+    config = _with_kernels(config)
+    step = _step(config, jax.devices("cpu")[:count])
+    return gpu_compiler.compiled(_lowered(config, step, step.mesh), count).get_compiled_memory_stats()
+
+
+def _step(config: settings.Config, devices: list[Any]) -> Any:
+    return make_step(config, make_schedule(config.schedule, config.run.steps), mesh_of(config, devices))[1]
+
+
+def _compiled(config: settings.Config, count: int) -> jax.stages.Compiled:
+    """The step or round for so many H100s."""
+    step = _step(config, gpu_compiler.devices(count))
+    with jax.sharding.use_abstract_mesh(step.mesh.abstract_mesh):
+        return _lowered(config, step, step.mesh).compile()
 
 
 def _with_kernels(config: settings.Config) -> settings.Config:

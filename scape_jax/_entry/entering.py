@@ -90,9 +90,8 @@ class Entry:
         """`update` or `apply`."""
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.made, updates, state, params, extra)
-        is_held = extra.pop(
-            "is_held", False
-        )  # by the caller, which keeps the whole state if the step is skipped
+        # True from a caller that keeps the whole state by itself if the step is skipped.
+        is_held = extra.pop("is_held", False)
         results, new_state = self._here_or_on_devices(method, updates, state, params, extra)
         if not is_held:
             neighbours.hold_those_in_front(state, new_state)

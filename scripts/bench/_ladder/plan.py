@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from scripts.bench._ladder.run import ROUND, Run
-from scripts.bench._lib.english import SHAPES
+from scripts.bench._lib.english import SHAPES, on_grid
 
 SHORT, LONG, BATCH = 500, 4000, 2048
 TOKENS_A_PARAMETER = 20
@@ -59,8 +59,7 @@ def ruled(method: str, size: float = SMALLEST, steps: int = SHORT, batch: int = 
 
 def times(run: Run, factor: float) -> Run:
     """The run at a multiple of its rate."""
-    steps_of_grid = round(2 * math.log2(run.rate * factor / 0.001))
-    return replace(run, rate=float(f"{0.001 * 2 ** (steps_of_grid / 2):.3g}"))
+    return replace(run, rate=on_grid(run.rate * factor))
 
 
 def full(method: str, size: float) -> Run:

@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import math
 import pathlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -41,6 +42,11 @@ def model_of(size: float, vocabulary: int = 1024) -> models.LlamaConfig:
         vocab_size=vocabulary, max_length=LENGTH, n_layers=layers, width=width, n_heads=width // 16,
         ff_width=round(width / 6) * 16, dtype="float32", scan_unroll=layers,
     )  # fmt: skip
+
+
+def on_grid(rate: float) -> float:
+    """The nearest power of the root of 2, times 0.001, so that tables share runs."""
+    return float(f"{0.001 * 2 ** (round(2 * math.log2(rate / 0.001)) / 2):.3g}")
 
 
 def key_of(run: Any) -> str:

@@ -5,16 +5,12 @@ import math
 import re
 from collections.abc import Iterator
 
-import jax
-
 from pallas_kernels.workers.hlo_text import _called, _computations
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
-from scape_gasloc.simulate.compiled_memory import _lowered
+from scape_gasloc.simulate.compiled_memory import _compiled
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train._setup import make_step, mesh_of
-from scape_gasloc.train.schedules import make_schedule
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.study import Row
 
@@ -80,10 +76,7 @@ def main(way: str) -> None:
     name, changes = WAYS[way]
     config = settings.update(settings.preset(name), {**changes, "model.attention": "cudnn"})
     gpu_compiler.allow_cudnn()
-    workers = mesh_of(config, gpu_compiler.devices(config.mesh.devices))
-    _, step = make_step(config, make_schedule(config.schedule, config.run.steps), workers)
-    with jax.sharding.use_abstract_mesh(step.mesh.abstract_mesh):
-        program = _lowered(config, step, step.mesh).compile()
+    program = _compiled(config, config.mesh.devices)
     memory, parameters = program.memory_analysis(), models.num_params(config.model.build())
     assert memory is not None
     found = {

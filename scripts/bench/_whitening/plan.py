@@ -1,23 +1,17 @@
 """The methods of the study, and how each is tuned: from the best guess there was for it, along the same kinds of ladders."""
 
-import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from scripts.bench._lib.english import SHAPES
+from scripts.bench._lib.english import SHAPES, on_grid
 from scripts.bench._lib.study import Study
 from scripts.bench._whitening import forms
 from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run
 
 SEEDS = {TUNED_SIZE: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
 SHORT = 1020  # steps of the runs that compare forms and look for limits
-
-
-def on_grid(rate: float) -> float:
-    """The nearest power of the root of 2, times 0.001."""
-    return float(f"{0.001 * 2 ** (round(2 * math.log2(rate / 0.001)) / 2):.3g}")
 
 
 LADDERS: dict[str, Sequence[float]] = {
@@ -100,11 +94,11 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     return replace(second, size=size, rate=on_grid(rate))
 
 
-def shortened(run: Run, **changes: Any) -> Run:
+def shortened(run: Run) -> Run:
     """The run in `SHORT` steps; rates fall as the cube root of the steps."""
     factor = (STEPS / SHORT) ** (1 / 3)
-    rates = {name: on_grid(factor * getattr(run, name)) for name in ("rate", "embedding_rate")}
-    return dataclasses.replace(run, **{"steps": SHORT} | rates | changes)  # type: ignore[arg-type]
+    rate, of_embedding = on_grid(factor * run.rate), on_grid(factor * run.embedding_rate)
+    return replace(run, steps=SHORT, rate=rate, embedding_rate=of_embedding)
 
 
 # Changes of whitened onebit.

@@ -11,7 +11,7 @@ from jax import lax
 
 from scape_jax._baselines.chunks import ChunkExchange, chunk_bytes, chunks_of, index_bits
 from scape_jax._baselines.sparseloco import _two_bits
-from scripts.bench._lib import english
+from scripts.bench._lib import english, loop
 from scripts.bench._whitening.point import ROUND, Run
 
 _CHUNK, _ERROR_DECAY = 4096, 0.95
@@ -64,7 +64,7 @@ def sparseloco(
         return params, *jax.tree.map(lambda x: jnp.stack([x] * run.workers), own), jnp.float32(run.outer_rate)
 
     def advance(state: Any, group: np.ndarray) -> Any:
-        return round_(state, group.reshape(len(group), program.workers, -1, group.shape[-1]).swapaxes(0, 1))
+        return round_(state, loop.by_worker(group, program.workers))
 
     sent = chunk_bytes(like, program.workers, program.density, _CHUNK, value_bits=2, levels=2).total_bytes
     return english.Trainer(start, advance, lambda state: state[0], sent // ROUND)
