@@ -25,7 +25,7 @@ from scripts.bench._whitening import cost, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
-PARTS = ("table", "forms", "limits")
+PARTS = ("tuning", "table", "forms", "limits")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,7 +37,8 @@ class Settings:
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
-    """table tunes and compares the methods, forms varies the whitening, and limits varies the workers, text and model."""
+    """tuning finds the settings, and the other parts do so where it has not. table compares the methods, forms varies the
+    whitening, and limits varies the workers, text and model."""
     methods: tuple[str, ...] = tuple(plan.METHODS)
     """Methods to train."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)

@@ -21,7 +21,7 @@ from tests.scape_gasloc.runs_for_tests import write_corpus
 
 
 def made_up(run):
-    """Lowest at a rate of 0.64 / width, whitened 0.1 lower, and 0.01 higher with each seed."""
+    """Lowest at a rate of 0.64 / width in short runs, whitened 0.1 lower, and 0.01 higher with each seed."""
     off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
     sent = {"bytes": 10, "mean_bytes": 12} if run.whiten else {"bytes": 300, "mean_bytes": 300}
     return {"loss": 3 + off**2 - 0.1 * bool(run.whiten) + 0.01 * run.seed, **sent}
@@ -29,9 +29,10 @@ def made_up(run):
 
 def test_all_methods_get_the_same_tuning_and_runs_of_whole_rounds():
     for start, ladders in plan.METHODS.values():
-        assert len(ladders) == 4 + bool(start.outer)
+        assert len(ladders) == 3
         assert all(getattr(start, name) in plan.LADDERS[name] for name in ladders)
-        assert start.steps % ROUND == 0 == plan.SHORT % ROUND and start.steps * start.batch >= 5e6
+        full = plan.lengthened(start)
+        assert start.steps % ROUND == 0 == full.steps % ROUND and full.steps * full.batch >= 5e6
 
 
 def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
@@ -46,7 +47,7 @@ def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
         "method": plan.WHITENED, "bytes": "1/30", "with the density warm-up": "1/25",
         "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
     }  # fmt: skip
-    assert found["settings"][1]["learning rate, by size"] == "0.008, 0.004, 0.00283"
+    assert found["settings"][1]["learning rate, by size"] == "0.006, 0.003, 0.0021"
 
 
 def test_no_gossip_starts_where_the_workers_drift_apart():

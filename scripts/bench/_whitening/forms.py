@@ -39,6 +39,7 @@ FORMS = {
     "roots in every 50th step": Form(every=50),
     "the embedding left alone": Form(factors=("layers", "head")),
     "the head left alone": Form(factors=("layers", "embed"), columns=("layers",)),
+    "layers only": Form(factors=("layers",), columns=("layers",)),
     "a diagonal factor for the embedding": Form(columns=("layers", "head", "embed")),
 }
 

@@ -11,7 +11,6 @@ from scripts.bench._whitening import forms
 from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run
 
 SEEDS = {TUNED_SIZE: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
-SHORT = 1020  # steps of the runs that compare forms and look for limits
 
 
 LADDERS: dict[str, Sequence[float]] = {
@@ -24,9 +23,8 @@ LADDERS: dict[str, Sequence[float]] = {
     "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
     "density": (1 / 64, 1 / 32, 1 / 16, 1 / 8),  # the last still sends less than any other method
 }
-_ADAM = ("rate", "embedding_rate", "head_factor", "b1")
-_ROUNDS = ("rate", "outer_rate", "outer_momentum", "embedding_rate", "b1")
-_MUON_ROUNDS = (*_ROUNDS[:-1], "momentum")
+_ADAM = ("rate", "embedding_rate", "b1")
+_ROUNDS = ("outer_rate", "rate", "outer_momentum")
 
 
 class Method(NamedTuple):
@@ -36,10 +34,10 @@ class Method(NamedTuple):
     ladders: tuple[str, ...] = _ADAM
 
 
-_muon = Run("muon", rate=0.008, momentum=0.95)
-_onebit = Run("onebit", rate=0.004, b1=0.95, momentum=0.3)
-_quarter = replace(_onebit, density=0.25, b1=0.9875, momentum=0.45)
-_scape = Run("scape", density=0.1, rate=0.004)
+_muon = Run("muon", rate=0.0113, momentum=0.95)
+_onebit = Run("onebit", rate=0.00566, b1=0.95, momentum=0.3)
+_quarter = replace(_onebit, density=0.25, b1=0.975, momentum=0.45)
+_scape = Run("scape", density=0.1, rate=0.00566)
 _local = Run(rate=0.00566, b1=0.8, outer_rate=0.7, outer_momentum=0.7)
 _local_muon = replace(_local, optimizer="muon", rate=0.008, b1=0.9, momentum=0.9)
 # On a ring of eight, an outer rate of 1.4 drives the workers apart.
@@ -48,33 +46,33 @@ _isotropic: dict[str, Any] = {"outer": "gasloc", "isotropic": True, "outer_rate"
 DENSE, MUON, WHITENED = "AdamW", "Muon", "whitened onebit"
 METHODS = {
     DENSE: Method(Run()),
-    MUON: Method(_muon, ("rate", "embedding_rate", "head_factor", "momentum")),
+    MUON: Method(_muon, ("rate", "embedding_rate", "head_factor")),
     "onebit": Method(_onebit),
-    WHITENED: Method(replace(_onebit, whiten="yes", rate=0.00566, b1=0.9)),
-    "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.00566, b1=0.975)),
-    "whitened SCAPE, density 0.1": Method(replace(_scape, whiten="yes", rate=0.008)),
+    WHITENED: Method(replace(_onebit, whiten="yes")),
+    "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.008, b1=0.975)),
+    "whitened SCAPE, density 0.1": Method(replace(_scape, whiten="yes", rate=0.0113)),
     "whitened SCAPE, density 0.1, staleness_power=1": Method(
         replace(_scape, whiten="yes", staleness_power=1.0)
     ),
     "SCAPE, density 0.1": Method(_scape),
     "SCAPE, density 0.1, staleness_power=1": Method(replace(_scape, staleness_power=1.0)),
     "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
-    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _MUON_ROUNDS),
+    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
     "GASLoC, isotropic outer step": Method(replace(_local, **_isotropic), _ROUNDS),
-    "GASLoC with both": Method(replace(_local_muon, **_isotropic), _MUON_ROUNDS),
+    "GASLoC with both": Method(replace(_local_muon, **_isotropic), _ROUNDS),
     "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
     # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
-    "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _MUON_ROUNDS),
+    "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _ROUNDS),
     "IsoLoCo": Method(replace(_local, outer="diloco", isotropic=True, outer_rate=1.4), _ROUNDS),
     "SparseLoCo": Method(
         replace(_local, outer="sparseloco", density=1 / 64, outer_rate=1.0, outer_momentum=0.0),
-        ("rate", "outer_rate", "density", "embedding_rate", "b1"),
+        ("outer_rate", "rate", "density"),
     ),
 }
 
 
 def tuned(study: Study[Run], name: str, size: float) -> Run:
-    """The method's best run of a size.
+    """The method's best short run of a size.
 
     All ladders are climbed at the smallest size, and that of the rate again at the second, from the guess that it falls as
     the root of the width. The largest size continues the power law through those two, but falls no faster than in muP.
@@ -82,8 +80,7 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     small, middle, _ = SEEDS
     method = METHODS[name]
     if size == small:
-        once = study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
-        return study.tuned(once, {"rate": LADDERS["rate"]})  # which the other settings may have moved
+        return study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
     first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}
     guess = replace(first, size=middle, rate=on_grid(first.rate * (widths[small] / widths[middle]) ** 0.5))
     second = study.tuned(guess, {"rate": LADDERS["rate"]})
@@ -94,19 +91,25 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     return replace(second, size=size, rate=on_grid(rate))
 
 
-def shortened(run: Run) -> Run:
-    """The run in `SHORT` steps; rates fall as the cube root of the steps."""
-    factor = (STEPS / SHORT) ** (1 / 3)
-    rate, of_embedding = on_grid(factor * run.rate), on_grid(factor * run.embedding_rate)
-    return replace(run, steps=SHORT, rate=rate, embedding_rate=of_embedding)
+def lengthened(run: Run) -> Run:
+    """The run in `STEPS` steps. Rates fall as in the scaling study: as the steps' cube root, in rounds the sixth."""
+    factor = (run.steps / STEPS) ** (1 / 6 if run.outer else 1 / 3)
+    rate, embedding_rate = (float(f"{factor * x:.2g}") for x in (run.rate, run.embedding_rate))
+    return replace(run, steps=STEPS, rate=rate, embedding_rate=embedding_rate)
 
 
 # Changes of whitened onebit.
 FORMS: dict[str, dict[str, Any]] = {
     "the library's": {},
     **{name: {"whiten": name} for name in forms.FORMS},
-    "the embedding sent whole, to Adam": {"whiten": "the embedding left alone", "whole": "embed"},
-    "the head sent whole, to Adam": {"whiten": "the head left alone", "whole": "head"},
+    # The most that any treatment of these two could gain. Adam's steps are shorter than those of a sign.
+    "embedding and head sent whole, to Adam": {
+        "whiten": "layers only",
+        "whole": "embed head",
+        "head_factor": 2.0,
+    },
+    "weight decay 0.3": {"weight_decay": 0.3},
+    "a longer and weaker momentum": {"b1": 0.98, "momentum": 0.1},
 }
 # Changes of Muon, onebit and whitened onebit alike.
 LIMITS: dict[str, Callable[[Run], Run]] = {

@@ -5,6 +5,7 @@ from typing import Literal
 
 ROUND = 30  # local steps between two exchanges; every run takes its steps in such groups
 STEPS = 2460  # of 2048 tokens: 5.04 M
+SHORT = 1020  # steps of the runs that tune, compare forms and look for limits
 TUNED_SIZE = 0.3
 
 
@@ -25,6 +26,7 @@ class Run:
       rate: the peak for the layers, after a warm-up over a fifth of the steps; a cosine leads to a tenth of it.
       embedding_rate: the embedding's own, which has no weight decay.
       head_factor: the head's rate over that of the layers.
+      weight_decay: of the matrices, except for the embedding.
       b1: with Muon, of the parameters that take Adam.
       momentum: Muon's, or that of onebit.
       unlike: each worker reads its own part of the text, in which the sources follow each other.
@@ -40,12 +42,13 @@ class Run:
     nesterov: bool = True
     whole: str = ""
     size: float = TUNED_SIZE
-    steps: int = STEPS
+    steps: int = SHORT
     batch: int = 2048
     workers: int = 8
-    rate: float = 0.004
-    embedding_rate: float = 0.032
+    rate: float = 0.008
+    embedding_rate: float = 0.064
     head_factor: float = 1.0
+    weight_decay: float = 0.1
     b1: float = 0.9
     momentum: float = 0.0
     outer_rate: float = 0.0
@@ -57,4 +60,14 @@ class Run:
 
 
 # Those that a run's state holds, so that runs which differ only in them share a program.
-NUMBERS = ("steps", "rate", "embedding_rate", "head_factor", "b1", "momentum", "outer_rate", "outer_momentum")
+NUMBERS = (
+    "steps",
+    "rate",
+    "embedding_rate",
+    "head_factor",
+    "weight_decay",
+    "b1",
+    "momentum",
+    "outer_rate",
+    "outer_momentum",
+)

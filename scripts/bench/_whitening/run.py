@@ -68,7 +68,10 @@ def _numbers(run: Run) -> dict[str, Any]:
 def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, numbers: Numbers) -> Any:
     defaults = OptimizerConfig(no_decay=(*OptimizerConfig.no_decay, "embed"))
     common: dict[str, Any] = dict(
-        b1=numbers["b1"], weight_decay=0.1, weight_decay_mask=decay_mask(defaults), axis_name=axis_name
+        b1=numbers["b1"],
+        weight_decay=numbers["weight_decay"],
+        weight_decay_mask=decay_mask(defaults),
+        axis_name=axis_name,
     )
     if program.optimizer == "adamw":
         return scape_jax.adamw(rate, b2=0.99, **common)

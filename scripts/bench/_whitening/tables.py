@@ -43,13 +43,13 @@ def _of_seeds(study: Study[Run], run: Run, seeds: Sequence[int]) -> np.ndarray:
 
 
 def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
-    return _of_seeds(study, plan.tuned(study, name, size), SEEDS[size])
+    return _of_seeds(study, plan.lengthened(plan.tuned(study, name, size)), SEEDS[size])
 
 
 def _short(
     name: str, change: Callable[[Run], Run], study: Study[Run], seeds: Sequence[int] = (0,)
 ) -> np.ndarray:
-    return _of_seeds(study, change(plan.shortened(plan.tuned(study, name, TUNED_SIZE))), seeds)
+    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), seeds)
 
 
 def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
@@ -58,6 +58,10 @@ def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
 
 def tasks() -> Iterator[Task]:
     """In the order in which they are wanted: the smallest size, then what could change the method, then the larger sizes."""
+    for name in METHODS:
+        yield Task(
+            f"tuning {name}", "tuning", name, TUNED_SIZE, functools.partial(_short, name, lambda run: run)
+        )
     for size in SEEDS:
         for name in METHODS:
             yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
@@ -89,7 +93,7 @@ def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
         runs = {}
         with contextlib.suppress(Missing):
             for size in SEEDS:
-                study.result(run := plan.tuned(study, name, size))
+                study.result(run := plan.lengthened(plan.tuned(study, name, size)))
                 runs[size] = run
         if runs:
             yield name, runs
