@@ -197,6 +197,8 @@ def _of(file: str, name: str, *without: str, only: str = "") -> Callable[[], Ite
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{table.__name__: table for table in (methods, loss_for_bytes, gossip, links, update, shared_memory)},
     "gaps": _of("ladder/tables.json", "gaps", "tokens per parameter"),
+    "whitening": _of("whitening/tables.json", "methods"),
+    "whitening_settings": _of("whitening/tables.json", "settings"),
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "repeated_text": _of(
         "scape_paper/tables.json", "repeated_text", "after 21 epochs", "after 56 epochs", only="dense|SCAPE"

@@ -1,5 +1,6 @@
 """The study of whitening: its tuning and tables on made-up losses, and each kind of run for two rounds."""
 
+import json
 import math
 from dataclasses import replace
 
@@ -16,6 +17,7 @@ from scripts.bench._lib.study import Study, finished
 from scripts.bench._whitening import forms, plan, rivals, tables
 from scripts.bench._whitening import run as runs
 from scripts.bench._whitening.point import ROUND, Run
+from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
@@ -48,6 +50,11 @@ def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
         "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
     }  # fmt: skip
     assert found["settings"][1]["learning rate, by size"] == "0.006, 0.003, 0.0021"
+
+
+def test_the_tables_follow_from_the_committed_runs():
+    stored = RESULTS / "whitening"
+    assert whitening.tables_of(stored) == json.loads((stored / "tables.json").read_text())
 
 
 def test_no_gossip_starts_where_the_workers_drift_apart():
