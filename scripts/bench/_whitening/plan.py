@@ -18,7 +18,6 @@ LADDERS: dict[str, Sequence[float]] = {
     "embedding_rate": [on_grid(0.002 * 2**i) for i in range(9)],
     "head_factor": (0.125, 0.25, 0.5, 1.0, 2.0, 4.0),
     "b1": (0.5, 0.8, 0.9, 0.95, 0.975, 0.9875, 0.994),
-    "momentum": (0.5, 0.8, 0.9, 0.95, 0.975),
     "outer_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8),
     "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
     "density": (1 / 64, 1 / 32, 1 / 16, 1 / 8),  # the last still sends less than any other method
@@ -49,7 +48,7 @@ METHODS = {
     MUON: Method(_muon, ("rate", "embedding_rate", "head_factor")),
     "onebit": Method(_onebit),
     WHITENED: Method(replace(_onebit, whiten="yes")),
-    "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.008, b1=0.975)),
+    "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.008)),
     "whitened SCAPE, density 0.1": Method(replace(_scape, whiten="yes", rate=0.0113)),
     "whitened SCAPE, density 0.1, staleness_power=1": Method(
         replace(_scape, whiten="yes", staleness_power=1.0)
