@@ -32,7 +32,7 @@ from rich.table import Table
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._here import here
-from scape_gasloc.commands import _plan_memory
+from scape_gasloc.commands import _plan_memory, _settings
 from scape_gasloc.commands._command import print_anywhere, program, with_paths
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
@@ -149,15 +149,12 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config", default="llama1p8b")
     named, rest = first.parse_known_args(arguments)
-    base = settings.preset(named.config)
+    base = _settings.base_of(named.config, rest)
     options, rest = tyro.cli(
         Settings, args=rest, prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}.",
     )  # fmt: skip
-    with settings.gathered():
-        config = tyro.cli(
-            settings.Config, default=base, args=rest, prog=program(), config=(tyro.conf.FlagConversionOff,)
-        )
+    config = _settings.finished(named.config, _settings.with_flags(base, rest, prog=program()), rest, {})
     return with_paths(options), config
 
 

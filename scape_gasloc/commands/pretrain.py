@@ -32,7 +32,6 @@ import time
 import traceback
 
 import jax
-import tyro
 from rich.console import Console
 from rich.table import Table
 
@@ -41,6 +40,7 @@ from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import runs
+from scape_gasloc.commands import _settings
 from scape_gasloc.commands._command import print_anywhere, program
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
@@ -119,31 +119,24 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     first.add_argument("--config-file")
     first.add_argument("--resume", nargs="?", const=_NEWEST)
     options, rest = first.parse_known_args(arguments)
-    folder = None
+    folder, name = None, options.config or "demo"
     if options.resume is not None:
         if options.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
         folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
         base = runs.load_config(folder)
     else:
-        base = settings.preset(options.config or "demo")
-    if options.config_file:
-        base = settings.update(base, settings.read_values(options.config_file))
-    if folder is None:
-        base = _with_models_shape(base, rest)
+        base = _settings.base_of(name, rest)
+    in_file = settings.read_values(options.config_file) if options.config_file else {}
+    base = settings.update(base, in_file)
     assert __doc__
-    optimizers = ", ".join(f"{name} ({kind.summary})" for name, kind in OPTIMIZERS.items())
-    with settings.gathered():  # reports everything that is wrong on the command line in one error
-        config = tyro.cli(
-            settings.Config,
-            default=base,
-            args=rest,
-            prog=program(),
-            description=f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}.",
-            config=(tyro.conf.FlagConversionOff,),  # flags are spelled --model.remat True or False
-            use_underscores=True,
-        )
-    return config, folder
+    optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
+    description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
+    for_help = {"prog": program(), "description": description}
+    if folder is not None:
+        return _settings.with_flags(base, rest, **for_help), folder
+    config = _settings.with_flags(_with_models_shape(base, rest), rest, **for_help)
+    return _settings.finished(name, config, rest, in_file), None
 
 
 def _with_models_shape(base: settings.Config, arguments: list[str]) -> settings.Config:

@@ -89,8 +89,8 @@ class OptimizerConfig(Settings):
     linger: int = 0
     """For how many steps after its last gradient onebit still updates a row or column of a matrix. 3 helps rare tokens."""
     embedding_factor: float = 1.0
-    """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. Our scaling study
-    uses width / 8 and no decay for the embedding."""
+    """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. With a head of
+    its own, width / 8 is usual, and no decay for the embedding."""
     whiten: bool = False
     """Each worker whitens its own gradients before the optimizer compresses them. That lowers the loss of scape and onebit
     and sends no more bytes, for about 2.5 bytes of state per parameter."""
@@ -149,7 +149,7 @@ class OptimizerConfig(Settings):
             self._at_least(0, linger="0 disables it.")
         require(
             not (takes("linger") and self.linger) or self.revision > 1,
-            "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Leave it out.",
+            "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Set it to 0.",
         )
         self._at_least(
             0,

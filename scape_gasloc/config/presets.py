@@ -23,6 +23,7 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
+from scape_gasloc.config._tuned import tuned
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
@@ -37,8 +38,28 @@ _TEXTS = {
 def demo() -> Config:
     """Eight virtual workers train a byte-level Llama on the standard library's sources: minutes on two CPU cores.
 
-    The optimizer is the one that sends the least for its loss (docs/benchmarks/loss.md).
+    The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
     """
+    return tuned(_demo())
+
+
+def scape_demo() -> Config:
+    """The same with whitened SCAPE, at density 0.1."""
+    return tuned(_scape_demo())
+
+
+def gasloc_demo() -> Config:
+    """Eight virtual islands of one device exchange in random pairs every ten steps: minutes on two CPU cores."""
+    return dataclasses.replace(
+        _scape_demo(),
+        run=RunConfig(name="gasloc-demo", steps=1000),
+        optimizer=OptimizerConfig(name="adamw"),
+        outer=OuterConfig(name="gasloc", local_steps=10),
+        mesh=MeshConfig(worker=8, platform="cpu"),
+    )
+
+
+def _demo() -> Config:
     return Config(
         run=RunConfig(name="demo", steps=1000),
         model=ModelConfig(preset="demo"),
@@ -52,30 +73,14 @@ def demo() -> Config:
     )
 
 
-def scape_demo() -> Config:
-    """The same with SCAPE, at density 0.1."""
+def _scape_demo() -> Config:
     return update(
-        demo(),
+        _demo(),
         {
             "run.name": "scape-demo",
-            "optimizer.name": "scape",
-            "optimizer.density": 0.1,
-            "optimizer.density_warmup_fraction": 0.1,
-            "optimizer.staleness_power": 1.0,
-            "schedule.learning_rate": 1e-3,
-            "schedule.end_learning_rate": 1e-4,
+            "optimizer": {"name": "scape", "density": 0.1, "density_warmup_fraction": 0.1},
+            "schedule": {"learning_rate": 1e-3, "end_learning_rate": 1e-4},
         },
-    )
-
-
-def gasloc_demo() -> Config:
-    """Eight virtual islands of one device exchange in random pairs every ten steps: minutes on two CPU cores."""
-    return dataclasses.replace(
-        scape_demo(),
-        run=RunConfig(name="gasloc-demo", steps=1000),
-        optimizer=OptimizerConfig(name="adamw"),
-        outer=OuterConfig(name="gasloc", local_steps=10),
-        mesh=MeshConfig(worker=8, platform="cpu"),
     )
 
 
@@ -111,8 +116,21 @@ def llama500m() -> Config:
     return _of_scape("llama500m", _slimpajama_data(4096))
 
 
+def llama500m_whitened() -> Config:
+    """The same by whitened SCAPE."""
+    return tuned(_llama500m_whitened())
+
+
 def llama500m_onebit() -> Config:
-    """The same by onebit, with b1 and half the learning rate as in the scaling study (docs/benchmarks/loss.md)."""
+    """The same by whitened onebit."""
+    return tuned(_llama500m_onebit())
+
+
+def _llama500m_whitened() -> Config:
+    return update(llama500m(), {"run.name": "llama500m-whitened"})
+
+
+def _llama500m_onebit() -> Config:
     return update(
         llama500m(),
         {
@@ -193,10 +211,17 @@ def _large(name: str, data: DataConfig) -> Config:
 
 
 _ALL = (
-    *(demo, scape_demo, gasloc_demo, tiny, gpt345m, llama500m, llama500m_onebit, llama1p8b),
-    *(llama134m, llama551m, gasloc134m, gasloc551m),
+    *(demo, scape_demo, gasloc_demo, tiny, gpt345m, llama500m, llama500m_whitened, llama500m_onebit),
+    *(llama1p8b, llama134m, llama551m, gasloc134m, gasloc551m),
 )
 PRESETS = {f.__name__.replace("_", "-"): f for f in _ALL}
+# The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
+_UNTUNED = {
+    "demo": _demo,
+    "scape-demo": _scape_demo,
+    "llama500m-whitened": _llama500m_whitened,
+    "llama500m-onebit": _llama500m_onebit,
+}
 
 
 def preset(name: str) -> Config:

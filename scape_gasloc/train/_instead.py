@@ -15,6 +15,7 @@ from scape_gasloc.train._memory import fits_with_checkpoint
 from scape_gasloc.train.preflight import lacking_source
 
 _STEPS, _LENGTH = 4, 64
+_END = "schedule.end_learning_rate"
 
 
 def commands(config: Config, arguments: Sequence[str]) -> str:
@@ -37,7 +38,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
         flags = [
             f"--{key}" if value == () else f"--{key} {shlex.quote(str(value))}"
             for key, value in trial.items()
-            if value != now[key]
+            if value != now[key] or key == _END  # which may otherwise follow the peak
         ]
         command = " ".join([here("scape-gasloc train"), *map(shlex.quote, arguments), *flags])
         text = "" if source is None else ", on the built-in text"
@@ -52,7 +53,7 @@ def _trials(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
     short |= {"run.steps": _STEPS, "log.every": 1, "eval.final_batches": 1}
     # So few steps have no warm-up, and the peak would make the loss jump.
     if config.schedule.end_learning_rate:
-        short["schedule.learning_rate"] = config.schedule.end_learning_rate
+        short["schedule.learning_rate"] = short[_END] = config.schedule.end_learning_rate
     short |= {"run.folder": ""}  # the real run still needs its own
     short |= {"data.length": min(_LENGTH, config.data.length), "data.accumulate": 1, "data.global_batch": 2}
     short |= {"outer.local_steps": 2, "mesh.data": 1} if in_rounds else {}

@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter
 
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
@@ -28,13 +27,19 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
 
-# The methods that the pages show, by their names in convergence.py, gossip.py and comm.py.
+# The methods that the pages show, by their names in whitening.py, convergence.py, gossip.py and comm.py.
+HEADLINE = {
+    "AdamW": "AdamW", "Muon": "Muon", "onebit": "`onebit`", "whitened onebit": "whitened `onebit`",
+    "whitened onebit, density 0.25": "whitened `onebit`, density 0.25", "SCAPE, density 0.1": "SCAPE, density 0.1",
+    "whitened SCAPE, density 0.1": "whitened SCAPE, density 0.1", "GASLoC": "GASLoC",
+    "GASLoC, whitened AdamW inside": "GASLoC with whitening",
+}  # fmt: skip
 EVERY_STEP = {
     "adamw": "AdamW", "adams": "AdamS", "scape_d0.1": "SCAPE, density 0.1",
     "scape_d0.1_stale1": "with `staleness_power=1`", "scape_d0.1_replay_adam": 'with `rule="replay_adam"`',
     "scape_d0.01": "SCAPE, density 0.01", "scape_d0.01_stale1": "with `staleness_power=1`",
     "scape_d0.01_replay_adam": 'with `rule="replay_adam"`', "onebit_d1": "`onebit`",
-    "onebit_d0.25": "`onebit`, density 0.25", "distributed_lion_tuned": "Distributed Lion",
+    "distributed_lion_tuned": "Distributed Lion",
     "demo_d0.023": "DeMo, density 0.023", "demo_d0.0045": "DeMo, density 0.0045",
     "sparseloco_d0.019": "SparseLoCo with one local step, density 0.019", "topk_adamw_d0.017": "top-k, density 0.017",
 }  # fmt: skip
@@ -80,12 +85,6 @@ def timed(method: str) -> Row:
     return next(c for c in read("comm/comm.json")["cells"] if (c["method"], c["bandwidth"]) == (method, 1e8))
 
 
-def _above_adamw(method: str) -> str:
-    if method in IN_ROUNDS:
-        return f"{np.mean(in_rounds(f'{method}:10')) - np.mean(in_rounds('ddp_adamw:1')):+.2f}"
-    return f"{best(method)['validation_loss'] - best('adamw')['validation_loss']:+.2f}"
-
-
 def _times_fewer(method: str) -> float:
     dense = best("adamw")["runs"][0]["bytes_per_step"]
     own = (
@@ -100,18 +99,19 @@ def _step_secs(method: str) -> float:
     return timed(method)["step_secs"] / timed(method)["steps"]
 
 
+def _headline() -> list[Row]:
+    """The rows of the study of whitening that the README shows."""
+    return [row for row in read("whitening/tables.json")["methods"] if row["method"] in HEADLINE]
+
+
 def methods() -> Iterator[Row]:
-    """Bytes, loss and speed of each method, for the README."""
-    timed_as = {"scape_d0.1": "scape_d0.1_bitmap", "scape_d0.01": "scape_d0.01_index", "onebit_d1": "onebit"}
-    for method in ("adamw", *timed_as, "onebit_d0.25", "gasloc_2peer", "gasloc_1peer"):
-        of_comm = timed_as.get(method, method)
-        stale = f" ({_above_adamw(f'{method}_stale1')} with `staleness_power=1`)" if "scape" in method else ""
-        yield {
-            "method": TIMED[of_comm],
-            "bytes per step": "1" if method == "adamw" else f"1/{_times_fewer(method):.0f}",
-            "final loss minus AdamW's, nats": "0" if method == "adamw" else _above_adamw(method) + stale,
-            "steps per second at 100 Mbit/s": f"{1 / _step_secs(of_comm):.1f}",
-        }
+    """Bytes and loss of the main methods, for the README."""
+    for row in _headline():
+        gaps = {size: cell.partition(" ")[0] for size, cell in row.items() if size.endswith(" M")}
+        if row["method"] == "AdamW":
+            gaps = dict.fromkeys(gaps, "0")
+        named = {f"loss minus AdamW's, {size} parameters": gap for size, gap in gaps.items()}
+        yield {"method": HEADLINE[row["method"]], "bytes per step": row["bytes"]} | named
 
 
 def loss_for_bytes() -> Iterator[Row]:
@@ -199,6 +199,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "gaps": _of("ladder/tables.json", "gaps", "tokens per parameter"),
     "whitening": _of("whitening/tables.json", "methods"),
     "whitening_settings": _of("whitening/tables.json", "settings"),
+    "whitening_forms": _of("whitening/tables.json", "forms"),
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "repeated_text": _of(
         "scape_paper/tables.json", "repeated_text", "after 21 epochs", "after 56 epochs", only="dense|SCAPE"
@@ -222,26 +223,26 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
 
 
 def picture() -> Figure:
-    """The loss over the bytes that a worker has sent, for the first seed."""
-    drawing = Figure(figsize=(10, 4), layout="constrained")
-    steps, rounds = drawing.subplots(1, 2, sharex=True, sharey=True)
-    for method in ("adamw", "scape_d0.1", "scape_d0.1_stale1", "onebit_d1"):
-        _, loss, sent = np.transpose(best(method)["runs"][0]["curve"])
-        name = "SCAPE " * ("stale" in method) + EVERY_STEP[method].replace("`", "")
-        steps.plot(sent, loss, label=name, **({"color": "black"} if method == "adamw" else {}))
-    for point, color in (("ddp_adamw:1", "black"), ("gasloc_2peer:10", "C3"), ("gasloc_1peer:10", "C4")):
-        at, loss, _ = np.transpose(in_rounds(point, "curve")[0][1:])
-        sent = at * in_rounds(point, "bytes_per_step")[0]
-        rounds.plot(sent, loss, color=color, label=IN_ROUNDS.get(point.partition(":")[0], "AdamW"))
-    steps.set(
-        title="An exchange in every step, 1200 steps", ylabel="training loss", xscale="log", ylim=(1.2, 3.2)
-    )
-    rounds.set(title="Rounds of 10 steps, 3000 steps", ylabel="validation loss")
-    for axes in (steps, rounds):
-        axes.set_xlabel("bytes sent by a worker")
-        axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
-        axes.grid(alpha=0.3)
-        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2, frameon=False)
+    """The README's table at the smallest size. An arrow leads from a method to its whitened form."""
+    drawing = Figure(figsize=(8, 4.2), layout="constrained")
+    axes = drawing.subplots()
+    places = {
+        row["method"]: (
+            float(row["bytes"].rpartition("/")[2]),
+            0 if row["method"] == "AdamW" else float(row["0.3 M"].split()[0]),
+        )
+        for row in _headline()
+    }
+    for name, place in places.items():
+        axes.plot(*place, "o", color="black" if place[0] == 1 else "C0" if "whitened" in name else "C1")
+        label = HEADLINE[name].replace("`", "").replace(", ", ",\n")
+        axes.annotate(label, place, (7, 0), textcoords="offset points", va="center")
+        if better := places.get(f"whitened {name}") or places.get(f"{name}, whitened AdamW inside"):
+            axes.annotate("", better, place, arrowprops={"arrowstyle": "->", "color": "gray"})
+    axes.set(xscale="log", xlim=(0.8, 400), xlabel="times fewer bytes than dense training")
+    axes.set_ylabel("validation loss minus AdamW's, nats per token")
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.grid(alpha=0.3)
     return drawing
 
 

@@ -17,7 +17,6 @@ METHODS: dict[str, dict[str, Any]] = {
         "optimizer.name": "scape",
         "optimizer.density": 0.1,
         "optimizer.density_warmup_fraction": 0.1,
-        "optimizer.staleness_power": 1.0,
     },
 }
 

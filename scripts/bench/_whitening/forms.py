@@ -26,7 +26,6 @@ class Form:
     columns: tuple[str, ...] = ("layers", "head")
     dtype: str = "float32"
     decay: float = 0.95
-    every: int = 10
 
 
 FORMS = {
@@ -36,7 +35,6 @@ FORMS = {
     "four blocks": Form(blocks=4),
     "factors in bfloat16": Form(dtype="bfloat16"),
     "decay 0.8": Form(decay=0.8),
-    "roots in every 50th step": Form(every=50),
     "the embedding left alone": Form(factors=("layers", "head")),
     "the head left alone": Form(factors=("layers", "embed"), columns=("layers",)),
     "layers only": Form(factors=("layers",), columns=("layers",)),
@@ -84,9 +82,7 @@ def whitening(form: Form) -> optax.GradientTransformation:
             block = jnp.arange(side.shape[-2]) * (form.blocks if part == "layers" else 1) // side.shape[-2]
             same = jnp.broadcast_to(block[:, None] == block[None], factor.shape)
             new.append(jnp.where(same, form.decay * factor + side @ side.mT, 0).astype(form.dtype))
-        roots = lax.cond(
-            (count < 5) | (count % form.every == 0), lambda: list(map(_root, new)), lambda: roots
-        )
+        roots = lax.cond((count < 5) | (count % 10 == 0), lambda: list(map(_root, new)), lambda: roots)
         x = roots[0] @ unit @ roots[1] if len(roots) > 1 else roots[0] @ unit
         if part in form.columns:
             x *= lax.rsqrt(jnp.where(count > 1, columns / columns.mean(-1, keepdims=True), 1.0) + 0.01)

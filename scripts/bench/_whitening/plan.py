@@ -50,15 +50,13 @@ METHODS = {
     WHITENED: Method(replace(_onebit, whiten="yes")),
     "whitened onebit, density 0.25": Method(replace(_quarter, whiten="yes", rate=0.008)),
     "whitened SCAPE, density 0.1": Method(replace(_scape, whiten="yes", rate=0.0113)),
-    "whitened SCAPE, density 0.1, staleness_power=1": Method(
-        replace(_scape, whiten="yes", staleness_power=1.0)
-    ),
-    "SCAPE, density 0.1": Method(_scape),
-    "SCAPE, density 0.1, staleness_power=1": Method(replace(_scape, staleness_power=1.0)),
+    "SCAPE, density 0.1": Method(replace(_scape, rate=0.004)),
     "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
     "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
+    "GASLoC, whitened AdamW inside": Method(
+        replace(_local, outer="gasloc", whiten="yes", outer_rate=1.0, rate=0.008), _ROUNDS
+    ),
     "GASLoC, isotropic outer step": Method(replace(_local, **_isotropic), _ROUNDS),
-    "GASLoC with both": Method(replace(_local_muon, **_isotropic), _ROUNDS),
     "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
     # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
     "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _ROUNDS),
@@ -107,8 +105,6 @@ FORMS: dict[str, dict[str, Any]] = {
         "whole": "embed head",
         "head_factor": 2.0,
     },
-    "weight decay 0.3": {"weight_decay": 0.3},
-    "a longer and weaker momentum": {"b1": 0.98, "momentum": 0.1},
 }
 # Changes of Muon, onebit and whitened onebit alike.
 LIMITS: dict[str, Callable[[Run], Run]] = {

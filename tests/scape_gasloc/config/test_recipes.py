@@ -100,7 +100,9 @@ def shrunk(name, corpus):
 
 
 @long
-@pytest.mark.parametrize("name", [*PUBLISHED, "llama500m-onebit", "llama134m", "llama551m"])
+@pytest.mark.parametrize(
+    "name", [*PUBLISHED, "llama500m-onebit", "llama500m-whitened", "llama134m", "llama551m"]
+)
 def test_the_recipe_trains(name, corpus, tmp_path):
     config = shrunk(name, corpus)
     setup, folder = build(config), tmp_path / "run"

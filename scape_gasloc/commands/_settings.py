@@ -1,0 +1,46 @@
+"""The settings of a run from a command line: a configuration, changed by a file and by flags."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import tyro
+
+from scape_gasloc import config as settings
+from scape_gasloc.config._tuned import tuned
+from scape_gasloc.config.presets import _UNTUNED
+
+# A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
+_OF_A_RUN = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
+
+
+def base_of(name: str, arguments: Sequence[str]) -> settings.Config:
+    """The configuration to apply the changes to. `finished` adds the settings that depend on them."""
+    wants_help = not {"-h", "--help"}.isdisjoint(arguments)
+    return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
+
+
+def with_flags(base: settings.Config, arguments: Sequence[str], **for_help: Any) -> settings.Config:
+    """`base` changed by dotted flags. Raises one ValueError for all that is wrong with them."""
+    with settings.gathered():
+        return tyro.cli(
+            settings.Config,
+            default=base,
+            args=arguments,
+            config=(tyro.conf.FlagConversionOff,),  # flags are spelled --model.remat True or False
+            use_underscores=True,
+            **for_help,
+        )
+
+
+def finished(
+    name: str, config: settings.Config, arguments: Sequence[str], in_file: Mapping[str, Any]
+) -> settings.Config:
+    """`config`, which began as `base_of(name)`, tuned for its optimizer and size wherever the user chose nothing."""
+    if name not in _UNTUNED or in_file.keys() >= _OF_A_RUN:
+        return config
+    chosen = {word[2:].partition("=")[0].replace("-", "_") for word in arguments if word.startswith("--")}
+    for key, value in in_file.items():
+        chosen |= {f"{key}.{inner}" for inner in value} if isinstance(value, Mapping) else {key}
+    return tuned(config, chosen)

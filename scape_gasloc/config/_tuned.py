@@ -1,0 +1,76 @@
+"""The settings that won in the study of whitening (docs/benchmarks/loss.md), for a run of any width, length and batch."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from scape_gasloc.config._config import Config
+from scape_gasloc.config._fields import update
+
+_STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of their steps
+_SHORTEST = 500  # steps; nothing shorter was measured
+_WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
+_EMBEDDING_RATE = 0.064
+_RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
+_PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
+
+
+def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
+    """`config` with whitening and the settings that suit it, except those whose dotted names are `chosen`.
+
+    It stays as it is if whitening was turned off, or does not help its optimizer.
+    """
+    optimizer = config.optimizer
+    is_scape = optimizer.name == "scape" and optimizer.rule == "paper" and not optimizer.staleness_power
+    if not (is_scape or optimizer.name == "onebit") or (
+        "optimizer.whiten" in chosen and not optimizer.whiten
+    ):
+        return config
+    values = {"optimizer.whiten": True} | ({} if is_scape else _of_onebit(config))
+    # Rounds want other rates, and a trained model far lower ones.
+    if config.outer.name == "none" and not config.checkpoint.parameters_from:
+        values |= _rates(config, chosen)
+    return update(config, {key: value for key, value in values.items() if key not in chosen})
+
+
+def _is_tied(config: Config) -> bool:
+    return getattr(config.model.build(), "tied_head", True)
+
+
+def _is_sparse_onebit(config: Config) -> bool:
+    return config.optimizer.name == "onebit" and config.optimizer.density <= 0.25
+
+
+def _of_onebit(config: Config) -> dict[str, Any]:
+    lingers = config.optimizer.revision > 1 and not _is_tied(config)  # a head gives every token a gradient
+    return {
+        "optimizer.b1": 0.975 if _is_sparse_onebit(config) else 0.95,
+        "optimizer.linger": max(3, round(1 / config.optimizer.density) - 1) if lingers else 0,
+    }
+
+
+def _rates(config: Config, chosen: Collection[str]) -> dict[str, Any]:
+    """The layers' rate falls with the width, as in muP, and the embedding's does not."""
+    width, optimizer = config.model.build().width, config.optimizer
+    scale = (_STEPS / max(config.run.steps, _SHORTEST)) ** (1 / 3)
+    scale *= (config.tokens_per_step / _TOKENS) ** (1 / 6)
+    rate = _RATE_BY_WIDTH[optimizer.name] / width * (2**0.5 if _is_sparse_onebit(config) else 1)
+    peak = config.schedule.learning_rate if _PEAK in chosen else _rounded(scale * rate)
+    end = config.schedule.end_learning_rate
+    # The end never rises, so that a program may still lower the peak of a configuration as far as it ever could.
+    values: dict[str, Any] = {_PEAK: max(peak, end)} if _END in chosen else {_PEAK: peak}
+    values[_END] = min(end, _rounded(peak / 10))
+    warmup = _rounded(_WARMUP * min(1, _STEPS / config.run.steps))
+    values["schedule.warmup_fraction"] = max(warmup, config.schedule.warmup_fraction)
+    # The embedding's rate is far too high for a head. The owners of sharded parameters have only one rate.
+    if _is_tied(config) or optimizer.sharded or "optimizer.no_decay" in chosen:
+        return values
+    return values | {
+        "optimizer.embedding_factor": _rounded(_EMBEDDING_RATE / rate),
+        "optimizer.no_decay": (*optimizer.no_decay, "embed"),
+    }
+
+
+def _rounded(x: float) -> float:
+    return float(f"{x:.2g}")
