@@ -21,9 +21,11 @@ def has_kernels_for(*arrays: Array) -> bool:
     return all(x.dtype == jnp.float32 and 0 not in x.shape for x in arrays) and LIBRARY.takes(*arrays)
 
 
-def attention(q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
+def attention(
+    q: Array, k: Array, v: Array, documents_BxL: Array | None = None, *, window: int | None = None
+) -> Array:
     """`reference.attention`. The kernels write no scores to memory, and compute only the causal half of them."""
-    batch, length, heads, size = q.shape
+    (batch, length, heads, size), plain = q.shape, functools.partial(reference.attention, window=window)
     documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length)).astype(
         jnp.int32
     )
@@ -31,9 +33,12 @@ def attention(q: Array, k: Array, v: Array, documents_BxL: Array | None = None) 
         not (has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size))
         or heads % k.shape[2]
     ):
-        return reference.attention(q, k, v, documents)
-    kernels = LIBRARY.kernel("attention", q), LIBRARY.kernel("attention_back", (q, k, v))
-    return run_with_gradient(*kernels, reference.attention, q, k, v, documents)
+        return plain(q, k, v, documents)
+    seen = np.int32(min(window or length, length))
+    forward, back = LIBRARY.kernel("attention", q), LIBRARY.kernel("attention_back", (q, k, v))
+    return run_with_gradient(
+        lambda *x: forward(*x, seen), lambda *x: back(*x, seen), plain, q, k, v, documents
+    )
 
 
 def cross_entropy(logits: Array, targets: Array) -> Array:

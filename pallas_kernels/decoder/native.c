@@ -110,13 +110,15 @@ FOR_EACH_STRIP(decoder_transpose, transpose)
 /* Attention ---------------------------------------------------------------------------------------------------------
 
    The queries of a panel lie side by side in the lanes of two vectors, so a softmax needs no sum across lanes. Their scores
-   never leave the cache, and those of later keys are not computed. An item is one head of keys and values of one sequence. */
+   never leave the cache, and those of later keys, or of keys before the window, are not computed. An item is one head of keys
+   and values of one sequence. The last argument is the window. */
 
 typedef struct {
   int64_t length, size, padded, group; /* L; E; E in whole panels; query heads of this head */
   int64_t q_down, k_down;              /* distance of two tokens among queries, and among keys */
   int64_t q_first, k_first;            /* where the item begins there */
   const int32_t *documents;
+  int32_t window;                      /* keys that a query sees, its own included */
   float scale, *k, *v, *rest;          /* copies (L, padded), and scratch behind them */
 } Head;
 
@@ -126,6 +128,7 @@ static Head head_of(const Call *call, int64_t item) {
   Head h = {length, size, PANEL * parts(size, PANEL), heads / shared, heads * size, shared * size, .scale = 1 / sqrtf(size)};
   h.q_first = token * h.q_down + item % shared * h.group * size, h.k_first = token * h.k_down + item % shared * size;
   h.documents = (const int32_t *)argument(call, 3)->data + token;
+  h.window = *(const int32_t *)argument(call, call->args.size - 1)->data;
   h.k = scratch(4 * length * h.padded + PANEL * (2 * length + h.padded));
   h.v = h.k + length * h.padded, h.rest = h.v + length * h.padded;
   copy(h.k, h.padded, (Matrix){floats(call, 1) + h.k_first, h.k_down, 1}, length, size);
@@ -133,35 +136,42 @@ static Head head_of(const Call *call, int64_t item) {
   return h;
 }
 
-/* p (end, PANEL): the weight of each key for the queries from `first` to `end`, which begin at q. */
+/* The earliest key that the queries from `first` on see. */
+INLINE int64_t earliest(const Head *h, int64_t first) { return first - least(first, h->window - 1); }
+
+/* p (keys, PANEL): the weight of each key from the earliest on for the queries from `first` to `end`, which begin at q. */
 static void weigh(const Head *h, const float *q, int64_t first, int64_t end, f8 *panel, f8 *p) {
+  const int32_t from = earliest(h, first), keys = end - from, window = h->window, *documents = h->documents + from;
   to_panel(panel, (Matrix){q, 1, h->q_down}, h->size, end - first);
-  times_panel(p, PANEL, (Matrix){h->k, h->padded, 1}, panel, end, h->size, false);
+  times_panel(p, PANEL, (Matrix){h->k + from * h->padded, h->padded, 1}, panel, keys, h->size, false);
   for (int half = 0; half < 2; half++, p++) {
     i8 position, document;
-    for (int i = 0; i < 8; i++) position[i] = least(first + 8 * half + i, end - 1), document[i] = h->documents[position[i]];
+    for (int i = 0; i < 8; i++) position[i] = least(first + 8 * half + i, end - 1) - from, document[i] = documents[position[i]];
     f8 hidden = (f8){0} - INFINITY, top = hidden, sum = {0};
-    for (int32_t j = 0; j < end; j++) {
-      p[2 * j] = where((position >= j) & (document == h->documents[j]), h->scale * p[2 * j], hidden);
+    for (int32_t j = 0; j < keys; j++) {
+      p[2 * j] = where((position >= j) & (position - window < j) & (document == documents[j]), h->scale * p[2 * j], hidden);
       top = larger(p[2 * j], top);
     }
-    for (int64_t j = 0; j < end; j++) sum += p[2 * j] = exponential(p[2 * j] - top);
+    for (int64_t j = 0; j < keys; j++) sum += p[2 * j] = exponential(p[2 * j] - top);
     sum = 1 / sum;
-    for (int64_t j = 0; j < end; j++) p[2 * j] *= sum;
+    for (int64_t j = 0; j < keys; j++) p[2 * j] *= sum;
   }
 }
 
 /* For each query, the sum of the rows of x (keys or values) by the weights p. */
 static void to_queries(const Head *h, float *out, const float *x, const f8 *p, int64_t first, int64_t end, f8 *panel) {
-  times_panel(panel, PANEL, (Matrix){x, 1, h->padded}, p, h->size, end, false);
+  int64_t from = earliest(h, first);
+  times_panel(panel, PANEL, (Matrix){x + from * h->padded, 1, h->padded}, p, h->size, end - from, false);
   copy(out, h->q_down, (Matrix){(float *)panel, 1, PANEL}, end - first, h->size);
 }
 
 /* Adds for each key the sum of the rows of x, one a query, by the weights p. */
 static void to_keys(const Head *h, float *sums, const float *x, const f8 *p, int64_t first, int64_t end, f8 *panel) {
+  int64_t from = earliest(h, first);
+  sums += from * h->padded;
   for (int64_t e = 0; e < h->size; e += PANEL) {
     to_panel(panel, (Matrix){x + e, h->q_down, 1}, end - first, h->size - e);
-    times_panel(sums + e, h->padded, (Matrix){(const float *)p, PANEL, 1}, panel, end, end - first, true);
+    times_panel(sums + e, h->padded, (Matrix){(const float *)p, PANEL, 1}, panel, end - from, end - first, true);
   }
 }
 
@@ -184,13 +194,14 @@ static void attend_back(const Call *call, int64_t item) {
   for (int64_t first = 0; first < h.length; first += PANEL)
     for (int64_t head = 0; head < h.group; head++) {
       int64_t end = least(first + PANEL, h.length), at = h.q_first + first * h.q_down + head * h.size;
+      int64_t from = earliest(&h, first), keys = end - from;
       const float *q = floats(call, 0) + at, *dy = floats(call, 4) + at;
       weigh(&h, q, first, end, panel, p);
       to_panel(panel, (Matrix){dy, 1, h.q_down}, h.size, end - first);
-      times_panel(ds, PANEL, (Matrix){h.v, h.padded, 1}, panel, end, h.size, false);
+      times_panel(ds, PANEL, (Matrix){h.v + from * h.padded, h.padded, 1}, panel, keys, h.size, false);
       f8 left = {0}, right = {0}; /* the means of ds by the weights, in each half */
-      for (int64_t j = 0; j < 2 * end; j += 2) left += p[j] * ds[j], right += p[j + 1] * ds[j + 1];
-      for (int64_t j = 0; j < 2 * end; j += 2)
+      for (int64_t j = 0; j < 2 * keys; j += 2) left += p[j] * ds[j], right += p[j + 1] * ds[j + 1];
+      for (int64_t j = 0; j < 2 * keys; j += 2)
         ds[j] = h.scale * p[j] * (ds[j] - left), ds[j + 1] = h.scale * p[j + 1] * (ds[j + 1] - right);
       to_queries(&h, written(call, 0) + at, h.k, ds, first, end, panel);
       to_keys(&h, dk, q, ds, first, end, panel);

@@ -5,10 +5,18 @@ import jax.numpy as jnp
 from jax import Array
 
 
-def attention(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, documents_BxL: Array) -> Array:
-    """Causal attention among the tokens that have the same document number."""
+def attention(
+    q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, documents_BxL: Array, *, window: int | None = None
+) -> Array:
+    """Causal attention among the tokens that have the same document number.
+
+    window: a token sees only this many, itself included.
+    """
     same_Bx1xLxL = (documents_BxL[:, :, None] == documents_BxL[:, None, :])[:, None]
-    return jax.nn.dot_product_attention(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, mask=same_Bx1xLxL, is_causal=True)
+    around = None if window is None else (window - 1, 0)
+    return jax.nn.dot_product_attention(
+        q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, mask=same_Bx1xLxL, is_causal=True, local_window_size=around
+    )
 
 
 def cross_entropy(logits: Array, targets: Array) -> Array:

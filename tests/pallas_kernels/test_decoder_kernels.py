@@ -39,6 +39,10 @@ CASES = {
     "attention": (*forms("attention"), heads(2, 133, 4, 2, 40)),
     "attention, odd heads": (*forms("attention"), heads(1, 17, 3, 1, 5)),
     "attention, one token": (*forms("attention"), heads(3, 1, 2, 2, 16)),
+    **{
+        f"attention, window of {window}": (*forms("attention", window=window), heads(2, 70, 4, 2, 24))
+        for window in (1, 5, 16, 37, 100)
+    },
     "loss": (
         *forms("cross_entropy"),
         (30 * normal(3, 200, 257), RNG.integers(-3, 260, (WORKERS, 3, 200), np.int32)),
