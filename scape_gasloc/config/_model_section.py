@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Any, ClassVar, Literal
 
 from scape_gasloc import models
@@ -35,7 +36,7 @@ class ModelConfig(Settings):
     n_heads: int | None = None
     """Attention heads."""
     n_kv_heads: int | None = None
-    """Key/value heads (Llama only)."""
+    """Key/value heads (not for GPT)."""
     ff_width: int | None = None
     """Width of the feed-forward part."""
     head_dim: int | None = None
@@ -43,11 +44,11 @@ class ModelConfig(Settings):
     norm_eps: float | None = None
     """Added to the variance in every norm."""
     rope_theta: float | None = None
-    """Base of the rotary frequencies (Llama only)."""
+    """Base of the rotary frequencies (not for GPT)."""
     rope_scaling: tuple[float, ...] | None = None
-    """Llama 3's scaling of the frequencies for long contexts: factor, low, high, original length (Llama only)."""
+    """Llama 3's scaling of the frequencies for long contexts: factor, low, high, original length (not for GPT)."""
     tie_embeddings: bool | None = None
-    """Use the embedding as output head (Llama only; GPT always does)."""
+    """Use the embedding as output head (not for GPT, which always does)."""
     dtype: Literal["float32", "bfloat16"] | None = None
     """Dtype of matrix products; parameters stay float32."""
     attention: Literal["xla", "cudnn"] | None = None
@@ -56,16 +57,28 @@ class ModelConfig(Settings):
     """Recompute activations in the backward pass instead of keeping them."""
     loss_chunk: int | None = None
     """Number of positions whose logits exist at the same time."""
+    family: Literal["llama", "mistral", "qwen2", "qwen3"] | None = None
+    """Gives a Llama preset the layers of this family, and exports it as one: qwen2 has biases for queries, keys and values,
+    and qwen3 norms for queries and keys."""
+    sliding_window: int | None = None
+    """Tokens that each one attends to, itself included (mistral, qwen2 and qwen3 only). None: all before it."""
 
     def check(self) -> None:
         base = self._preset()
         if base is None:
             return
         known = {field.name for field in dataclasses.fields(base)}
+        if isinstance(base, models.LlamaConfig):
+            known |= {"family", "sliding_window"}
         valid = require(
             self.rope_scaling is None or len(self.rope_scaling) == len(_SCALING) + 1,
             f"model.rope_scaling must be four numbers, got {self.rope_scaling}. Llama 3.1 has 8 1 4 8192: factor, low, "
             "high, original length.",
+        )
+        valid &= require(
+            self.sliding_window is None or base.family == "gpt" or self.family not in (None, "llama"),
+            f"model.sliding_window must be left out for a Llama, got {self.sliding_window}. Add --model.family mistral, "
+            "which is a Llama with a window.",
         )
         for key, value in self._changes().items():
             valid &= require(
@@ -79,7 +92,7 @@ class ModelConfig(Settings):
             try:
                 self.build()
             except ValueError as error:  # names the library's class, which the trainer's user does not know
-                note(str(error).replace(f"{type(base).__name__}.", "model."))
+                note(re.sub(r"\b\w+Config\.", "model.", str(error)))
 
     def build(self) -> models.Config:
         """The model's configuration. Raises ValueError if its numbers do not fit together."""
@@ -91,7 +104,7 @@ class ModelConfig(Settings):
             replaced["rope_scaling"] = models.RopeScaling(
                 **dict(zip(_SCALING, factors, strict=True)), original_length=round(length)
             )
-        model = dataclasses.replace(models.preset(self.preset), **replaced)
+        model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
         # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile.
         if (
             model.dtype == "float32"
@@ -122,15 +135,17 @@ class ModelConfig(Settings):
 def section_for(model: models.Config, near: str) -> dict[str, Any]:
     """The section's values that build a model of this shape, without how it computes (dtype, remat, ...).
 
-    near: preset to start from; one of another family is replaced.
+    near: preset to start from; a GPT is replaced for any other model, and any other for a GPT.
     """
-    if models.preset(near).family != model.family:
-        near = next(name for name in models.PRESETS if models.preset(name).family == model.family)
+    if not isinstance(model, type(models.preset(near))):
+        near = next(name for name in models.PRESETS if isinstance(model, type(models.preset(name))))
     base = models.preset(near)
     values: dict[str, Any] = {"preset": near, "head_dim": None, "rope_scaling": None}
+    values["family"] = None if model.family == base.family else model.family
+    values["sliding_window"] = getattr(model, "sliding_window", None)
     for key in (*_SHAPE, *_SHAPE_OF_LLAMA):
         value, preset = (getattr(config, _FIELD.get(key, key), None) for config in (model, base))
-        keeps = value == preset or (key in _SHAPE_OF_LLAMA and model.family != "llama")
+        keeps = value == preset or (key in _SHAPE_OF_LLAMA and model.family == "gpt")
         values[key] = None if keeps else value
     if model.head_size != model.width // model.n_heads or model.head_size != base.head_size:
         values["head_dim"] = model.head_size

@@ -1,7 +1,8 @@
-"""GPT and Llama decoders in flax.nnx, as modules and as functions of a plain parameter pytree."""
+"""GPT, Llama, Mistral and Qwen decoders in flax.nnx, as modules and as functions of a plain parameter pytree."""
 
-from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling, config_from_dict
+from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 from scape_gasloc.models._decoder import Decoder, build
+from scape_gasloc.models._families import config_from_dict
 from scape_gasloc.models._functional import (
     abstract_params,
     apply,

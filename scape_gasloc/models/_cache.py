@@ -44,7 +44,11 @@ def extend(model: Decoder, cache: Cache, tokens_BxL: Array, start_B: Array) -> t
         x_BxLxD += model.positions.embedding[...].at[at_BxL].get(mode="clip").astype(config.dtype)
     else:
         rotary = rotary_at(config, at_BxL)
-    seen_Bx1xLxS = jnp.arange(cache.keys.shape[2])[None, None, None] <= at_BxL[:, None, :, None]
+    positions = cache.keys.shape[2]
+    ago_Bx1xLxS = at_BxL[:, None, :, None] - jnp.arange(positions)[None, None, None]
+    seen_Bx1xLxS = ago_Bx1xLxS >= 0
+    if (window := config.window_in(positions)) is not None:
+        seen_Bx1xLxS &= ago_Bx1xLxS < window
     row_Bx1 = jnp.arange(tokens_BxL.shape[0])[:, None]
     graphdef, stacked = nnx.split(model.layers)
 

@@ -7,7 +7,6 @@ attention); Llama 3.1 model card (rotary scaling for long contexts).
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import math
 from typing import Any, ClassVar, Literal
 
@@ -88,6 +87,8 @@ class DecoderConfig:
 
     family: ClassVar[str] = ""
     head_multiple: ClassVar[int] = 1  # what head_dim must be a multiple of
+    has_qkv_bias: ClassVar[bool] = False  # in the projections to queries, keys and values
+    has_qk_norm: ClassVar[bool] = False  # of each head's queries and keys, before they are rotated
 
     vocab_size: int
     max_length: int
@@ -146,6 +147,10 @@ class DecoderConfig:
         assert self.head_dim is not None
         return self.head_dim
 
+    def window_in(self, length: int) -> int | None:
+        """How many tokens each one sees in a sequence of this length, itself included; None if all before it."""
+        return None
+
     def to_dict(self) -> dict[str, Any]:
         """Plain JSON values; `config_from_dict` is the inverse."""
         return {"family": self.family, **dataclasses.asdict(self)}
@@ -156,6 +161,7 @@ class GPTConfig(DecoderConfig):
     """GPT-2: LayerNorm, tanh-GELU, learned positions, biases everywhere, head tied to the embedding."""
 
     family: ClassVar[str] = "gpt"
+    has_qkv_bias: ClassVar[bool] = True
 
     @property
     def n_kv_heads(self) -> int:
@@ -222,42 +228,3 @@ class LlamaConfig(DecoderConfig):
 
 
 Config = GPTConfig | LlamaConfig
-FAMILIES: dict[str, type[GPTConfig] | type[LlamaConfig]] = {"gpt": GPTConfig, "llama": LlamaConfig}
-
-
-def _known_fields(cls: type[Any], values: dict[str, Any], where: str) -> dict[str, Any]:
-    known = [f.name for f in dataclasses.fields(cls)]
-    for key in values:
-        if key not in known:
-            near = difflib.get_close_matches(key, known, n=1)
-            hint = f"Did you mean {near[0]!r}?" if near else f"Known keys: {known}."
-            raise ValueError(
-                f"{where} must hold only fields of {cls.__name__}, got the unknown key {key!r}. {hint}"
-            )
-    missing = [
-        f.name
-        for f in dataclasses.fields(cls)
-        if f.default is dataclasses.MISSING
-        and f.default_factory is dataclasses.MISSING
-        and f.name not in values
-    ]
-    if missing:
-        raise ValueError(
-            f"{where} must give every required field of {cls.__name__}, got none for {missing}. Add them."
-        )
-    return values
-
-
-def config_from_dict(values: dict[str, Any]) -> Config:
-    """The config that `to_dict` wrote; unknown and missing keys are errors."""
-    values = dict(values)
-    family = values.pop("family", None)
-    if family not in FAMILIES:
-        raise ValueError(
-            f"a model config's 'family' must be one of {sorted(FAMILIES)}, got {family!r}. Use one of these."
-        )
-    cls = FAMILIES[family]
-    scaling = values.get("rope_scaling")
-    if isinstance(scaling, dict):
-        values["rope_scaling"] = RopeScaling(**_known_fields(RopeScaling, scaling, "rope_scaling"))
-    return cls(**_known_fields(cls, values, "the model config"))

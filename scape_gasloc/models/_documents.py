@@ -21,12 +21,15 @@ def positions_in(documents_BxL: Array) -> Array:
 
 def attend_within(config: Config, documents_BxL: Array, division: Partitioning | None = None) -> Attend:
     """Causal attention among the tokens of one document."""
-    implementation = attention_implementation(config)
+    implementation, length = attention_implementation(config), documents_BxL.shape[1]
     # cuDNN takes no mask of an odd length in training, and under a vmap only one for each head, which saves little memory.
     is_vmapped = is_batched()
-    if config.attention is None and (documents_BxL.shape[1] % 2 or is_vmapped):
+    if config.attention is None and (length % 2 or is_vmapped):
         implementation = "xla"
     same_Bx1xLxL = (documents_BxL[:, :, None] == documents_BxL[:, None, :])[:, None]
+    if (window := config.window_in(length)) is not None:
+        # Part of the mask, since not every version of cuDNN takes a window beside one.
+        same_Bx1xLxL &= ~jnp.tri(length, k=-window, dtype=bool)[None, None]
 
     def attend(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, same_Bx1xLxL: Array) -> Array:
         masks = q_BxLxHxE.shape[2] if implementation == "cudnn" and is_vmapped else 1

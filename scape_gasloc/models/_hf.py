@@ -1,7 +1,7 @@
-"""Reads and writes Hugging Face model folders: config.json and model.safetensors of GPT-2 and Llama models.
+"""Reads and writes Hugging Face model folders: config.json and model.safetensors of the families that `_families` names.
 
-Tensor names and layouts are those of transformers' GPT2LMHeadModel and LlamaForCausalLM; nothing here needs
-that package.
+Tensor names and layouts are those of transformers' GPT2LMHeadModel and LlamaForCausalLM, which Mistral and Qwen share;
+nothing here needs that package.
 """
 
 from __future__ import annotations
@@ -38,6 +38,13 @@ _LLAMA: list[Entry] = [
     ("lm_head.weight", ("head/kernel",), True),
 ]
 _QKV = ("query", "key", "value")
+_QKV_BIASES: list[Entry] = [
+    (f"model.layers.{{}}.self_attn.{n[0]}_proj.bias", (f"layers/attention/{n}/bias",), False) for n in _QKV
+]
+_QK_NORMS: list[Entry] = [
+    ("model.layers.{}.self_attn.q_norm.weight", ("layers/attention/query_norm/scale",), False),
+    ("model.layers.{}.self_attn.k_norm.weight", ("layers/attention/key_norm/scale",), False),
+]
 _GPT: list[Entry] = [
     ("transformer.wte.weight", ("embed/embedding",), False),
     ("transformer.wpe.weight", ("positions/embedding",), False),
@@ -63,7 +70,8 @@ _CONSTANTS = ("rotary_emb.inv_freq", ".attn.bias", ".attn.masked_bias")
 def _table(config: Config) -> list[Entry]:
     if isinstance(config, GPTConfig):
         return _GPT
-    return [entry for entry in _LLAMA if entry[0] != "lm_head.weight" or not config.tied_head]
+    entries = _LLAMA + _QKV_BIASES * config.has_qkv_bias + _QK_NORMS * config.has_qk_norm
+    return [entry for entry in entries if entry[0] != "lm_head.weight" or not config.tied_head]
 
 
 def _leaf(tree: Any, path: str) -> Any:
@@ -185,7 +193,7 @@ def _check_head(config: Config, tensors: dict[str, np.ndarray]) -> None:
             )
         return
     if head is not None:
-        embedding = tensors[_table(config)[0][0]]
+        embedding = tensors.get(_table(config)[0][0], head)  # that it is missing is told later
         if head.shape != embedding.shape or not np.array_equal(head, embedding):
             raise ValueError(
                 "with tie_word_embeddings true the file must hold no lm_head.weight that differs from the "

@@ -1,15 +1,16 @@
-"""config.json of Hugging Face GPT-2 and Llama models, to and from our configs.
+"""config.json of Hugging Face GPT-2, Llama, Mistral and Qwen models, to and from our configs.
 
-Key names are those of transformers' GPT2Config and LlamaConfig; nothing here needs that package. Settings that
+Key names are those of transformers' config classes; nothing here needs that package. Settings that
 the decoders do not implement are an error on import: ignoring one would silently change every logit.
 """
 
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
-from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
+from scape_gasloc.models._config import Config, GPTConfig, RopeScaling
+from scape_gasloc.models._families import FAMILIES, WindowedConfig
 
 # Settings of the computation rather than the model, under a key of our own so that a round trip restores the config.
 _COMPUTE_KEY = "scape_gasloc_compute"
@@ -54,7 +55,6 @@ _GPT_FIXED = {
     "scale_attn_by_inverse_layer_idx": False,
     "add_cross_attention": False,
 }
-_LLAMA_FIXED = {"hidden_act": "silu", "attention_bias": False, "mlp_bias": False}
 # Defaults of transformers' config classes that differ from ours.
 _GPT_DEFAULTS = {"n_inner": None, "layer_norm_epsilon": 1e-5, "initializer_range": 0.02}
 _LLAMA_DEFAULTS = {
@@ -63,6 +63,28 @@ _LLAMA_DEFAULTS = {
     "rms_norm_eps": 1e-6,
     "initializer_range": 0.02,
     "tie_word_embeddings": False,
+}
+_WINDOW, _FULL_LAYERS = 4096, 28  # of sliding_window, and of Qwen's max_window_layers
+_FULL, _SLIDING = "full_attention", "sliding_attention"
+
+
+class _Family(NamedTuple):
+    """How the config.json of a family with Llama's keys differs from the others'."""
+
+    architecture: str
+    fixed: dict[str, Any]
+    defaults: dict[str, Any]
+
+
+_SILU = {"hidden_act": "silu"}
+# By model_type, which is also our name of the family.
+_LIKE_LLAMA = {
+    "llama": _Family("LlamaForCausalLM", _SILU | {"attention_bias": False, "mlp_bias": False}, {}),
+    "mistral": _Family("MistralForCausalLM", _SILU, {"num_key_value_heads": 8}),
+    "qwen2": _Family("Qwen2ForCausalLM", _SILU, {"num_key_value_heads": 32}),
+    "qwen3": _Family(
+        "Qwen3ForCausalLM", _SILU | {"attention_bias": False}, {"num_key_value_heads": 32, "head_dim": 128}
+    ),
 }
 
 
@@ -83,33 +105,87 @@ def config_to_hf(config: Config) -> dict[str, Any]:
     if config.rope_scaling is not None:
         numbers = {key: getattr(config.rope_scaling, field) for key, field in _ROPE.items()}
         fields["rope_scaling"] = {"rope_type": config.rope_scaling.kind, **numbers}
-    return {"architectures": ["LlamaForCausalLM"], "model_type": "llama", **_LLAMA_FIXED, **fields, **compute}
+    if isinstance(config, WindowedConfig):
+        fields |= _window_to_hf(config)
+    family = _LIKE_LLAMA[config.family]
+    return {
+        "architectures": [family.architecture],
+        "model_type": config.family,
+        **family.fixed,
+        **fields,
+        **compute,
+    }
 
 
 def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
     """Our config for the content of config.json; `settings` are fields to set differently."""
     compute = {k: v for k, v in (hf.get(_COMPUTE_KEY) or {}).items() if k in _COMPUTE}
     kind = hf.get("model_type")
+    if hf.get("quantization_config"):
+        raise ValueError(
+            "config.json has a quantization_config, and quantized weights cannot be read. Take the model that this one was "
+            "made from."
+        )
     if kind == "gpt2":
         _require(hf, _GPT_FIXED)
         fields = _fields(hf, _GPT, _GPT_DEFAULTS)
         fields["ff_width"] = fields["ff_width"] or 4 * fields["width"]
         return GPTConfig(**{**fields, **compute, **settings})
-    if kind == "llama":
-        _require(hf, _LLAMA_FIXED)
-        window = hf.get("sliding_window")
-        if window is not None and window < hf.get("max_position_embeddings", 0):
-            raise ValueError(
-                f"config.json must have no sliding_window below max_position_embeddings, got {window}. Every "
-                f"position here sees all before it: set max_position_embeddings to {window} or less."
-            )
-        theta, scaling = _rope_from_hf(hf)
-        fields = _fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS)
-        return LlamaConfig(**{**fields, "rope_scaling": scaling, **compute, **settings})
-    raise ValueError(
-        f"config.json must have model_type 'gpt2' or 'llama', got {kind!r}. Other families are not "
-        "implemented."
-    )
+    if not isinstance(kind, str) or kind not in _LIKE_LLAMA:
+        raise ValueError(
+            f"config.json must have one of the model types {', '.join(('gpt2', *_LIKE_LLAMA))}, got {kind!r}. Other "
+            "families are not implemented."
+        )
+    family = _LIKE_LLAMA[kind]
+    _require(hf, family.fixed)
+    theta, scaling = _rope_from_hf(hf)
+    fields = _fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
+    if kind != "llama":
+        fields["sliding_window"] = _window_from_hf(hf)
+    elif (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
+        raise ValueError(
+            f"a Llama's config.json must have no sliding_window below max_position_embeddings, got {window}, which "
+            "transformers ignores for a Llama. Set model_type to 'mistral' to use the window, or remove it."
+        )
+    return FAMILIES[kind](**{**fields, "rope_scaling": scaling, **compute, **settings})
+
+
+def _window_from_hf(hf: dict[str, Any]) -> int | None:
+    """The window that all layers of a Mistral or Qwen have. Most of Qwen's files name one that no layer uses."""
+    layers, is_qwen = hf["num_hidden_layers"], hf["model_type"] != "mistral"
+    window = hf.get("sliding_window", _WINDOW) if hf.get("use_sliding_window") or not is_qwen else None
+    kinds = hf.get("layer_types")
+    if kinds is None:
+        first = hf.get("max_window_layers", _FULL_LAYERS) if is_qwen else 0
+        kinds = [_SLIDING if window is not None and layer >= first else _FULL for layer in range(layers)]
+    if len(kinds) != layers or any(kind not in (_FULL, _SLIDING) for kind in kinds):
+        raise ValueError(
+            f"config.json's layer_types must be {_FULL!r} or {_SLIDING!r} for each of the {layers} layers, got {kinds}. "
+            "Other kinds are not implemented."
+        )
+    if _SLIDING not in kinds:
+        return None
+    if window is None:
+        raise ValueError(
+            f"config.json's layer_types has {_SLIDING!r}, but no window is in use. Correct layer_types, or give a "
+            f"sliding_window{' and set use_sliding_window to true' * is_qwen}."
+        )
+    if _FULL in kinds and window < hf["max_position_embeddings"]:
+        raise ValueError(
+            f"config.json must give a sliding window to all layers or to none, got {kinds.count(_SLIDING)} of {layers} "
+            f"with one. That mix is not implemented. Set max_position_embeddings to {window}: up to that length the window "
+            "hides nothing."
+        )
+    return None if _FULL in kinds else window
+
+
+def _window_to_hf(config: WindowedConfig) -> dict[str, Any]:
+    # Written even if None: without the key transformers assumes a window.
+    keys: dict[str, Any] = {"sliding_window": config.sliding_window}
+    if config.family != "mistral":
+        is_used = config.sliding_window is not None
+        keys |= {"use_sliding_window": is_used, "max_window_layers": 0 if is_used else config.n_layers}
+    return keys
 
 
 def _fields(hf: dict[str, Any], keys: dict[str, str], defaults: dict[str, Any]) -> dict[str, Any]:
@@ -143,6 +219,11 @@ def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
         )
     theta = float(thetas[0]) if thetas else 10000.0
     scaling = scalings[0] if scalings else {}
+    if any(isinstance(value, dict) for value in scaling.values()):
+        raise ValueError(
+            f"config.json must give one rotary setting for all layers, got one for each of {sorted(scaling)}. That is not "
+            "implemented."
+        )
     old_kind = scaling.pop("type", "default")  # name of the key before rope_type
     kind = scaling.pop("rope_type", old_kind)
     if kind == "default":
@@ -150,8 +231,8 @@ def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
     if kind != "llama3":
         raise ValueError(
             f"config.json's rope scaling type must be 'llama3' or 'default', got {kind!r}. Other types are "
-            "not "
-            "implemented, and ignoring one would change every logit."
+            "not implemented, and ignoring one would change every logit. If it was added for long texts only, as Qwen "
+            "advises, remove it."
         )
     if set(scaling) != set(_ROPE):
         raise ValueError(

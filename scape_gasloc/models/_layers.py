@@ -7,7 +7,6 @@ a head, N flattened batch and length, V vocabulary.
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable
 from typing import Literal
@@ -112,11 +111,17 @@ def _gpu_generation() -> int:
 
 
 def causal(config: Config) -> Attend:
-    """Attention of each token to itself and those before it."""
+    """Attention of each token to itself and those before it, as far as the window reaches."""
     implementation = attention_implementation(config)
-    return by_cpu_kernel(
-        config, functools.partial(jax.nn.dot_product_attention, is_causal=True, implementation=implementation)
-    )
+
+    def attend(q: Array, k: Array, v: Array) -> Array:
+        window = config.window_in(q.shape[1])
+        around = None if window is None else (window - 1, 0)
+        return jax.nn.dot_product_attention(
+            q, k, v, is_causal=True, local_window_size=around, implementation=implementation
+        )
+
+    return by_cpu_kernel(config, attend)
 
 
 def by_cpu_kernel(config: Config, otherwise: Attend, documents_BxL: Array | None = None) -> Attend:
@@ -124,7 +129,7 @@ def by_cpu_kernel(config: Config, otherwise: Attend, documents_BxL: Array | None
 
     def attend(q: Array, k: Array, v: Array) -> Array:
         return (
-            decoder.attention(q, k, v, documents_BxL)
+            decoder.attention(q, k, v, documents_BxL, window=config.window_in(q.shape[1]))
             if decoder.has_kernels_for(q, k, v)
             else otherwise(q, k, v)
         )
@@ -140,10 +145,13 @@ class Linear(nnx.Module):
     activations (twice the time of an MLP).
     """
 
-    def __init__(self, fan_in: int, fan_out: int, config: Config, std: float, rngs: nnx.Rngs):
+    def __init__(
+        self, fan_in: int, fan_out: int, config: Config, std: float, rngs: nnx.Rngs, *, has_bias: bool = False
+    ):
+        has_bias |= isinstance(config, GPTConfig)
         self.dtype = config.dtype
         self.kernel = nnx.Param(std * jax.random.normal(rngs.params(), (fan_in, fan_out), jnp.float32))
-        self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if isinstance(config, GPTConfig) else None
+        self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if has_bias else None
 
     def __call__(self, x: Array) -> Array:
         y = decoder.product(
@@ -164,10 +172,14 @@ class Attention(nnx.Module):
     def __init__(self, config: Config, rngs: nnx.Rngs):
         self.config = config
         inner, inner_kv = config.n_heads * config.head_size, config.kv_heads * config.head_size
-        self.query = Linear(config.width, inner, config, config.init_std, rngs)
-        self.key = Linear(config.width, inner_kv, config, config.init_std, rngs)
-        self.value = Linear(config.width, inner_kv, config, config.init_std, rngs)
+        self.query, self.key, self.value = (
+            Linear(config.width, entries, config, config.init_std, rngs, has_bias=config.has_qkv_bias)
+            for entries in (inner, inner_kv, inner_kv)
+        )
         self.out = Linear(inner, config.width, config, _residual_std(config), rngs)
+        if config.has_qk_norm:
+            self.query_norm = RMSNorm(config.head_size, config.norm_eps)
+            self.key_norm = RMSNorm(config.head_size, config.norm_eps)
 
     def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend | None = None) -> Array:
         """attend: replaces causal attention among the tokens of `x_BxLxD`, such as by one that reads a cache."""
@@ -176,6 +188,8 @@ class Attention(nnx.Module):
         q_BxLxHxE = self.query(x_BxLxD).reshape(heads)
         k_BxLxKxE = self.key(x_BxLxD).reshape(heads)
         v_BxLxKxE = self.value(x_BxLxD).reshape(heads)
+        if self.config.has_qk_norm:
+            q_BxLxHxE, k_BxLxKxE = self.query_norm(q_BxLxHxE), self.key_norm(k_BxLxKxE)
         if rotary is not None:
             q_BxLxHxE, k_BxLxKxE = rotate(q_BxLxHxE, rotary), rotate(k_BxLxKxE, rotary)
         y_BxLxHxE = (attend or causal(self.config))(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)

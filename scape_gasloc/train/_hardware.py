@@ -92,7 +92,9 @@ def flops_per_token(model: models.Config, length: int) -> float:
     multiplied = models.num_params(model)
     if not model.tied_head:
         multiplied -= model.vocab_size * model.width  # the embedding is only looked up
-    return 6.0 * multiplied + 6.0 * model.n_layers * model.n_heads * model.head_size * length
+    window = model.window_in(length) or length
+    seen = window - window * window / (2 * length)  # keys, in the mean over a sequence
+    return 6.0 * multiplied + 12.0 * model.n_layers * model.n_heads * model.head_size * seen
 
 
 def update_secs(device: Device, optimizer: str, parameters: int) -> float:

@@ -115,6 +115,11 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     # Fitted to XLA's own figures: for each token and layer, about ten values of the model's width and four of the
     # feed-forward width (GELU: six). With remat only the layers' inputs are kept, and all values of one layer.
     per_layer = 10 * model.width + (6 if model.family == "gpt" else 4) * model.ff_width // tensor
+    # Heads that are wider than width / n_heads add queries, keys, values and results. Norms of the heads keep their inputs.
+    wider = model.head_size - model.width // model.n_heads
+    per_layer += (
+        (model.n_heads + model.kv_heads) * (2 * wider + model.has_qk_norm * model.head_size) // tensor
+    )
     values = model.n_layers * (model.width if model.remat else per_layer) + (per_layer if model.remat else 0)
     narrow = model.dtype == "bfloat16"
     total = (

@@ -1,4 +1,4 @@
-"""GPT and Llama forward passes in NumPy float64, position by position and head by head; imports numpy only.
+"""Forward passes of all families in NumPy float64, position by position and head by head; imports numpy only.
 
 Written from the papers' formulas, not from models/: rotary as a complex product, attention as explicit sums.
 """
@@ -70,15 +70,25 @@ def attention(xs, p, config, n_kv_heads, rotary):
     hd, group = config.head_dim, config.n_heads // n_kv_heads
     q, k, v = ([linear(x, p[name]).reshape(-1, hd) for x in xs] for name in ("query", "key", "value"))
     assert len(k[0]) == n_kv_heads
+    assert all(
+        ("bias" in p[name]) == (config.family in ("gpt", "qwen2")) for name in ("query", "key", "value")
+    )
+    assert ("bias" in p["out"]) == (config.family == "gpt")
+    if config.family == "qwen3":
+        q, k = (
+            [[rms_norm(h, p[name], config.norm_eps) for h in heads] for heads in x]
+            for x, name in ((q, "query_norm"), (k, "key_norm"))
+        )
+    window = getattr(config, "sliding_window", None) or len(xs)
     if rotary:
         q, k = ([[rotate(h, t, config) for h in heads] for t, heads in enumerate(x)] for x in (q, k))
     out = []
     for t in range(len(xs)):
-        heads = []
+        heads, seen = [], range(t + 1)[-window:]
         for h in range(config.n_heads):
             kv = h // group
-            weights = softmax(np.array([q[t][h] @ k[s][kv] for s in range(t + 1)]) / np.sqrt(hd))
-            heads.append(sum(w * v[s][kv] for s, w in enumerate(weights)))
+            weights = softmax(np.array([q[t][h] @ k[s][kv] for s in seen]) / np.sqrt(hd))
+            heads.append(sum(w * v[s][kv] for s, w in zip(seen, weights, strict=True)))
         out.append(linear(np.concatenate(heads), p["out"]))
     return out
 

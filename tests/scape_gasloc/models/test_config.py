@@ -84,7 +84,7 @@ def test_dict_round_trip_with_rope_scaling():
     ("change", "message"),
     [
         ({"n_layer": 3}, "unknown key 'n_layer'. Did you mean 'n_layers'"),
-        ({"family": "mamba"}, r"'family' must be one of \['gpt', 'llama'\], got 'mamba'"),
+        ({"family": "mamba"}, r"'family' must be one of \['gpt', 'llama', 'mistral', .*\], got 'mamba'"),
         ({"rope_scaling": {"kind": "linear", "factor": 2.0}}, "kind must be 'llama3', got 'linear'"),
         ({"rope_scaling": {"facter": 2.0}}, "unknown key 'facter'. Did you mean 'factor'"),
     ],

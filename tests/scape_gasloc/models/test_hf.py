@@ -282,7 +282,7 @@ def test_newer_and_older_spellings_of_rope_scaling(tmp_path):
             {"rope_parameters": {"rope_type": "default", "rope_theta": 7.0}},
             r"one rotary setting, got rope_theta",
         ),
-        ({"model_type": "mamba"}, "model_type 'gpt2' or 'llama', got 'mamba'"),
+        ({"model_type": "mamba"}, "model types gpt2, llama, mistral, qwen2, qwen3, got 'mamba'"),
         ({"hidden_act": "gelu"}, 'hidden_act = "silu", got "gelu"'),
         ({"attention_bias": True}, "attention_bias = false, got true"),
         ({"sliding_window": 16}, "sliding_window below max_position_embeddings, got 16"),

@@ -13,7 +13,7 @@ import pytest
 from scape_gasloc import models
 from tests.helpers import assert_close
 from tests.scape_gasloc.models import reference_numpy as reference
-from tests.scape_gasloc.models.random_models import random_params
+from tests.scape_gasloc.models.random_models import of_family, random_params
 
 TINY = models.LlamaConfig(
     vocab_size=23, max_length=16, n_layers=2, width=24, n_heads=6, n_kv_heads=2, ff_width=40, dtype="float32"
@@ -27,6 +27,10 @@ CONFIGS = {
     "llama_tied": dataclasses.replace(TINY, tied_head=True),
     "llama_wide_heads": dataclasses.replace(TINY, head_dim=10, n_kv_heads=3, rope_theta=100.0),
     "llama_scaled": dataclasses.replace(TINY, rope_theta=50.0, head_dim=16, rope_scaling=SCALED),
+    "qwen2": of_family("qwen2", tied_head=True),
+    "qwen3": of_family("qwen3", head_dim=12, norm_eps=0.01),
+    "mistral": of_family("mistral", sliding_window=5),
+    "mistral_by_xla": of_family("mistral", sliding_window=5, attention="xla"),
 }
 
 
@@ -63,7 +67,7 @@ def test_loss_and_weights(name, chunk):
     assert float(weight) == 32.0
 
 
-@pytest.mark.parametrize("name", ["gpt", "llama_tied"])
+@pytest.mark.parametrize("name", ["gpt", "llama_tied", "qwen2", "qwen3", "mistral"])
 @pytest.mark.long
 def test_gradient_by_central_differences(name):
     """The directional derivative of the float64 reference loss: catches any gradient lost on the way."""
