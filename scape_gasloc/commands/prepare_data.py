@@ -4,6 +4,7 @@
     scape-gasloc prepare --source ~/notes --files '*.md' --separator '\\n\\n' --out data/notes
     scape-gasloc prepare --source corpus.jsonl.zst --column content --tokenizer gpt2 --out data/corpus
     scape-gasloc prepare --source openwebtext --tokenizer gpt2 --out data/openwebtext
+    scape-gasloc prepare --source chats.jsonl --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct --out data/chats
     scape-gasloc train --config demo --data.source data/notes --model.vocab_size 257
 
 After Ctrl-C, a kill or a crash, the same command continues and repeats a few seconds of work at most. The files have the
@@ -18,6 +19,7 @@ from __future__ import annotations
 import signal
 import time
 from types import FrameType
+from typing import Any
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
@@ -26,6 +28,7 @@ from scape_gasloc._here import here, quoted
 from scape_gasloc.commands import _command
 from scape_gasloc.prepare import Settings, State, prepare, told
 from scape_gasloc.prepare._documents import TOO_LONG
+from scape_gasloc.prepare._left_out import lost_text
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, duration, quantity
 from scape_gasloc.text._sources import Source
@@ -85,6 +88,30 @@ class ProgressLine:
             self._bar.stop()
 
 
+def show_result(manifest: dict[str, Any], console: Console) -> None:
+    """Prints what the token files hold, and what they lack."""
+    for split, part in manifest["parts"].items():
+        answers = part.get("answer_tokens")
+        console.print(
+            f"{split}: {quantity(part['tokens'])} tokens of {quantity(part['documents'])} documents, "
+            f"{amount(part['text_bytes'])} of text"
+            + (
+                ""
+                if answers is None
+                else f"; the loss is on {quantity(answers)} tokens, without the chats' prompts"
+            ),
+            soft_wrap=True,
+        )
+    if manifest["notes"]:
+        console.print(f"Left out or repaired: {told(manifest['notes'])}", soft_wrap=True, markup=False)
+        if TOO_LONG in manifest["notes"]:
+            console.print(
+                "What is too long can be cut by --separator, or taken with a larger --max-document-mb."
+            )
+    if lost := lost_text(manifest):
+        console.print(lost, soft_wrap=True)
+
+
 def main(settings: Settings) -> int:
     """Makes the token files; returns the exit code."""
     console, asked_to_stop = console_on(highlight=False), False
@@ -104,17 +131,7 @@ def main(settings: Settings) -> int:
     if manifest is None:
         console.print("Stopped. What is done is kept: the same command resumes from here.")
         return 130
-    for split, part in manifest["parts"].items():
-        console.print(
-            f"{split}: {quantity(part['tokens'])} tokens of {quantity(part['documents'])} documents, "
-            f"{amount(part['text_bytes'])} of text"
-        )
-    if manifest["notes"]:
-        console.print(f"Left out or repaired: {told(manifest['notes'])}", soft_wrap=True, markup=False)
-        if TOO_LONG in manifest["notes"]:
-            console.print(
-                "What is too long can be cut by --separator, or taken with a larger --max-document-mb."
-            )
+    show_result(manifest, console)
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
     source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]

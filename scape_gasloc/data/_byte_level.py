@@ -20,7 +20,7 @@ _AMBIGUOUS = re.compile(r"\\[^pPsSrnt\W]|\$|\d\}\+")
 # tiktoken panics where `\s+(?!\S)` meets a million blanks.
 _MAX_BLANKS = 500_000
 _TOO_MANY_BLANKS = re.compile(rf"(?<!\s)\s{{{_MAX_BLANKS}}}")
-_PROBE = (
+PROBE = (
     "It's  DON'T we'LL\n\n\n  x=1234567;\r\n\t\tif (a!=b) { return 'é' }   \u00a0日本語、ⅷ½²  \u2028\u017f'\u017f "
     "e\u0301 \x1c\x85 \ufeff end  "
 )
@@ -99,8 +99,8 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
     # tiktoken merges any two parts of a token, tokenizers only the pairs on its list. If that list leads to every token, no
     # other two parts of one ever meet.
     complete = all(len(tokenizer.model.tokenize(token)) == 1 for token in ids)
-    probe = encoder.encode(_PROBE) if complete else None
-    same = probe is not None and probe.tolist() == tokenizer.encode(_PROBE, add_special_tokens=False).ids
+    probe = encoder.encode(PROBE) if complete else None
+    same = probe is not None and probe.tolist() == tokenizer.encode(PROBE, add_special_tokens=False).ids
     return encoder if same else None
 
 

@@ -20,6 +20,7 @@ from scape_gasloc.data.token_file import TOKENS_OFFSET, bytes_of_file
 _VERSIONS = ".versions.json"
 _PIECE_BYTES = 1 << 25
 _AT_ONCE = 8
+_OF_TOKENS = re.compile(r"(train|validation)\.(tokens|documents|prompts)")
 
 
 def default_cache_folder() -> Path:
@@ -37,8 +38,7 @@ def tokens_here(source: str, cache: str = "") -> str:
     folder = place(source)
     if not isinstance(folder, BucketPath):
         return source
-    is_wanted = lambda name: name in ("train.tokens", "validation.tokens") or is_of_tokenizer(name)  # noqa: E731
-    return str(copy_of(folder, is_wanted, cache))
+    return str(copy_of(folder, lambda name: bool(_OF_TOKENS.fullmatch(name)) or is_of_tokenizer(name), cache))
 
 
 def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:
@@ -48,7 +48,7 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
     copy = on_disk(cache or default_cache_folder(), "data.cache") / "buckets" / f"{name}-{digest}"
     names = [name for name in folder.names() if "/" not in name and name[0] != "." and is_wanted(name)]
     copy.mkdir(parents=True, exist_ok=True)
-    with _alone_in(copy):
+    with alone_in(copy):
         try:
             versions = json.loads((copy / _VERSIONS).read_bytes())
         except (OSError, ValueError):
@@ -68,7 +68,7 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
 
 
 @contextlib.contextmanager
-def _alone_in(folder: Path) -> Iterator[None]:
+def alone_in(folder: Path) -> Iterator[None]:
     """Lets the processes that share a cache download once."""
     with open(folder / ".lock", "a") as file:
         with contextlib.suppress(ImportError, OSError):  # Windows, or a file system without locks

@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from scape_gasloc.data._fast_tokenizer import BESIDE, CONFIG, FILE, NAMED, digest
+from scape_gasloc.data._fast_tokenizer import BESIDE, CONFIG, FILE, NAMED, TEMPLATE, digest
 from scape_gasloc.data.tokenizer import Tokenizer
 
 _ADD_TOKENS = ("TemplateProcessing", "BertProcessing", "RobertaProcessing")
@@ -18,14 +18,23 @@ _ADD_TOKENS = ("TemplateProcessing", "BertProcessing", "RobertaProcessing")
 _ELSEWHERE = ("auto_map", "name_or_path", "tokenizer_file", "tokenizer_object", "vocab_file")
 
 
+def save_unchanged(tokenizer: Tokenizer, folder: Path) -> None:
+    """Writes the tokenizer of a model that came with it, and so knows what it adds to a prompt."""
+    for name in (FILE, *BESIDE, TEMPLATE):  # An earlier export may have left them.
+        (folder / name).unlink(missing_ok=True)
+    tokenizer.save(folder)
+    settings = _read(folder / CONFIG)
+    if not settings.keys().isdisjoint(_ELSEWHERE):
+        generic = {"tokenizer_class": "PreTrainedTokenizerFast"} if "auto_map" in settings else {}
+        _write_settings(settings | generic, folder)
+
+
 def save(tokenizer: Tokenizer, folder: Path) -> None:
     """Writes the tokenizer into a model's folder, so that it adds nothing to a prompt.
 
     The token that ends documents becomes both bos_token and eos_token, as in the config.json of `models.export_hf`.
     """
-    for name in (FILE, *BESIDE):  # An earlier export may have left them.
-        (folder / name).unlink(missing_ok=True)
-    tokenizer.save(folder)
+    save_unchanged(tokenizer, folder)
     content = _read(folder / FILE)
     settings: dict[str, Any] = {}
     for name in reversed(BESIDE):  # tokenizer_config.json comes last: it overrides the others.
@@ -38,9 +47,12 @@ def save(tokenizer: Tokenizer, folder: Path) -> None:
         data = json.dumps(content, ensure_ascii=False).encode()
         (folder / FILE).write_bytes(data)
         settings[NAMED] = {digest(data, end): tokenizer.name}
-    settings = {key: value for key, value in settings.items() if key not in _ELSEWHERE}
     settings |= {"tokenizer_class": "PreTrainedTokenizerFast", "bos_token": end, "eos_token": end}
-    settings |= {"add_bos_token": False, "add_eos_token": False}
+    _write_settings(settings | {"add_bos_token": False, "add_eos_token": False}, folder)
+
+
+def _write_settings(settings: dict[str, Any], folder: Path) -> None:
+    settings = {key: value for key, value in settings.items() if key not in _ELSEWHERE}
     (folder / CONFIG).write_text(json.dumps(settings, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
 

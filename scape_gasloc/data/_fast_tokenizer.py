@@ -19,13 +19,16 @@ from numpy.typing import ArrayLike, NDArray
 
 from scape_gasloc._here import install
 from scape_gasloc.data._byte_level import ByteLevelEncoder, byte_level_encoder
+from scape_gasloc.data._chat import ChatTemplate, Span
+from scape_gasloc.data._lost_text import LostText
+from scape_gasloc.data._special_tokens import ENDS, SpecialTokens, content_of
 from scape_gasloc.data.token_file import check_ids, one_sequence, token_dtype
 
 FILE, CONFIG = "tokenizer.json", "tokenizer_config.json"
 BESIDE = (CONFIG, "special_tokens_map.json")
+TEMPLATE = "chat_template.jinja"
 NAMED = "scape_gasloc_tokenizer_name"
 """A key of an exported tokenizer_config.json: the digest of the changed tokenizer -> the name that it had before."""
-_ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|eos|>", "[SEP]")
 # The two files of a GPT-2 tokenizer by their names at OpenAI (which tiktoken fetches) and at Hugging Face.
 _PAIRS = (("vocab.json", "merges.txt"), ("encoder.json", "vocab.bpe"))
 _LONG_WORD, _LONG_SPACE = re.compile(r"\S{1000}"), re.compile(r"\s{1000,}")
@@ -44,7 +47,7 @@ def replace_surrogates(text: str) -> str:
 
 
 class FastTokenizer:
-    """Converts text to ids and back. The string of a special token is text like any other, not that token.
+    """Converts text to ids and back. The string of a special token stands for that token, as in transformers.
 
     Args:
       files: name -> content of tokenizer.json and the other files that transformers reads.
@@ -59,7 +62,7 @@ class FastTokenizer:
         self._tokenizer.no_padding()
         self._tokenizer.encode_special_tokens = True
         # Ids may have gaps, and all must be below the size.
-        vocabulary = self._tokenizer.get_vocab(with_added_tokens=True)
+        vocabulary = self.vocabulary
         self.vocab_size = max(vocabulary.values(), default=-1) + 1
         end = _end_of_text(self._files, vocabulary, source)
         self.end_of_text: int = vocabulary[end]
@@ -70,12 +73,36 @@ class FastTokenizer:
         names = json.loads(self._files.get(CONFIG, b"{}")).get(NAMED) or {}
         self.name = str(names.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
         self._files.setdefault(CONFIG, config_of(end))
+        # tokenizer_config.json comes last: it overrides the others.
+        settings = {
+            k: v for name in BESIDE[::-1] for k, v in json.loads(self._files.get(name, b"{}")).items()
+        }
+        template = self._files.get(TEMPLATE, b"").decode("utf-8-sig", "replace").replace("\r\n", "\n")
+        self._special = SpecialTokens(self._tokenizer, settings, template, end, source)
 
     def __repr__(self) -> str:
         return f"FastTokenizer({self.name}, from {self._source})"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return FastTokenizer, (self._files, self._source)
+
+    @property
+    def vocabulary(self) -> dict[str, int]:
+        return self._tokenizer.get_vocab(with_added_tokens=True)
+
+    @property
+    def model(self) -> dict[str, Any]:
+        """The part of tokenizer.json that cuts words into tokens."""
+        return json.loads(self._files[FILE])["model"]
+
+    @property
+    def template(self) -> ChatTemplate | None:
+        """The chat template, if the tokenizer has one."""
+        return self._special.template
+
+    @functools.cached_property
+    def _lost_text(self) -> LostText:
+        return LostText(self._tokenizer, self.model)
 
     @functools.cached_property
     def _byte_level(self) -> ByteLevelEncoder | None:
@@ -91,7 +118,7 @@ class FastTokenizer:
         """The tokens that transformers puts before a text, which a model of the hub saw there in training."""
         config = json.loads(self._files[CONFIG])
         if config.get("add_bos_token") is not None:  # It overrides tokenizer.json.
-            id = self._tokenizer.token_to_id(str(_content(config.get("bos_token"))))
+            id = self._tokenizer.token_to_id(str(content_of(config.get("bos_token"))))
             return (id,) if config["add_bos_token"] and id is not None else ()
         encoded = self._tokenizer.encode("a")
         return tuple(encoded.ids[: encoded.special_tokens_mask.index(0)])
@@ -101,18 +128,30 @@ class FastTokenizer:
 
         Args:
           text: the text. Lone surrogates in it become U+FFFD.
-          special_tokens: whether the string of a special token stands for that token.
+          special_tokens: whether the string of the end-of-text token stands for that token too, as in a prompt. Otherwise
+            it is text, so that it cannot cut a document, unless the text is a chat.
         """
         text = replace_surrogates(text)
-        if not special_tokens and self._byte_level is not None:
-            ids = self._byte_level.encode(text)
-            if ids is not None:
-                return ids
-        self._tokenizer.encode_special_tokens = not special_tokens
-        try:
-            return np.array(self._tokenizer.encode(text, add_special_tokens=False).ids, self._dtype)
-        finally:
-            self._tokenizer.encode_special_tokens = True
+        tokenizer = self._special.tokenizer_for(text, special_tokens)
+        if tokenizer is None and self._byte_level and (ids := self._byte_level.encode(text)) is not None:
+            return ids
+        return np.array(
+            (tokenizer or self._tokenizer).encode(text, add_special_tokens=False).ids, self._dtype
+        )
+
+    def encode_chat(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        """Returns the ids of a chat's text, and for each whether it reaches into one of the spans of characters."""
+        encoded = self._special.with_all.encode(text, add_special_tokens=False)
+        starts, ends = np.array(encoded.offsets).reshape(-1, 2).T
+        inside = np.zeros(len(starts), bool)
+        for start, end in spans:
+            # The offsets of a token that is only blanks may be trimmed to nothing.
+            inside |= (starts < end) & ((ends > start) | (starts >= start))
+        return np.array(encoded.ids, self._dtype), inside
+
+    def lost_bytes(self, text: str, ids: NDArray[np.integer]) -> int:
+        """Returns the bytes of `text` for which the tokenizer has no token, given its `ids`."""
+        return 0 if self.is_fast else self._lost_text(text, ids)
 
     def decode(self, ids: ArrayLike, *, special_tokens: bool = False) -> str:
         """Returns the text of `ids`, with the strings of special tokens only if `special_tokens` is true."""
@@ -161,7 +200,7 @@ def _end_of_text(files: Mapping[str, bytes], vocabulary: Mapping[str, int], sour
     """Returns the string of the token that ends a document: the one that the files name, or the first common one."""
     for name in BESIDE:
         try:
-            end = _content(json.loads(files.get(name, b"{}")).get("eos_token"))
+            end = content_of(json.loads(files.get(name, b"{}")).get("eos_token"))
         except (ValueError, AttributeError) as error:
             raise ValueError(
                 f"{name} of {source} must be a JSON object, got something else. Save it again."
@@ -173,18 +212,13 @@ def _end_of_text(files: Mapping[str, bytes], vocabulary: Mapping[str, int], sour
                     "such token. The files come from two tokenizers: take all from the same one."
                 )
             return end
-    for token in _ENDS:
+    for token in ENDS:
         if token in vocabulary:
             return token
     raise ValueError(
-        f"a tokenizer must have a token that ends a document, got none of {', '.join(_ENDS)} in {source}. Name it as "
+        f"a tokenizer must have a token that ends a document, got none of {', '.join(ENDS)} in {source}. Name it as "
         f'"eos_token" in a {CONFIG} next to it.'
     )
-
-
-def _content(token: Any) -> Any:
-    """Returns the string of a token, which a settings file may wrap into an object."""
-    return token.get("content") if isinstance(token, dict) else token
 
 
 def config_of(end: str, **more: Any) -> bytes:
@@ -201,7 +235,9 @@ def config_of(end: str, **more: Any) -> bytes:
 def load(path: pathlib.Path) -> FastTokenizer:
     """Loads the tokenizer of a folder, or of a tokenizer.json and the settings next to it."""
     folder = path if path.is_dir() else path.parent
-    settings = {name: (folder / name).read_bytes() for name in BESIDE if (folder / name).is_file()}
+    settings = {
+        name: (folder / name).read_bytes() for name in (*BESIDE, TEMPLATE) if (folder / name).is_file()
+    }
     file = folder / FILE if path.is_dir() else path
     if file.is_file():
         return FastTokenizer({FILE: file.read_bytes()} | settings, str(file))
@@ -221,7 +257,7 @@ def from_hub(name: str) -> FastTokenizer:
     from huggingface_hub import hf_hub_download  # which tokenizers itself needs
 
     files = {}
-    for file in (FILE, *BESIDE):
+    for file in (FILE, *BESIDE, TEMPLATE):
         try:
             files[file] = pathlib.Path(hf_hub_download(name, file)).read_bytes()
         except Exception as error:  # No network, no such model, no permission and no cache have a class each.
@@ -246,7 +282,7 @@ def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
         (_LONG_SPACE.sub("\n", _LONG_WORD.sub(r"\g<0>\n", text)) for text in texts),
         library.trainers.BpeTrainer(
             vocab_size=vocab_size,
-            special_tokens=[_ENDS[0]],
+            special_tokens=[ENDS[0]],
             initial_alphabet=library.pre_tokenizers.ByteLevel.alphabet(),
             show_progress=False,
         ),
@@ -262,7 +298,7 @@ def _from_pair(vocabulary: pathlib.Path, merges: pathlib.Path) -> str:
         raise ValueError(
             f"{vocabulary} and {merges} must be the files of a GPT-2 tokenizer, got {error}. Download both again."
         ) from error
-    tokenizer.add_special_tokens([_ENDS[0]])
+    tokenizer.add_special_tokens([ENDS[0]])
     return tokenizer.to_str()
 
 

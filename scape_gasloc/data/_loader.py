@@ -17,6 +17,7 @@ import grain
 import numpy as np
 from numpy.typing import NDArray
 
+from scape_gasloc.data._marks import Marks
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data._order import Order
 from scape_gasloc.data.token_file import TokenFile
@@ -44,6 +45,8 @@ def make_loader(
     num_threads: int = 1,
 ) -> "BatchLoader":
     """Returns an endless iterator of `{"tokens": int32 (global_batch, length + 1)}`.
+
+    Batches of chats also have "weight", float32 (global_batch, length): 1 for the targets in the assistant's turns, else 0.
 
     Args:
       tokens: the training data. Any few batches contain the files of a mixture by their shares.
@@ -121,12 +124,13 @@ class BatchLoader(Iterator[Batch]):
         self.sequences = sum((len(file) - 1) // length for file in text.files)
         self.batches_per_epoch = self.sequences // global_batch
         self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
-        self._identity = identity
+        self._identity, marks = identity, Marks(text.files, end_of_text)
 
         def read(batch: int) -> Batch:
             files, windows = order(batch)
-            tokens = text.read_windows(files[rows], windows[rows] * length, length + 1)
-            return {"tokens": tokens, **_documents(tokens, end_of_text)}
+            files, starts = files[rows], windows[rows] * length
+            tokens = text.read_windows(files, starts, length + 1)
+            return {"tokens": tokens, **marks(tokens, files, starts)}
 
         # grain reads ahead. It only sees the numbers of the batches.
         dataset = grain.MapDataset.range(_ENDLESS).map(read)
@@ -217,7 +221,8 @@ def eval_batches(
     """Returns the fixed batches of an evaluation, which are the same in each iteration.
 
     A batch is `{"tokens": int32 (global_batch, length + 1), "weight": float32 (global_batch, length)}`. The weight is 0 for
-    padding and 1 for other targets. In a mixture, weights are scaled so that each file counts by its share.
+    padding and the prompts of chats, and 1 for other targets. In a mixture, weights are scaled so that each file counts by
+    its share.
 
     Without `max_batches`, every token but the first is a target exactly once, also at the end: the weights sum to
     N - 1. With it, that many full batches are spread evenly over the file, or over the files of a mixture by their shares.
@@ -265,7 +270,7 @@ class EvalBatches:
         return -(-len(self._windows()[0]) // self.global_batch)
 
     def __iter__(self) -> Iterator[Batch]:
-        all_files, all_starts = self._windows()
+        (all_files, all_starts), marks = self._windows(), Marks(self.text.files, self.end_of_text)
         sizes = np.array([len(file) for file in self.text.files])
         # Each file counts by its share, however many of its tokens are read.
         file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
@@ -280,7 +285,8 @@ class EvalBatches:
                 rows = np.flatnonzero(targets == count)
                 tokens[rows, : count + 1] = self.text.read_windows(files[rows], starts[rows], count + 1)
                 weight[rows, :count] = file_weights[files[rows], None]
-            yield {"tokens": tokens, "weight": weight, **_documents(tokens, self.end_of_text)}
+            marked = marks(tokens, files, starts)
+            yield {"tokens": tokens, **marked, "weight": weight * marked.get("weight", np.float32(1))}
 
 
 def _process_rows(
@@ -308,13 +314,6 @@ def _process_rows(
         )
     size = global_batch // process_count
     return slice(process_index * size, (process_index + 1) * size)
-
-
-def _documents(tokens: NDArray[np.int32], end_of_text: int | None) -> Batch:
-    """Returns the part of a batch that tells the documents of a row apart, if `end_of_text` is given."""
-    if end_of_text is None:
-        return {}
-    return {"documents": np.cumsum(tokens[:, :-1] == end_of_text, axis=1, dtype=np.int32)}
 
 
 def _checked_mixture(tokens: TokenFile | Mixture, vocab_size: int | None) -> Mixture:

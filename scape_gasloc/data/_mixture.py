@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from scape_gasloc.data._likeness import are_alike
 from scape_gasloc.data.token_file import TokenFile
 
 
@@ -72,7 +73,7 @@ def mixture(files: Sequence[TokenFile], weights: Sequence[float] = ()) -> Mixtur
     """
     first = files[0]
     for file in files:
-        if (file.tokenizer_name, file.vocab_size) != (first.tokenizer_name, first.vocab_size):
+        if not are_alike(file, first):
             raise ValueError(
                 f"token files that are read together must come from one tokenizer, got {first.tokenizer_name!r} "
                 f"({first.vocab_size} ids) in {first.path} and {file.tokenizer_name!r} ({file.vocab_size} ids) in "

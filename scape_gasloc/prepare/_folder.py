@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc._files import replace_atomically
+from scape_gasloc.data._fast_tokenizer import BESIDE, CONFIG, TEMPLATE
 from scape_gasloc.data.corpus import SPLITS
 
 WORK, TOKENIZER = ".unfinished", "tokenizer"
 MANIFEST, ASKED, STATE = "manifest.json", "asked.json", "state.json"
-_DATA_FILES = [f"{split}.{suffix}" for split in SPLITS for suffix in ("tokens", "documents")]
+_DATA_FILES = [f"{split}.{suffix}" for split in SPLITS for suffix in ("tokens", "documents", "prompts")]
 
 
 @contextlib.contextmanager
@@ -82,8 +83,12 @@ def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -
 
 def clear(out: pathlib.Path) -> None:
     """Removes the files of earlier calls, and nothing else."""
+    of_tokenizer = []  # The next tokenizer may not have all of them, and would take these for its own.
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        written = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
+        of_tokenizer = [name for name in (*BESIDE, TEMPLATE) if name in written and name != CONFIG]
     (out / MANIFEST).unlink(missing_ok=True)  # It goes first: the other files are not used without it.
-    for name in _DATA_FILES:
+    for name in (*_DATA_FILES, *of_tokenizer):
         (out / name).unlink(missing_ok=True)
     clear_work(out / WORK)
 

@@ -17,10 +17,17 @@ _FAULTS = (
     _documents.TOO_LONG,
     _documents.DAMAGED,
     _documents.BINARY,
+    _documents.BROKEN_CHAT,
+    _documents.UNFIT,
+    _documents.NO_ANSWER,
 )
 _HOPELESS = 10_000
 """Reading stops after this many faults, if they are more than the documents."""
 _EMPTY_LINE = r"\n\n"
+
+
+class EmptyPart(ValueError):
+    """All documents went to one part of the split."""
 
 
 def told(notes: dict[str, Any]) -> str:
@@ -32,6 +39,20 @@ def told(notes: dict[str, Any]) -> str:
     return "; ".join(parts)
 
 
+def lost_text(manifest: dict[str, Any]) -> str:
+    """Returns a warning if the tokenizer has no tokens for some of the text, or else ""."""
+    lost, whole = (
+        sum(x.get(key, 0) for x in manifest["parts"].values()) for key in ("lost_bytes", "text_bytes")
+    )
+    if not lost:
+        return ""
+    advice = " Use a --tokenizer that knows this script, or one of bytes." if 100 * lost > whole else ""
+    return (
+        f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / whole:.2f} %), which became the unknown "
+        f"token or were dropped.{advice}"
+    )
+
+
 def is_hopeless(notes: Notes, documents: dict[Any, int]) -> bool:
     """Returns whether so much was left out that reading on makes no sense."""
     return _faults(notes) > max(_HOPELESS, sum(documents.values()))
@@ -41,16 +62,16 @@ def _faults(notes: Notes) -> int:
     return sum(notes.counts.get(reason, 0) for reason in _FAULTS)
 
 
-def problem(settings: Settings, source: Source, notes: Notes, documents: dict[Any, int]) -> str | None:
+def problem(settings: Settings, source: Source, notes: Notes, documents: dict[Any, int]) -> ValueError | None:
     """Returns an error if there are no documents for a part, or if more were left out than read, or else None."""
     total, faults, left_out = sum(documents.values()), _faults(notes), told(notes.as_json())
     if total == 0:
-        return (
+        return ValueError(
             f"{settings.source} must have at least one document with text, got none{left_out and ': ' + left_out}. "
             f"{_advice(settings, source, notes)}"
         )
     if faults > total:
-        return (
+        return ValueError(
             f"most of {settings.source} must be text that can be read, got {total} documents and left out {faults}: "
             f"{left_out}. {_advice(settings, source, notes)}"
         )
@@ -58,7 +79,7 @@ def problem(settings: Settings, source: Source, notes: Notes, documents: dict[An
         return None
     empty = next(split for split, count in documents.items() if not count)
     separator = _separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
-    return (
+    return EmptyPart(
         f"none of the {total} documents went to the {empty} part. Use a larger --validation-fraction, or cut long "
         f"text files into documents by --separator '{separator or _EMPTY_LINE}'."
     )
@@ -77,6 +98,11 @@ def _advice(settings: Settings, source: Source, notes: Notes) -> str:
         return f"To read it, {cut}use --max-document-mb above {settings.max_document_mb:g}."
     if worst in (_documents.DAMAGED, _documents.BINARY):
         return "Download the files again, or choose others by --files '*.txt'."
+    if worst in (_documents.BROKEN_CHAT, _documents.UNFIT, _documents.NO_ANSWER):
+        return (
+            'A chat is a list of turns like {"role": "user", "content": "Hi"}, in an order that the template takes, and the '
+            'loss is on those with the role "assistant".'
+        )
     if worst == _documents.IRREGULAR:
         return (
             f"Look at {place}: a text that contains a quote or the separator of the cells must be in quotes."

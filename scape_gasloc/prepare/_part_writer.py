@@ -9,9 +9,10 @@ from typing import BinaryIO
 
 import numpy as np
 
+from scape_gasloc.data._marks import PROMPTS
 from scape_gasloc.data.document_index import HEADER_BYTES, IndexHeader
 from scape_gasloc.data.token_file import TOKENS_OFFSET, TokenHeader, token_dtype
-from scape_gasloc.prepare._documents import Part
+from scape_gasloc.prepare._encoder import Part
 
 _CHUNK_BYTES = 2**22
 
@@ -61,17 +62,26 @@ class _Growing:
 
 
 class PartWriter:
-    """Writes NAME.tokens and NAME.documents.
+    """Writes NAME.tokens, NAME.documents, and for chats NAME.prompts.
 
     Args:
-      folder: the folder for both files.
+      folder: the folder for the files.
       name: "train" or "validation".
       vocab_size: the size of the tokenizer's vocabulary.
       tokens: the number of tokens that an earlier call committed, which are kept.
       documents: the number of documents that it committed.
+      prompts: the number of runs of tokens that the loss leaves out among them.
     """
 
-    def __init__(self, folder: pathlib.Path, name: str, vocab_size: int, tokens: int = 0, documents: int = 0):
+    def __init__(
+        self,
+        folder: pathlib.Path,
+        name: str,
+        vocab_size: int,
+        tokens: int = 0,
+        documents: int = 0,
+        prompts: int = 0,
+    ):
         self._dtype, self._vocab_size = token_dtype(vocab_size), vocab_size
         self.tokens, self.documents = tokens, documents
         self._tokens = _Growing(folder / f"{name}.tokens", TOKENS_OFFSET, tokens * self._dtype.itemsize)
@@ -80,28 +90,43 @@ class PartWriter:
         )
         if not documents:
             self._starts.add(bytes(8))
+        self._prompts_path, self._prompt_count = folder / f"{name}{PROMPTS}", prompts
+        self._prompts = _Growing(self._prompts_path, HEADER_BYTES, 8 * (2 * prompts + 1)) if prompts else None
 
     def add(self, part: Part) -> None:
         ends = self.tokens + np.cumsum(part.lengths, dtype=np.int64)
         self._tokens.add(part.ids)
         self._starts.add(ends.astype("<u8").tobytes())
+        if len(part.prompts):
+            if self._prompts is None:
+                self._prompts = _Growing(self._prompts_path, HEADER_BYTES, 0)
+                self._prompts.add(bytes(8))
+            self._prompts.add((self.tokens + part.prompts).astype("<u8").tobytes())
+            self._prompt_count += len(part.prompts)
         self.tokens += int(part.lengths.sum())
         self.documents += len(part.lengths)
 
     def commit(self) -> None:
         """Puts everything so far on disk."""
-        self._tokens.commit()
-        self._starts.commit()
+        for file in filter(None, (self._tokens, self._starts, self._prompts)):
+            file.commit()
 
     def finish(self, tokenizer_name: str) -> dict[str, str]:
-        """Writes both headers, and returns the checksums."""
+        """Writes the headers, and returns the checksums."""
         checksum = self._tokens.checksum.hexdigest()
         header = TokenHeader(tokenizer_name, self._vocab_size, self.tokens, self._dtype, checksum)
         index = IndexHeader(self.documents, self._starts.checksum.hexdigest(), checksum)
         self._tokens.finish(header.pack())
         self._starts.finish(index.pack())
-        return {"tokens": checksum, "documents": index.checksum}
+        checksums = {"tokens": checksum, "documents": index.checksum}
+        if self._prompts is not None:
+            self._prompts.add(self.tokens.to_bytes(8, "little"))
+            checksums["prompts"] = self._prompts.checksum.hexdigest()
+            self._prompts.finish(
+                IndexHeader(2 * self._prompt_count + 1, checksums["prompts"], checksum).pack()
+            )
+        return checksums
 
     def close(self) -> None:
-        self._tokens.close()
-        self._starts.close()
+        for file in filter(None, (self._tokens, self._starts, self._prompts)):
+            file.close()

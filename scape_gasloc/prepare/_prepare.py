@@ -26,9 +26,9 @@ from scape_gasloc._files import on_disk
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
-from scape_gasloc.prepare import _documents, _folder, _left_out
-from scape_gasloc.prepare._documents import Encoded, Encoder
+from scape_gasloc.prepare import _encoder, _folder, _left_out
 from scape_gasloc.prepare._documents import Notes as Notes
+from scape_gasloc.prepare._encoder import Encoded, Encoder
 from scape_gasloc.prepare._folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json
 from scape_gasloc.prepare._left_out import told as told
 from scape_gasloc.prepare._part_writer import PartWriter
@@ -77,14 +77,17 @@ def prepare(
         if tokenizer is None:
             return None
         size = tokenizer.vocab_size
-        writers = {s: PartWriter(work, s, size, state.tokens[s], state.documents[s]) for s in SPLITS}
+        writers = {
+            s: PartWriter(work, s, size, state.tokens[s], state.documents[s], state.prompts[s])
+            for s in SPLITS
+        }
         for writer in writers.values():
             stack.callback(writer.close)
         if not _encode(settings, source, tokenizer, state, writers, show, should_stop):
             return None
         if problem := _left_out.problem(settings, source, state.notes, state.documents):
             _folder.clear_work(work)
-            raise ValueError(problem)
+            raise problem
         write_json(work / MANIFEST, request | _finish(tokenizer, state, writers, work))
         state.written = True
         state.save(work / STATE)
@@ -141,13 +144,13 @@ def _encoded_blocks(
     spec = "byte" if isinstance(tokenizer, ByteTokenizer) else str(settings.out / WORK / TOKENIZER)
     # A forked process could inherit locks from the threads of pyarrow and datasets.
     context = multiprocessing.get_context("spawn")
-    start = _documents.start_worker, (spec, *settings.for_encoder)
+    start = _encoder.start_worker, (spec, *settings.for_encoder)
     pool = concurrent.futures.ProcessPoolExecutor(workers, context, *start)
     try:
         # A few blocks per worker are submitted ahead, and their results are taken in order.
         waiting: collections.deque[tuple[Block, concurrent.futures.Future[Encoded]]] = collections.deque()
         for block in blocks:
-            waiting.append((dataclasses.replace(block, data=None), pool.submit(_documents.encode, block)))
+            waiting.append((dataclasses.replace(block, data=None), pool.submit(_encoder.encode, block)))
             if len(waiting) > 2 * workers:
                 block, future = waiting.popleft()
                 yield block, future.result()
@@ -216,6 +219,12 @@ def _finish(
             "documents": state.documents[split],
             "tokens": state.tokens[split],
             "text_bytes": state.text_bytes[split],
+            **(
+                {"answer_tokens": state.tokens[split] - state.prompt_tokens[split]}
+                if state.prompts[split]
+                else {}
+            ),
+            **({"lost_bytes": state.lost_bytes[split]} if state.lost_bytes[split] else {}),
             "blake2b": writer.finish(tokenizer.name),
         }
         for split, writer in writers.items()
@@ -252,7 +261,7 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
     if settings.source == "stdlib":
         return _sources.stdlib(settings.limit_bytes)
     if path.exists():
-        column, separator, limit_bytes, _ = settings.for_encoder
+        column, separator, limit_bytes, *_ = settings.for_encoder
         return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
     if _is_path(settings.source):
         names = os.listdir(path.parent) if path.parent.is_dir() else []

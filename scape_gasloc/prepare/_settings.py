@@ -23,7 +23,8 @@ class Settings:
     tokenizer: str = "byte"
     """byte, gpt2, OWNER/NAME on the hub, a folder with a tokenizer.json, or train:32000 to train one of that many ids."""
     column: str = "text"
-    """The name of the column of text in JSON, tables, parquet and data sets, or its number in a table without names."""
+    """The name of the column of text in JSON, tables, parquet and data sets, or its number in a table without names.
+    Records that have a chat in `messages` or `conversations` need none."""
     subset: str = ""
     """The subset of a data set on the hub that has several."""
     split: str = "train"
@@ -46,6 +47,9 @@ class Settings:
     """Stops after this much text."""
     train_text_mb: float = 200.0
     """Trains a tokenizer on this much text from the start of the source."""
+    first_token: bool = False
+    """Begins each document with the token that the tokenizer puts before a prompt, such as Llama's <s>: for continuing a
+    model that was trained so."""
     workers: int = 0
     """The number of processes that encode. 0 uses one for each core. The files do not depend on it."""
     restart: bool = False
@@ -80,9 +84,15 @@ class Settings:
         return separator.replace("\r\n", "\n").replace("\r", "\n")
 
     @property
-    def for_encoder(self) -> tuple[str, str, int, float]:
+    def for_encoder(self) -> tuple[Any, ...]:
         """The arguments of `Encoder` after the tokenizer."""
-        return self.column, self.unescaped_separator, self.limit_bytes, self.validation_fraction
+        return (
+            self.column,
+            self.unescaped_separator,
+            self.limit_bytes,
+            self.validation_fraction,
+            self.first_token,
+        )
 
     @property
     def as_json(self) -> dict[str, Any]:
@@ -90,6 +100,7 @@ class Settings:
         values = dataclasses.asdict(self)
         for name in ("out", "workers", "restart"):
             del values[name]
-        if not self.encoding:  # Manifests of earlier versions do not have it.
-            del values["encoding"]
+        for name in ("encoding", "first_token"):  # Manifests of earlier versions do not have them.
+            if not values[name]:
+                del values[name]
         return values | {"max_text_mb": None if math.isinf(self.max_text_mb) else self.max_text_mb}

@@ -7,7 +7,8 @@ import json
 import pathlib
 
 from scape_gasloc.data.corpus import SPLITS
-from scape_gasloc.prepare._documents import Encoded, Notes
+from scape_gasloc.prepare._documents import Notes
+from scape_gasloc.prepare._encoder import Encoded
 from scape_gasloc.prepare._folder import write_json
 from scape_gasloc.text import _sources
 from scape_gasloc.text._sources import Block, Source
@@ -29,6 +30,10 @@ class State:
     """Whether all files are complete and only have to be moved."""
     positions: int = _POSITIONS
     """The unit of `position`: 1 for bytes of the stored file, as in earlier versions, 2 for bytes of its text in UTF-8."""
+    prompts: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(SPLITS, 0))
+    """The number of runs of tokens that the loss leaves out."""
+    prompt_tokens: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(SPLITS, 0))
+    lost_bytes: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(SPLITS, 0))
 
     @classmethod
     def load(cls, path: pathlib.Path) -> State:
@@ -48,6 +53,9 @@ class State:
             self.tokens[split] += int(part.lengths.sum())
             self.documents[split] += len(part.lengths)
             self.text_bytes[split] += part.text_bytes
+            self.prompts[split] += len(part.prompts)
+            self.prompt_tokens[split] += int((part.prompts[:, 1] - part.prompts[:, 0]).sum())
+            self.lost_bytes[split] += part.lost_bytes
 
     def converted(self, source: Source) -> State:
         """Converts the state of an earlier version. If that version misread the files, it returns a new state."""

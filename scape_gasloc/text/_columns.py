@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import pathlib
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
+from scape_gasloc.text import _chats
 from scape_gasloc.text._stored import Refused, arrow_library
 
 _ROWS = 128
@@ -20,6 +22,12 @@ def find_column(names: Collection[str], column: str) -> str | None:
     return alike[0] if len(alike) == 1 else None
 
 
+def text_column(record: dict[str, Any], column: str) -> str | None:
+    """Returns the key of a JSON object that has its text, or else its chat."""
+    name = find_column(record, column)
+    return _chats.chat_column(record, column) if name is None else name
+
+
 def _plain(name: str) -> str:
     return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
 
@@ -27,13 +35,23 @@ def _plain(name: str) -> str:
 def check_column(schema: Any, column: str, source: str) -> str:
     """Returns the name of the column of text in an Arrow schema. Raises ValueError if there is no such column."""
     texts = [field.name for field in schema if _is_text(field.type)]
-    name = find_column(texts, column)
+    chats = [field.name for field in schema if _is_chat(field.type)]
+    name = find_column(texts + chats, column)
+    if name is None and column == _chats.DEFAULT_COLUMN:
+        name = next((x for x in _chats.COLUMNS if x in chats), None)
     if name is None:
         raise ValueError(
             f"the text must be in a column of strings, got no such column {column!r} in {source}, which has "
-            f"{', '.join(schema.names)}. Use --column {texts[0] if texts else 'NAME'}."
+            f"{', '.join(schema.names)}. Use --column {[*chats, *texts, 'NAME'][0]}."
         )
     return name
+
+
+def _is_chat(kind: Any) -> bool:
+    types = arrow_library().types
+    if not (types.is_list(kind) or types.is_large_list(kind)) or not types.is_struct(kind.value_type):
+        return False
+    return _chats.is_message([field.name for field in kind.value_type])
 
 
 def _is_text(kind: Any) -> bool:
@@ -52,6 +70,10 @@ def texts_of(batches: Iterable[Any], skip: int = 0) -> Iterator[bytes | None]:
     for batch in batches:
         column = batch.column(0)[skip:]
         skip = max(0, skip - len(batch))
+        if _is_chat(column.type):
+            records = ({_chats.COLUMNS[0]: turns or []} for turns in column.to_pylist())
+            yield from (_chats.Record(json.dumps(record, default=str).encode()) for record in records)
+            continue
         if arrow.types.is_dictionary(column.type):
             column = column.dictionary_decode()
         yield from column.cast(arrow.large_binary()).to_pylist()

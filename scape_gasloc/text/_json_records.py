@@ -10,7 +10,8 @@ import json
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._columns import find_column
+from scape_gasloc.text._chats import is_chat
+from scape_gasloc.text._columns import text_column
 from scape_gasloc.text._stored import Refused
 
 _CHUNK_CHARACTERS = 2**20
@@ -28,7 +29,7 @@ def has_records(head: str, column: str) -> bool:
         record = JSON.decode(next(_records(_Cursor(None, "", head), column, len(head), top=True), "0"))
     except (EOFError, ValueError, RecursionError):
         return False
-    return isinstance(record, dict) and find_column(record, column) is not None
+    return isinstance(record, dict) and text_column(record, column) is not None
 
 
 def is_lines(head: str, column: str, named_so: bool) -> bool:
@@ -48,7 +49,8 @@ def is_lines(head: str, column: str, named_so: bool) -> bool:
         return named_so or isinstance(first, str)
     if isinstance(first, dict):
         # A single line is a record or contains all of them.
-        return len(lines) > 1 or isinstance(first.get(find_column(first, column) or ""), str)
+        value = first.get(text_column(first, column) or "")
+        return len(lines) > 1 or isinstance(value, str) or is_chat(value)
     # The first line is broken, or is only a part of an object.
     if _starts_with_a_value(head):
         return False
@@ -175,7 +177,7 @@ def _records(cursor: _Cursor, column: str, limit: int, top: bool = False) -> Ite
             except EOFError:  # The object is too large for a record, or the file was cut short.
                 yield from _members(cursor, column, limit)
             else:
-                if find_column(value, column) is None:
+                if text_column(value, column) is None:
                     cursor.back(written)
                     yield from _members(cursor, column, limit)
                 else:
@@ -197,7 +199,7 @@ def _elements(cursor: _Cursor, column: str, top: bool) -> Iterator[str]:
     while cursor.peek() != "]":  # This allows a comma after the last element.
         written, value = cursor.value()
         if not are_records and isinstance(value, dict):
-            are_records = find_column(value, column) is not None
+            are_records = text_column(value, column) is not None
             if not are_records:
                 cursor.others |= dict.fromkeys(value)
                 skipped = skipped or written
@@ -228,11 +230,11 @@ def _members(cursor: _Cursor, column: str, limit: int) -> Iterator[str]:
 
 def _rows(written: str, record: dict[str, Any], column: str) -> Iterator[str]:
     """Yields the record, or one for each text if the column contains many, as in tables that pandas writes."""
-    name = find_column(record, column)
+    name = text_column(record, column)
     values = record[name] if name is not None else None
     if isinstance(values, dict):
         values = list(values.values())
-    if isinstance(values, list):
+    if isinstance(values, list) and not is_chat(values):
         yield from (json.dumps({column: value}) for value in values)
     else:
         yield written

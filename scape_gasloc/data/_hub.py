@@ -1,0 +1,49 @@
+"""Models on the Hugging Face hub, which are read from its cache on this machine."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from pathlib import Path
+
+from scape_gasloc._here import install
+
+_NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
+_OUR_FOLDERS = ("runs", "data")
+
+
+def is_hub_name(text: str) -> bool:
+    """Whether a name means a model on the hub. One that begins with a folder on this machine is a path."""
+    owner = text.partition("/")[0]
+    return bool(_NAME.fullmatch(text)) and owner not in _OUR_FOLDERS and not os.path.lexists(owner)
+
+
+@functools.cache
+def fetch(name: str, *, weights: bool) -> Path:
+    """Returns a folder with the settings and the tokenizer of a model, and with `weights` also with those."""
+    try:
+        from huggingface_hub import snapshot_download
+        from huggingface_hub.utils import disable_progress_bars
+    except ImportError as error:
+        raise ValueError(
+            f"there is no folder {name}, and models of the hub need the package huggingface-hub: {install('data')}"
+        ) from error
+    if not weights:
+        disable_progress_bars("huggingface_hub.snapshot_download")
+    # Not the copies of the weights in other layouts and formats.
+    wanted = ["*.json", "*.jinja", "merges.txt", *["model*.safetensors"] * weights]
+    try:
+        folder = Path(snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"]))
+    except Exception as error:  # No network, no such model, no permission and no cache have a class each.
+        raise ValueError(
+            f"there is no folder {name}, and no model of that name could be fetched from the hub "
+            f"({type(error).__name__}). Check the name. A gated model needs `hf auth login`, and without a network "
+            "a model must be in a folder."
+        ) from error
+    if weights and not any(folder.glob("*.safetensors")):
+        raise ValueError(
+            f"{name} has no model.safetensors on the hub, or it is not in the cache of this machine without a network. "
+            "Load it in transformers, write it to a folder by save_pretrained, and name that folder."
+        )
+    return folder

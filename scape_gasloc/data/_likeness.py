@@ -1,0 +1,71 @@
+"""Whether two tokenizers are the same by what they do. Their names only tell whether their files have the same bytes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from scape_gasloc.data._byte_level import PROBE
+from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data.token_file import TokenFile
+from scape_gasloc.data.tokenizer import Tokenizer, tokenizer_of
+
+_SAMPLE = 2000  # tokens of the vocabulary
+
+
+def difference(one: Tokenizer, other: Tokenizer, *, any_end: bool = False) -> str | None:
+    """Says in what two tokenizers differ, or returns None. With `any_end`, they may end documents with different tokens."""
+    if one.name == other.name:
+        return None
+    if not isinstance(one, FastTokenizer) or not isinstance(other, FastTokenizer):
+        return "they are of different kinds"
+    if one.vocabulary != other.vocabulary:
+        return "their vocabularies differ"
+    # Normalizers and splitting can be written in many ways, so they are compared by their effect.
+    words = one.decode(np.linspace(0, one.vocab_size - 1, _SAMPLE).astype(int))
+    texts = PROBE, "The year 2024, Über-Café ﬁ", words
+    if _merges(one) != _merges(other) or any(
+        not np.array_equal(one.encode(x), other.encode(x)) for x in texts
+    ):
+        return "they cut text differently"
+    if one.end_of_text != other.end_of_text and not any_end:
+        ends = (x.decode([x.end_of_text], special_tokens=True) for x in (one, other))
+        return f"they end documents with {' and '.join(ends)}"
+    return None
+
+
+def made_by(tokens: TokenFile, tokenizer: Tokenizer, *, any_end: bool = False) -> str | None:
+    """`difference` between a tokenizer and the one that made a token file."""
+    if tokens.tokenizer_name == tokenizer.name:
+        return None
+    maker = maker_of(tokens)
+    return "their names differ" if maker is None else difference(maker, tokenizer, any_end=any_end)
+
+
+def are_alike(one: TokenFile, other: TokenFile) -> bool:
+    """Whether two token files come from tokenizers that do the same."""
+    if one.vocab_size != other.vocab_size:
+        return False
+    if one.tokenizer_name == other.tokenizer_name:
+        return True
+    maker = maker_of(other)
+    return maker is not None and made_by(one, maker) is None
+
+
+def maker_of(tokens: TokenFile) -> Tokenizer | None:
+    """The tokenizer that lies next to a token file, if it is the one that made it."""
+    try:
+        found = tokenizer_of(tokens.path.parent) if (tokens.path.parent / "manifest.json").is_file() else None
+    except (ValueError, OSError, ImportError):
+        return None
+    return found if found is not None and found.name == tokens.tokenizer_name else None
+
+
+def _merges(tokenizer: FastTokenizer) -> list[Any]:
+    """The order of a BPE's merges, or the scores of a Unigram model."""
+    model = tokenizer.model
+    if isinstance(model["vocab"], list):
+        return [round(score, 4) for _, score in model["vocab"]]
+    # A merge is ["a", "b"], or "a b" in an old file.
+    return [merge if isinstance(merge, str) else " ".join(merge) for merge in model.get("merges", ())]

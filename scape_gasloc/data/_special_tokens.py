@@ -1,0 +1,80 @@
+"""The special tokens of a Hugging Face tokenizer: where their strings stand for them, and the chat template that uses them.
+
+They are single ids, as in transformers. Only the end-of-text token in a plain document is text, so that it cannot cut it.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from scape_gasloc.data._chat import ChatTemplate
+
+ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|eos|>", "[SEP]")
+"""The common strings of the token that ends a document."""
+
+
+def content_of(token: Any) -> Any:
+    """Returns the string of a token, which a settings file may wrap into an object."""
+    return token.get("content") if isinstance(token, dict) else token
+
+
+class SpecialTokens:
+    """Chooses the `tokenizers.Tokenizer` that encodes a text.
+
+    Args:
+      tokenizer: the one that takes all special tokens as text.
+      settings: those of tokenizer_config.json.
+      template: the content of chat_template.jinja, which overrides the settings' template, or "".
+      end: the string of the end-of-text token.
+      origin: what errors call the tokenizer.
+    """
+
+    def __init__(self, tokenizer: Any, settings: Mapping[str, Any], template: str, end: str, origin: str):
+        self._plain, self._settings, self._end, self._origin = tokenizer, settings, end, origin
+        self._template = template or settings.get("chat_template")
+        added = () if settings.get("split_special_tokens") else tokenizer.get_added_tokens_decoder().values()
+        self._all = {token.content for token in added if token.special}
+        self._others = re.compile("|".join(map(re.escape, self._all - {end})) or "(?!)")
+
+    def tokenizer_for(self, text: str, is_prompt: bool) -> Any:
+        """Returns None if the text has no special tokens."""
+        if self._end in text and (is_prompt or self._is_chat(text)):
+            return self.with_all
+        return self._without_end if self._others.search(text) else None
+
+    def _is_chat(self, text: str) -> bool:
+        """Whether a document carries a chat template, whose turns may end with the end-of-text token."""
+        if self._end not in ENDS and self._others.search(text):  # such as <|im_start|> and <|im_end|>
+            return True
+        template = self.template
+        return template is not None and bool(template.turn_change) and template.turn_change in text
+
+    @functools.cached_property
+    def template(self) -> ChatTemplate | None:
+        source = self._template
+        if isinstance(source, list):
+            source = {entry["name"]: entry["template"] for entry in source}.get("default")
+        named = {key: content_of(value) for key, value in self._settings.items() if key.endswith("_token")}
+        names = {"eos_token": self._end} | {key: x for key, x in named.items() if isinstance(x, str)}
+        return ChatTemplate(source, names, self._all, self._origin) if source else None
+
+    @functools.cached_property
+    def with_all(self) -> Any:
+        """The tokenizer as transformers has it."""
+        return self._finding(self._all)
+
+    @functools.cached_property
+    def _without_end(self) -> Any:
+        return self._finding(self._all - {self._end})
+
+    def _finding(self, special: Collection[str]) -> Any:
+        content = json.loads(self._plain.to_str())
+        for token in content["added_tokens"]:
+            token["special"] &= token["content"] not in special  # Other added tokens are always found.
+        tokenizer = type(self._plain).from_str(json.dumps(content))
+        tokenizer.encode_special_tokens = True
+        return tokenizer

@@ -1,0 +1,46 @@
+"""The bytes of text that tokens stand for: what bits per byte are divided by, in training and in evaluation alike."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
+
+_ONE_BYTE = re.compile("<0x[0-9A-Fa-f]{2}>")
+
+
+class TextBytes:
+    """Counts token by token, so that it does not matter where rows cut the text. Tokens around a document count nothing."""
+
+    def __init__(self, tokenizer: Tokenizer):
+        self._tokenizer = tokenizer
+        self._borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
+        self._spelled = {id: token for token, id in getattr(tokenizer, "vocabulary", {}).items()}
+        # Inside a document, and at its beginning, where some tokenizers add a blank. -1 is not known yet.
+        self._sizes = np.full((2, tokenizer.vocab_size), 1 if isinstance(tokenizer, ByteTokenizer) else -1)
+        self._sizes[:, self._borders] = 0
+
+    def of_targets(self, tokens: NDArray[np.integer]) -> NDArray[np.int64]:
+        """Returns the bytes of each target of rows (..., L + 1)."""
+        targets = tokens[..., 1:]
+        for id in np.unique(targets[self._sizes[0, targets] < 0]).tolist():
+            self._sizes[:, id] = self._measured(id)
+        return self._sizes[np.isin(tokens[..., :-1], self._borders).astype(int), targets]
+
+    def of_batches(self, batches: Iterable[Mapping[str, np.ndarray]]) -> float:
+        """Returns the bytes of all targets, each with its weight."""
+        return sum(float(np.sum(self.of_targets(batch["tokens"]) * batch["weight"])) for batch in batches)
+
+    def _measured(self, id: int) -> tuple[int, int]:
+        options = {"special_tokens": True} if isinstance(self._tokenizer, FastTokenizer) else {}
+        once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
+        token = self._spelled.get(id, "\ufffd")
+        if "\ufffd" in once and "\ufffd" not in token:  # It has a part of a character.
+            size = 1 if _ONE_BYTE.fullmatch(token) else len(token)
+            return size, size
+        return len(twice.encode()) - len(once.encode()), len(once.encode())

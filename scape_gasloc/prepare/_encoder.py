@@ -1,0 +1,205 @@
+"""Converts the blocks of a source to token ids, in worker processes."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.data._chat import Unfit
+from scape_gasloc.data._fast_tokenizer import TEMPLATE, FastTokenizer
+from scape_gasloc.data.corpus import SPLITS, Split
+from scape_gasloc.data.token_file import token_dtype
+from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
+from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, documents, with_places
+from scape_gasloc.text._chats import Chat
+from scape_gasloc.text._sources import Block
+
+_PIECE_CHARACTERS = 2**20
+
+
+@dataclasses.dataclass
+class Part:
+    """Consecutive documents of one part of the split."""
+
+    ids: bytes
+    lengths: NDArray[np.int64]
+    """The number of tokens in each document, including the one that ends it."""
+    text_bytes: int
+    prompts: NDArray[np.int64] = dataclasses.field(default_factory=lambda: np.zeros((0, 2), np.int64))
+    """The first and one after the last position of each run of tokens that the loss leaves out."""
+    lost_bytes: int = 0
+    """The text for which the tokenizer has no tokens."""
+
+
+@dataclasses.dataclass
+class Encoded:
+    """The tokens of a block."""
+
+    parts: dict[Split, Part]
+    notes: Notes
+
+
+class _Document(NamedTuple):
+    text: str
+    ids: NDArray[np.integer]
+    counted: NDArray[np.bool_] | None = None
+    """Of a chat: whether each id, and the end-of-text token after them, is a target."""
+
+
+def split_of_text(text: bytes, validation_fraction: float) -> Split:
+    """Returns the part to which a document belongs. It depends only on the text, so copies are in the same part."""
+    digest = hashlib.blake2b(text, digest_size=8).digest()
+    return "validation" if int.from_bytes(digest, "big") < validation_fraction * 2**64 else "train"
+
+
+class Encoder:
+    """Converts blocks to tokens, as each worker process does.
+
+    A text above `long_bytes`, unless that is 0, is not put into one part: its end goes to validation.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Tokenizer,
+        column: str,
+        separator: str,
+        limit_bytes: int,
+        validation_fraction: float,
+        first_token: bool = False,
+        long_bytes: int = 0,
+    ):
+        self.tokenizer = tokenizer
+        self._format = column, separator, limit_bytes
+        self._validation_fraction, self._long_bytes = validation_fraction, long_bytes
+        dtype = token_dtype(tokenizer.vocab_size)
+        self._dtype, self._end = dtype, np.asarray([tokenizer.end_of_text], dtype).tobytes()
+        first = getattr(tokenizer, "beginning", ()) if first_token else ()
+        # The token that ends a document already stands before the next.
+        self._first = np.asarray([id for id in first if id != tokenizer.end_of_text], dtype)
+
+    def texts(self, block: Block, split: Split) -> Iterator[str]:
+        """Yields the documents of one part."""
+        for text in documents(block, *self._format, Notes()):
+            if isinstance(text, Chat):
+                raise _no_template(block.name)
+            if split_of_text(text.encode(), self._validation_fraction) == split:
+                yield text
+
+    def __call__(self, block: Block) -> Encoded:
+        notes, tokenizer = Notes(), self.tokenizer
+        ids: dict[Split, list[bytes]] = {split: [] for split in SPLITS}
+        lengths: dict[Split, list[int]] = {split: [] for split in SPLITS}
+        prompts: dict[Split, list[NDArray[np.int64]]] = {split: [np.zeros(0, np.int64)] for split in SPLITS}
+        sizes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
+        for place, split, document in self._documents(block, notes):
+            if document.counted is not None:
+                changes = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
+                prompts[split].append(tokens[split] + changes)
+            if isinstance(tokenizer, FastTokenizer) and (
+                n := tokenizer.lost_bytes(document.text, document.ids)
+            ):
+                notes.add(UNKNOWN, place)
+                lost[split] += n
+            ids[split] += [document.ids.astype(self._dtype, copy=False).tobytes(), self._end]
+            lengths[split].append(len(document.ids) + 1)
+            tokens[split] += lengths[split][-1]
+            sizes[split] += len(document.text.encode())
+        parts = {
+            s: Part(
+                b"".join(ids[s]),
+                np.asarray(lengths[s], np.int64),
+                sizes[s],
+                np.concatenate(prompts[s]).reshape(-1, 2),
+                lost[s],
+            )
+            for s in SPLITS
+        }
+        return Encoded(parts, notes)
+
+    def _documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
+        fraction = self._validation_fraction
+        for place, text in with_places(block, *self._format, notes):
+            if isinstance(text, str) and 0 < self._long_bytes < len(text):
+                cut = _line_before(text, int((1 - fraction) * len(text)))
+                yield place, "train", self._plain(text[:cut])
+                yield place, "validation", self._plain(text[cut:])
+            elif document := self._chat(text, place, notes) if isinstance(text, Chat) else self._plain(text):
+                yield place, split_of_text(document.text.encode(), fraction), document
+
+    def _plain(self, text: str) -> _Document:
+        # `tokenizers` takes a few hundred bytes of memory for each byte of text.
+        pieces = _in_pieces(text) if self._long_bytes else [text]
+        ids, first = np.concatenate([*map(self.tokenizer.encode, pieces)]), self._first
+        is_begun = not first.size or np.array_equal(ids[: first.size], first)
+        return _Document(text, ids if is_begun else np.concatenate([first, ids]))
+
+    def _chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
+        """Returns None, with a note, for a chat from which nothing can be learned."""
+        tokenizer = self.tokenizer
+        if not isinstance(tokenizer, FastTokenizer) or tokenizer.template is None:
+            raise _no_template(place)
+        try:
+            text, answers = tokenizer.template.with_answers(chat.messages, chat.tools)
+        except Unfit as error:
+            notes.add(UNFIT, f"{place}: {str(error.__cause__)[:80]}")
+            return None
+        ids, counted = tokenizer.encode_chat(text := replace_surrogates(text), answers)
+        if not counted.any():
+            notes.add(NO_ANSWER, place)
+            return None
+        # Where the template has no token that ends a turn, the model must learn to end the document.
+        is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
+        return _Document(text, ids, np.append(counted, is_open))
+
+
+def _line_before(text: str, position: int) -> int:
+    """Returns where the line at a position begins, or else its word, if that is near."""
+    near = max(0, position - min(2000, len(text) // 50))
+    return text.rfind("\n", near, position) + 1 or max(text.rfind(" ", near, position), 0) or position
+
+
+def _in_pieces(text: str) -> Iterator[str]:
+    start = 0
+    while len(text) - start > _PIECE_CHARACTERS:
+        yield text[start : (start := _line_before(text, start + _PIECE_CHARACTERS))]
+    yield text[start:]
+
+
+def _no_template(place: str) -> ValueError:
+    return ValueError(
+        f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Prepare it with the "
+        f"--tokenizer of a chat model, such as HuggingFaceTB/SmolLM2-135M-Instruct, or put a {TEMPLATE} into the "
+        "tokenizer's folder."
+    )
+
+
+_encoder: Encoder
+
+
+def start_worker(folder: str, *settings: Any) -> None:
+    """Makes the `Encoder` of a worker process, with the tokenizer in `folder`."""
+    # Ctrl-C reaches all processes. Only the parent reacts to it, and then ends the workers.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if (parent := multiprocessing.parent_process()) is not None:
+
+        def exit_with_parent() -> None:
+            parent.join()
+            os._exit(1)
+
+        threading.Thread(target=exit_with_parent, daemon=True).start()
+    global _encoder
+    _encoder = Encoder(get_tokenizer(folder), *settings)
+
+
+def encode(block: Block) -> Encoded:
+    """Encodes a block in a worker process."""
+    return _encoder(block)

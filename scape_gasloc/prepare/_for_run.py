@@ -1,0 +1,115 @@
+"""Prepares the text that a run names in place of token files: once, into the cache, and without settings from the user."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import os
+import pathlib
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from scape_gasloc._files import on_disk, place
+from scape_gasloc._here import here, quoted
+from scape_gasloc.data._downloads import alone_in, default_cache_folder
+from scape_gasloc.data.corpus import SPLITS
+from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.prepare._folder import MANIFEST, WORK, earlier_call
+from scape_gasloc.prepare._left_out import EmptyPart
+from scape_gasloc.prepare._prepare import Show, prepare
+from scape_gasloc.prepare._settings import Settings
+
+_FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
+_VALIDATION_BYTES = 1e7  # more is of no use
+_LONG_SHARE, _LONG_BYTES = 0.02, 2000  # of a document whose end is held out
+_ONE_PROCESS_BYTES = 2e7  # more would take longer to start than to encode this
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _Settings(Settings):
+    """Also for a few long documents, such as one book."""
+
+    long_bytes: int
+
+    @property
+    def for_encoder(self) -> tuple[Any, ...]:
+        return *super().for_encoder, self.long_bytes
+
+
+def is_text(source: str) -> bool:
+    """Whether a source of a run is a file or folder on this machine, but none of token files, whole or not."""
+    path = place(source)
+    if not isinstance(path, pathlib.Path) or not path.exists() or path.suffix == ".tokens":
+        return False
+    return not any((path / name).exists() for name in (WORK, *(f"{split}.tokens" for split in SPLITS)))
+
+
+def prepared(
+    source: str, tokenizer: str, cache: str, show: Show, model: str
+) -> tuple[pathlib.Path, dict[str, Any]]:
+    """Returns the folder of a text's token files, and its manifest.
+
+    The folder is named after the content of text and tokenizer: alike on all hosts, and new for a changed text, so that
+    earlier runs can still resume. `model` is what errors call the tokenizer.
+    """
+    root, loaded = (
+        on_disk(cache or default_cache_folder(), "data.cache") / "prepared",
+        get_tokenizer(tokenizer),
+    )
+    template = getattr(loaded, "template", None)
+    about = loaded.name, getattr(loaded, "beginning", ()), template and template.source
+    digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0
+    for name, path in _files(pathlib.Path(source)) if source != "stdlib" else ():
+        with open(path, "rb") as file:
+            digest.update(os.fsencode(name) + hashlib.file_digest(file, "blake2b").digest())
+            size += file.tell()
+    name = re.sub(r"[^\w.-]", "_", pathlib.Path(source).absolute().name)[:40]
+    out = root / f"{name}-{digest.hexdigest()}"
+    root.mkdir(parents=True, exist_ok=True)
+    settings = _Settings(
+        source=source,
+        out=out,
+        tokenizer=tokenizer,
+        first_token=True,
+        max_document_mb=1024,
+        workers=1 if 0 < size < _ONE_PROCESS_BYTES else 0,
+        long_bytes=max(_LONG_BYTES, int(_LONG_SHARE * size)) if size else 0,
+    )
+    with alone_in(root):
+        try:
+            manifest = earlier_call(out) if (out / MANIFEST).exists() else _prepare(settings, size, show)
+        except (ValueError, ImportError, RuntimeError) as error:
+            command = (
+                f"scape-gasloc prepare --source {quoted(source)} --tokenizer {quoted(model)} --first-token"
+            )
+            raise ValueError(
+                f"{error}\nFor other settings, prepare the text first, and give the result as --data.source:\n"
+                f"    {here(command)} --out data/{name}-tokens"
+            ) from error
+    assert manifest is not None
+    return out, manifest
+
+
+def _prepare(settings: _Settings, size: int, show: Show) -> dict[str, Any] | None:
+    first = min(_FRACTIONS[0], _VALIDATION_BYTES / max(size, 1))
+    for fraction in (first, *_FRACTIONS[1:-1]):
+        try:
+            return prepare(dataclasses.replace(settings, validation_fraction=fraction), show)
+        except EmptyPart:
+            continue
+    return prepare(dataclasses.replace(settings, validation_fraction=_FRACTIONS[-1]), show)
+
+
+def _files(source: pathlib.Path) -> Iterator[tuple[str, pathlib.Path]]:
+    """Yields the name and the path of each file that could be part of the text."""
+    if source.is_file():
+        yield "", source
+    seen = set()
+    for parent, folders, names in os.walk(source, followlinks=True):
+        is_ours = {"train.tokens", "metrics.jsonl"} & {*names} or os.path.realpath(parent) in seen
+        seen.add(os.path.realpath(parent))
+        folders[:] = [] if is_ours else sorted(name for name in folders if name[0] != ".")
+        for name in () if is_ours else sorted(names):
+            if name[0] != "." and (path := pathlib.Path(parent, name)).is_file():
+                yield path.relative_to(source).as_posix(), path
