@@ -5,6 +5,7 @@
     scape-gasloc prepare --source corpus.jsonl.zst --column content --tokenizer gpt2 --out data/corpus
     scape-gasloc prepare --source openwebtext --tokenizer gpt2 --out data/openwebtext
     scape-gasloc prepare --source chats.jsonl --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct --out data/chats
+    scape-gasloc prepare --source nanoGPT/data/openwebtext --tokenizer gpt2 --out data/converted
     scape-gasloc train --config demo --data.source data/notes --model.vocab_size 257
 
 After Ctrl-C, a kill or a crash, the same command continues and repeats a few seconds of work at most. The files have the
@@ -90,6 +91,8 @@ class ProgressLine:
 
 def show_result(manifest: dict[str, Any], console: Console) -> None:
     """Prints what the token files hold, and what they lack."""
+    for remark in manifest.get("remarks", ()):
+        console.print(remark, soft_wrap=True, markup=False, emoji=False)
     for split, part in manifest["parts"].items():
         answers = part.get("answer_tokens")
         console.print(

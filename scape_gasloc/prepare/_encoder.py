@@ -38,6 +38,12 @@ class Part:
     """The first and one after the last position of each run of tokens that the loss leaves out."""
     lost_bytes: int = 0
     """The text for which the tokenizer has no tokens."""
+    unfinished: int = 0
+    """The tokens after the last of `lengths`. Their document ends in a later part, whose first length is then its rest."""
+
+    @property
+    def tokens(self) -> int:
+        return int(self.lengths.sum()) + self.unfinished
 
 
 @dataclasses.dataclass

@@ -8,7 +8,7 @@ import os
 import pathlib
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, ClassVar
 
 from scape_gasloc._files import on_disk, place
 from scape_gasloc._here import here, quoted
@@ -29,6 +29,8 @@ _ONE_PROCESS_BYTES = 2e7  # more would take longer to start than to encode this
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Settings(Settings):
     """Also for a few long documents, such as one book."""
+
+    is_for_model: ClassVar[bool] = True
 
     long_bytes: int
 

@@ -103,7 +103,7 @@ class PartWriter:
                 self._prompts.add(bytes(8))
             self._prompts.add((self.tokens + part.prompts).astype("<u8").tobytes())
             self._prompt_count += len(part.prompts)
-        self.tokens += int(part.lengths.sum())
+        self.tokens += part.tokens
         self.documents += len(part.lengths)
 
     def commit(self) -> None:

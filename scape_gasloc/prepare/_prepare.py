@@ -10,7 +10,6 @@ import collections
 import concurrent.futures
 import contextlib
 import dataclasses
-import difflib
 import hashlib
 import importlib.metadata
 import multiprocessing
@@ -22,22 +21,22 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from scape_gasloc._files import on_disk
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
 from scape_gasloc.prepare import _encoder, _folder, _left_out
+from scape_gasloc.prepare._bin_source import TokenFiles
+from scape_gasloc.prepare._bin_tokenizer import WrongTokenizer
 from scape_gasloc.prepare._documents import Notes as Notes
 from scape_gasloc.prepare._encoder import Encoded, Encoder
 from scape_gasloc.prepare._folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json
 from scape_gasloc.prepare._left_out import told as told
 from scape_gasloc.prepare._part_writer import PartWriter
 from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.prepare._source import open_source
 from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _sources
-from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Block, Source
-from scape_gasloc.text._tree import is_text_name
 
 _COMMIT_SECS = 2.0
 _FORMAT = 1
@@ -60,7 +59,9 @@ def prepare(
             _folder.complete(out)
         before, state = _folder.earlier_call(out), State.load(work / STATE)
         is_complete = (out / MANIFEST).exists()
-        source = _open_source(settings, before)
+        source, remarks = open_source(settings, before)
+        if not settings.tokenizer and not isinstance(source, TokenFiles):
+            settings = dataclasses.replace(settings, tokenizer="byte")
         request = {"settings": settings.as_json, "source": source.describe()}
         if before and settings.encoding and not is_complete:
             # The text so far was Unicode, or the earlier call would have stopped there, so any encoding may be added.
@@ -83,12 +84,19 @@ def prepare(
         }
         for writer in writers.values():
             stack.callback(writer.close)
-        if not _encode(settings, source, tokenizer, state, writers, show, should_stop):
-            return None
+        try:
+            if not _encode(settings, source, tokenizer, state, writers, show, should_stop):
+                return None
+        except WrongTokenizer:
+            _folder.clear_work(work)  # The call with another one then needs no --restart.
+            raise
         if problem := _left_out.problem(settings, source, state.notes, state.documents):
             _folder.clear_work(work)
             raise problem
-        write_json(work / MANIFEST, request | _finish(tokenizer, state, writers, work))
+        if isinstance(source, TokenFiles):
+            remarks += source.remarks(tokenizer, sum(state.tokens.values()))
+        manifest = request | _finish(tokenizer, state, writers, work)
+        write_json(work / MANIFEST, manifest | ({"remarks": remarks} if remarks else {}))
         state.written = True
         state.save(work / STATE)
         return _folder.complete(out)
@@ -111,6 +119,8 @@ def _encode(
         state.save(settings.out / WORK / STATE)
 
     def is_enough() -> bool:
+        if isinstance(source, TokenFiles):  # They end by themselves, with a share for each part.
+            return False
         is_full = sum(state.text_bytes.values()) >= settings.max_text_mb * 1e6
         return is_full or _left_out.is_hopeless(state.notes, state.documents)
 
@@ -135,6 +145,9 @@ def _encoded_blocks(
     settings: Settings, source: Source, tokenizer: Tokenizer, position: _sources.Position
 ) -> Generator[tuple[Block, Encoded]]:
     """Yields blocks and their tokens, in the order of the source."""
+    if isinstance(source, TokenFiles):
+        yield from source.converted(tokenizer, position)
+        return
     workers = settings.workers or os.cpu_count() or 1
     blocks = source.blocks(position)
     if workers == 1:
@@ -171,7 +184,10 @@ def _tokenizer(
     """Returns the tokenizer, which is trained, loaded, or left by an earlier call, or None if training was stopped."""
     if folder.exists():
         return get_tokenizer(folder)
-    if settings.tokenizer.startswith("train:"):
+    tokenizer: Tokenizer | None
+    if isinstance(source, TokenFiles):
+        tokenizer = source.tokenizer()
+    elif settings.tokenizer.startswith("train:"):
         tokenizer = _trained(settings, source, show, should_stop)
         if tokenizer is None:
             return None
@@ -253,29 +269,3 @@ def _version(name: str) -> str | None:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
         return None
-
-
-def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
-    """Opens the source. A data set on the hub is read at the commit that an earlier call recorded."""
-    path = on_disk(settings.source, "--source")
-    if settings.source == "stdlib":
-        return _sources.stdlib(settings.limit_bytes)
-    if path.exists():
-        column, separator, limit_bytes, *_ = settings.for_encoder
-        return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
-    if _is_path(settings.source):
-        names = os.listdir(path.parent) if path.parent.is_dir() else []
-        similar = difflib.get_close_matches(path.name, names, n=1)
-        raise ValueError(
-            f"there is no file or folder {path}. "
-            f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
-        )
-    name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
-    revision = before["source"]["revision"] if before else settings.revision
-    return HubSource(name, subset, split, settings.column, revision)
-
-
-def _is_path(source: str) -> bool:
-    """Returns whether a name can only mean a file or folder. Data sets on the hub are called NAME or OWNER/NAME."""
-    is_name = is_text_name(source) and pathlib.Path(source).parent.is_dir()
-    return is_name or source.startswith(("/", ".", "~")) or source.count("/") > 1

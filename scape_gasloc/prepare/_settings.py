@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import pathlib
-from typing import Any
+from typing import Any, ClassVar
 
 from scape_gasloc._files import expand
 from scape_gasloc.text._utf8 import check_encoding
@@ -15,13 +15,19 @@ from scape_gasloc.text._utf8 import check_encoding
 class Settings:
     """Makes token files from text."""
 
+    is_for_model: ClassVar[bool] = (
+        False  # whether the tokenizer is that of a run's model, and not the user's choice
+    )
+
     source: str
     """A file or folder of text, source code, JSON, tables (.csv, .tsv) or parquet, compressed or not.
-    Or stdlib, openwebtext, slimpajama6b, fineweb-10bt, or the name of another data set on the Hugging Face hub."""
+    Or stdlib, openwebtext, slimpajama6b, fineweb-10bt, or the name of another data set on the Hugging Face hub.
+    Or the token files (.bin) of nanoGPT, llm.c or Megatron: their folder, one of them, or Megatron's prefix."""
     out: pathlib.Path
     """The folder for the token files, which is then --data.source of scape-gasloc train."""
-    tokenizer: str = "byte"
-    """byte, gpt2, OWNER/NAME on the hub, a folder with a tokenizer.json, or train:32000 to train one of that many ids."""
+    tokenizer: str = ""
+    """byte, gpt2, OWNER/NAME on the hub, a folder with a tokenizer.json, or train:32000 to train one of that many ids.
+    By default byte, and for token files the one that evidently made them."""
     column: str = "text"
     """The name of the column of text in JSON, tables, parquet and data sets, or its number in a table without names.
     Records that have a chat in `messages` or `conversations` need none."""
@@ -40,7 +46,8 @@ class Settings:
     """The encoding of text that is not Unicode, such as cp1252 for Windows in Western Europe.
     UTF-8, UTF-16 and UTF-32 are always recognized."""
     validation_fraction: float = 0.01
-    """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same part."""
+    """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same part.
+    Token files keep their own split; without one, the end of each is held out."""
     max_document_mb: float = 16.0
     """Leaves out longer documents, which bounds the memory."""
     max_text_mb: float = math.inf

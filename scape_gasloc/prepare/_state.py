@@ -50,7 +50,7 @@ class State:
         self.position, self.read = block.after, block.read
         self.notes.merge(encoded.notes)
         for split, part in encoded.parts.items():
-            self.tokens[split] += int(part.lengths.sum())
+            self.tokens[split] += part.tokens
             self.documents[split] += len(part.lengths)
             self.text_bytes[split] += part.text_bytes
             self.prompts[split] += len(part.prompts)

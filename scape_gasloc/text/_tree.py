@@ -6,6 +6,7 @@ import collections
 import fnmatch
 import os
 import pathlib
+import re
 from collections.abc import Iterator
 from typing import Literal
 
@@ -22,8 +23,10 @@ TABLES = (".csv", ".tsv", ".tab", ".psv")
 _PLAIN = (".txt", ".text")
 _VAGUE = (*_PLAIN, "", ".dat", ".data", ".log")
 """Files with these suffixes may contain any format, so their content decides."""
-_SOURCE_CODE = frozenset(
-    ".md .rst .tex .org .adoc .py .pyi .c .h .cc .cpp .hpp .cu .go .java .js .ts .rs .rb .sh .sql "
+_PROSE = frozenset(".md .rst .tex .org .adoc".split())
+_ACCESSORY = re.compile(r"(^|/)(readme|licen[cs]e|requirements|([^/]*[_.-])?(merges|vocab|log))\b[^/]*\Z")
+_SOURCE_CODE = _PROSE | frozenset(
+    ".py .pyi .c .h .cc .cpp .hpp .cu .go .java .js .ts .rs .rb .sh .sql "
     ".jl .r .scala .kt .swift .lua .pl .php".split()
 )
 _SKIPPED_FOLDERS = {"__pycache__", "node_modules"}
@@ -39,9 +42,9 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
     """
     if not folder.is_dir():
         raise ValueError(f"there is no file or folder {folder}. Check its name.")
-    names = sorted(path.relative_to(folder).as_posix() for path in _files(folder))
+    names = all_names(folder)
     if pattern:
-        chosen = [name for name in names if fnmatch.fnmatchcase(name.lower(), pattern.lower())]
+        chosen = matching(names, pattern)
     else:
         groups: dict[str, list[str]] = {"parquet": [], "lines": [], "text": [], "table": []}
         for name in names:
@@ -67,6 +70,15 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             f"no text was found in {folder}, which is without {missing}{others}. Choose files by --files '*.log'."
         )
     return chosen
+
+
+def all_names(folder: pathlib.Path) -> list[str]:
+    """Returns all files below a folder that are not hidden, relative to it."""
+    return sorted(path.relative_to(folder).as_posix() for path in _files(folder))
+
+
+def matching(names: list[str], pattern: str) -> list[str]:
+    return [name for name in names if fnmatch.fnmatchcase(name.lower(), pattern.lower())]
 
 
 def _files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
@@ -143,6 +155,20 @@ def check_text(path: pathlib.Path) -> None:
 def is_text_name(name: str) -> bool:
     """Returns whether a name has one of the suffixes of text files, tables, JSON, parquet or Arrow files."""
     return suffixes(name)[0] in (PARQUET, _ARROW, *_JSON_LINES, _JSON, *TABLES, *_PLAIN, *_SOURCE_CODE)
+
+
+def is_records(name: str) -> bool:
+    """Returns whether a name is that of JSON, a table, parquet or Arrow."""
+    return is_text_name(name) and suffixes(name)[0] not in (*_PLAIN, *_SOURCE_CODE)
+
+
+def is_source_code(name: str) -> bool:
+    return suffixes(name)[0] in _SOURCE_CODE - _PROSE
+
+
+def is_accessory(name: str) -> bool:
+    """Returns whether a file is of those that come with data: a script, a readme, settings, a part of a tokenizer."""
+    return is_source_code(name) or suffixes(name) == (_JSON, "") or bool(_ACCESSORY.search(name.lower()))
 
 
 def _has_column(path: pathlib.Path, column: str, encoding: str) -> bool:

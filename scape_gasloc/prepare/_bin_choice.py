@@ -1,0 +1,235 @@
+"""Decides whether a source means another trainer's token files, which ones, and which of them are for validation.
+
+Their folders also hold the script that made them, a readme, and often the text. Folders of text hold a stray .bin as well.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import fnmatch
+import os
+import pathlib
+import re
+from collections.abc import Iterable, Sequence
+
+from scape_gasloc._here import quoted
+from scape_gasloc.data.corpus import Split
+from scape_gasloc.prepare._bin_files import BIN, IDX, NANOGPT, TEXT, BinFile, open_bin, other_kind, says_so
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text import _tree
+
+_TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
+_HELD_OUT = {
+    "test",
+    "dev",
+    "eval",
+}  # These are also just words, so they count only beside a part that is named train.
+_PARTS = _TRAIN | _VALIDATION | _HELD_OUT
+_MANY_SCRIPTS_BYTES = 1e6  # More source code than this is a corpus.
+_FEW_SCRIPTS = 5  # So few files are no corpus, even beside a smaller .bin.
+_OTHER_ARRAYS = re.compile(r"\.(bin|idx|np[yz]|pt|pkl|h5)(\.\w+)?\Z", re.IGNORECASE)
+_PACKING = 10  # Records, even if compressed, have more than this part of their tokens' bytes.
+
+
+@dataclasses.dataclass(frozen=True)
+class Choice:
+    """The token files of a source by their names below `folder`: none if it is text, and perhaps none for validation."""
+
+    folder: pathlib.Path
+    parts: dict[Split, dict[str, BinFile]] = dataclasses.field(default_factory=dict)
+    remarks: tuple[str, ...] = ()
+    """Sentences about what was passed over."""
+    instead: str = ""
+    """A sentence on how to prepare the text beside the files, after a blank."""
+
+
+def listed(names: Iterable[str]) -> str:
+    """Returns the first names, for a message."""
+    names = list(names)
+    return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)
+
+
+def series(name: str) -> str:
+    """Returns what the shards of one text have in common."""
+    return re.sub(r"\d+", "", name)
+
+
+def choose(path: pathlib.Path, settings: Settings) -> Choice:
+    """Opens the token files that a folder, file, prefix or pattern means. Raises ValueError for broken ones."""
+    if not path.is_dir():
+        return _named(path, settings)
+    names = _tree.all_names(path)
+    if not settings.files:
+        bins = _bins(path, names)
+        return _in_folder(path, bins, settings) if bins else _without_bins(path, names, settings)
+    names = _tree.matching(names, settings.files)
+    bins = [name for name in _bins(path, names) if other_kind(path / name) != TEXT]
+    if not all(name.endswith((BIN, IDX)) for name in names):
+        bins = [name for name in bins if _is_marked(path, name)]
+    return _opened(path, bins, settings) if bins else Choice(path)
+
+
+def _bins(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
+    """Returns the .bin files among these, and those that an index calls for, with shard 2 before shard 10."""
+    found = set()
+    for name in names:
+        bin = name.removesuffix(IDX) + BIN if name.endswith(IDX) else name
+        if name.endswith(BIN) or (name.endswith(IDX) and ((folder / bin).is_file() or says_so(folder / bin))):
+            found.add(bin)
+    return sorted(found, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
+
+
+def _word(name: str) -> str:
+    """Returns the last word of a path that names a part, or ""."""
+    return next((word for word in reversed(re.findall("[a-z]+", name.lower())) if word in _PARTS), "")
+
+
+def _is_marked(folder: pathlib.Path, name: str) -> bool:
+    """Whether a file is evidently meant to have tokens."""
+    return says_so(folder / name) or (_word(name) in _TRAIN | _VALIDATION and not other_kind(folder / name))
+
+
+def _named(path: pathlib.Path, settings: Settings) -> Choice:
+    folder, is_file = path.parent, path.is_file()
+    if is_file and (path.suffix not in (BIN, IDX) or other_kind(path) == TEXT):
+        return Choice(folder)
+    try:
+        beside = _bins(folder, (name for name in os.listdir(folder) if not (folder / name).is_dir()))
+    except OSError:
+        return Choice(folder)
+    if is_file:
+        chosen = [name for name in beside if name == path.stem + BIN]
+    else:
+        # Megatron's --data-path, its --output-prefix, or llm.c's pattern.
+        chosen = [name for name in beside if name == path.name + BIN]
+        chosen = chosen or [x for x in beside if x.startswith(f"{path.name}_") and says_so(folder / x)]
+        chosen = chosen or [x for x in beside if fnmatch.fnmatchcase(x, path.name)]
+    if not chosen:
+        return Choice(folder)
+
+    def without_part(name: str) -> str:
+        return series(name.lower()).replace(_word(name), "")
+
+    if all(_word(name) in _TRAIN for name in chosen):
+        own = {*map(without_part, chosen)}
+        chosen += [name for name in beside if _word(name) in _VALIDATION and without_part(name) in own]
+    return _opened(folder, chosen, settings)
+
+
+def _without_bins(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> Choice:
+    """Raises ValueError if the only text is what comes with tokens in a form that cannot be read."""
+    if arrays := [name for name in names if _OTHER_ARRAYS.search(name)]:
+        text = _text(folder, settings)
+        if 0 < len(text) <= _FEW_SCRIPTS and all(map(_tree.is_accessory, text)):
+            raise ValueError(
+                f"{folder} has no text but {listed(text)}, and {listed(arrays)} cannot be read. Token files must be whole, "
+                "unpacked and end in .bin, as an array's tofile writes them. To prepare that text, choose it by --files."
+            )
+    return Choice(folder)
+
+
+def _text(folder: pathlib.Path, settings: Settings) -> list[str]:
+    """Returns the files that would be read as text."""
+    try:
+        return _tree.names_below(folder, settings.column, "", settings.encoding)
+    except ValueError:
+        return []
+
+
+def _in_folder(folder: pathlib.Path, bins: Sequence[str], settings: Settings) -> Choice:
+    def size(names: Iterable[str]) -> int:
+        return sum((folder / name).stat().st_size for name in names if (folder / name).is_file())
+
+    text = _text(folder, settings)
+    corpus = [name for name in text if not _tree.is_accessory(name)]
+    has_corpus = (
+        2 * size(corpus) > size(text) or size(filter(_tree.is_source_code, text)) > _MANY_SCRIPTS_BYTES
+    )
+    chosen = [name for name in bins if _is_marked(folder, name)]
+    if chosen:
+        # Records are read as ever: no script gets among them, and they can be encoded with any tokenizer.
+        has_records = has_corpus and _tree.is_records(text[0]) and _PACKING * size(text) > size(chosen)
+        is_text = has_records or (
+            has_corpus and all("/" in name for name in chosen) and size(text) > size(chosen)
+        )
+        if is_text:
+            remark = f"The text was read, and not the token files {listed(chosen)}. To convert those, add --files '*.bin'."
+            return Choice(folder, remarks=(remark,))
+        chosen += [
+            x for x in bins if x not in chosen and _word(x) in _HELD_OUT and not other_kind(folder / x)
+        ]
+    elif size(bins) <= size(text) and (has_corpus or len(text) > _FEW_SCRIPTS):
+        return Choice(folder)
+    elif has_corpus:
+        return Choice(folder, remarks=(f"The text was read, and not {listed(bins)}.",))
+    else:
+        chosen = [name for name in bins if not other_kind(folder / name)] or list(bins)
+    _check_one_set(folder, chosen)
+    largest = max(corpus or text, key=lambda name: size([name]), default="")
+    pattern = largest if len(corpus) == 1 else f"*{os.path.splitext(largest)[1]}"
+    instead = f" To prepare the text in the folder instead, add --files {quoted(pattern)}." if text else ""
+    unread = [name for name in (*corpus, *bins) if name not in chosen]
+    remarks = (f"Not read: {listed(unread)}.{instead * bool(corpus)}",) if unread else ()
+    try:
+        choice = _opened(folder, chosen, settings)
+    except ValueError as error:
+        raise ValueError(f"{error}{instead}") from error
+    return dataclasses.replace(choice, remarks=choice.remarks + remarks, instead=instead * bool(corpus))
+
+
+def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:
+    """Raises ValueError for files in several folders, which may have a tokenizer each."""
+    sets = {tuple(series(x) for x in name.split("/")[:-1] if x.lower() not in _PARTS): name for name in names}
+    if len(sets) > 1:
+        raise ValueError(
+            f"{folder} has token files in several folders: {listed(sets.values())}. Name one of those folders, or add "
+            "--files '*.bin' to join all, if they have the same tokenizer."
+        )
+
+
+def _opened(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> Choice:
+    # A file without a header may be too short to show the type of its ids, so the largest decides.
+    paths = sorted((folder / name for name in names), key=lambda x: -x.stat().st_size if x.is_file() else 0)
+    largest = open_bin(paths[0])
+    raw_type = largest.ids.dtype if largest.kind == NANOGPT else None
+    files = {
+        name: largest if folder / name == paths[0] else open_bin(folder / name, raw_type) for name in names
+    }
+    if other := next((file for file in files.values() if file.kind != largest.kind), None):
+        raise ValueError(
+            f"the token files must have one format, got {largest.kind}'s in {largest.path} and {other.kind}'s in "
+            f"{other.path}. If an .idx is missing, copy it too. Otherwise choose some of them by --files."
+        )
+    for_text = {
+        "--separator": settings.separator,
+        "--encoding": settings.encoding,
+        "--column": settings.column != "text",
+        f"--tokenizer {settings.tokenizer}": settings.tokenizer.startswith("train:"),
+    }
+    if flag := next((flag for flag, is_set in for_text.items() if is_set), None):
+        raise ValueError(
+            f"{flag} is for text, but {folder} has token ids in {listed(names)}. Leave it out to convert them."
+        )
+    return _split(folder, files)
+
+
+def _split(folder: pathlib.Path, files: dict[str, BinFile]) -> Choice:
+    def named(words: set[str]) -> list[str]:
+        return [name for name in files if _word(name) in words]
+
+    held_out = named(_HELD_OUT) if named(_TRAIN) else []
+    validation = named(_VALIDATION) or [name for name in held_out if _word(name) != "test"] or held_out
+    train = [name for name in files if name not in validation and name not in held_out]
+    if not train:
+        train, validation = validation, []
+    unread = [name for name in held_out if name not in validation]
+    remarks = (
+        (f"Not read, since it is neither for training nor for validation: {listed(unread)}.",)
+        if unread
+        else ()
+    )
+    return Choice(
+        folder,
+        {"train": {x: files[x] for x in train}, "validation": {x: files[x] for x in validation}},
+        remarks,
+    )

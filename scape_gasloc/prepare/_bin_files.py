@@ -1,0 +1,177 @@
+"""Opens one .bin of token ids that another trainer wrote, or says what else the file is.
+
+nanoGPT's has nothing but ids in uint16, and its forks for larger vocabularies take wider ones. llm.c's, which modded-nanogpt
+uses too, has 256 int32 before them: magic, version, number of tokens (dev/data/data_common.py). Megatron's has an index.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import pathlib
+import re
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.prepare import _megatron
+from scape_gasloc.prepare._megatron import Column, Index
+
+BIN, IDX = ".bin", ".idx"
+NANOGPT, LLMC, MEGATRON = "nanoGPT", "llm.c", "Megatron"
+TEXT = "text"
+_LLMC_TYPES = {20240520: (1, "<u2"), 20240801: (7, "<u4")}  # magic -> version, type
+_LLMC_HEADER_BYTES = 1024
+_LLMC_MAGICS = range(20240101, 20250101)  # All its files begin with a date.
+_LFS = b"version https://git-lfs"
+_SAMPLE_BYTES = 2**16
+_UNWRITTEN = 4096  # zeros at the end, which no text has
+# Long enough that ids will not begin so by chance.
+_OTHER_KINDS = {
+    b"PK\x03\x04": "a zip archive, as PyTorch saves weights",
+    b"\x80\x02\x8a\x0a": "weights that PyTorch saved",
+    b"GGUF": "weights in the format GGUF",
+    b"lmgg": "weights in the format GGML",
+    b"tjgg": "weights in the format GGML",
+    b"\x93NUMPY": "an array that numpy.save wrote, with a header (use tofile)",
+    b"\x7fELF": "a program",
+    b"\x1f\x8b\x08\x00": "compressed by gzip",
+    b"\x1f\x8b\x08\x08": "compressed by gzip",
+    b"\x28\xb5\x2f\xfd": "compressed by zstd",
+    b"SGTOKENS": "a token file of this trainer, which needs no conversion",
+}
+_CONTROLS = re.compile(rb"[\x00-\x08\x0e-\x1f]")
+_OF_MEGATRON = re.compile(r"_(document|sentence)\Z")  # how its preprocess_data.py ends a name
+
+
+@dataclasses.dataclass(frozen=True)
+class BinFile:
+    """An open file of ids. Only Megatron's has an `index` of its documents."""
+
+    kind: str
+    ids: Column
+    index: Index | None = None
+
+    @property
+    def path(self) -> pathlib.Path:
+        return self.ids.path
+
+    def read(self, start: int, stop: int) -> NDArray[np.integer]:
+        ids = self.ids.read(start, stop)
+        if ids.dtype.kind != "f":
+            return ids
+        if (wrong := np.flatnonzero(~(np.abs(ids) < 2**31) | (ids != np.floor(ids)))).size:
+            raise ValueError(
+                f"{self.path} must hold token ids, got the number {ids[wrong[0]]} at position {start + wrong[0]:,}. Name "
+                "the files of a text."
+            )
+        return ids.astype(np.int64)
+
+
+def _head(path: pathlib.Path, size: int = 64) -> bytes:
+    with open(path, "rb") as file:
+        return file.read(size)
+
+
+def _magic(head: bytes) -> int:
+    return int.from_bytes(head[:4], "little")
+
+
+def says_so(path: pathlib.Path) -> bool:
+    """Whether a .bin, which may be missing, is of tokens by its header, its index or Megatron's way to name it."""
+    if (index := path.with_suffix(IDX)).is_file():
+        head = _head(index)
+        if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC, _LFS)):
+            return True
+    return path.is_file() and (_magic(_head(path)) in _LLMC_TYPES or bool(_OF_MEGATRON.search(path.stem)))
+
+
+def other_kind(path: pathlib.Path) -> str | None:
+    """Returns what a .bin is, if it is certain that it has no ids."""
+    if not path.is_file() or says_so(path):
+        return None
+    head = _head(path, 4096)
+    if _magic(head) in _LLMC_MAGICS:
+        return "a model, a tokenizer or a benchmark of llm.c"
+    if head[8:10] == b'{"' and head[4:8] == bytes(4):
+        return "weights in the format safetensors"
+    # The last character may be cut.
+    if head and not _CONTROLS.search(head) and "\ufffd" not in head.decode("utf-8", "replace")[:-1]:
+        return None if head.startswith(_LFS) else TEXT
+    return next((kind for mark, kind in _OTHER_KINDS.items() if head.startswith(mark)), None)
+
+
+def open_bin(path: pathlib.Path, raw_type: np.dtype | None = None) -> BinFile:
+    """Opens a .bin, with its .idx if it has one. Raises ValueError if it is not a whole file of ids.
+
+    raw_type: that of the ids if the file does not say it. By default it follows from the first ones.
+    """
+    index = path.with_suffix(IDX)
+    if not path.is_file():
+        raise ValueError(
+            f"{index} is only an index: its tokens are in {path.name}, which is missing. Copy that file too."
+        )
+    for file in (path, index):
+        if file.is_file() and _head(file).startswith(_LFS):
+            raise ValueError(
+                f"{file} is only the pointer that Git LFS puts in the place of a file. Run `git lfs pull` there."
+            )
+    if kind := other_kind(path):
+        raise ValueError(f"{path} has no token ids: it is {kind}.")
+    if _magic(_head(path)) in _LLMC_TYPES:
+        opened = BinFile(LLMC, _with_header(path))
+    elif index.is_file():
+        checked = Index(index, path)
+        opened = BinFile(MEGATRON, checked.ids, checked)
+    elif _OF_MEGATRON.search(path.stem):
+        raise ValueError(
+            f"{path} is Megatron's, and {index.name}, which has its type and its documents, is missing. Copy that file too."
+        )
+    else:
+        opened = BinFile(NANOGPT, _raw(path, raw_type))
+    if not opened.ids.count:
+        raise ValueError(f"{path} has no tokens. Copy or make it again, or remove it.")
+    return opened
+
+
+def _with_header(path: pathlib.Path) -> Column:
+    head, size = _head(path), path.stat().st_size
+    version, dtype = _LLMC_TYPES[_magic(head)]
+    if size < _LLMC_HEADER_BYTES:
+        raise ValueError(f"{path} ends inside its header, after {size} bytes. Copy or download it again.")
+    if _magic(head[4:]) != version:
+        raise ValueError(
+            f"{path} must have version {version} of llm.c's format, got {_magic(head[4:])}. Write it with llm.c's script."
+        )
+    ids = Column(path, dtype, _LLMC_HEADER_BYTES, _magic(head[8:]))
+    if size != ids.end:
+        raise ValueError(
+            f"{path} must have {ids.end:,} bytes for the {ids.count:,} tokens that its header names, got {size:,}. Copy or "
+            "download it again."
+        )
+    return ids
+
+
+def _raw(path: pathlib.Path, dtype: np.dtype | None) -> Column:
+    dtype = _raw_type(_head(path, _SAMPLE_BYTES)) if dtype is None else dtype
+    count, rest = divmod(path.stat().st_size, dtype.itemsize)
+    if rest:
+        raise ValueError(
+            f"{path} ends inside a token: its {path.stat().st_size:,} bytes are no multiple of {dtype.itemsize}. Copy or "
+            "make it again."
+        )
+    ids = Column(path, dtype, 0, count)
+    # nanoGPT makes the file at its full size, and then fills it.
+    if count and not ids.read(max(0, count - _UNWRITTEN), count).any():
+        raise ValueError(
+            f"{path} ends in nothing but zeros, so it was not written to its end. Make it again."
+        )
+    return ids
+
+
+def _raw_type(head: bytes) -> np.dtype:
+    """Returns uint16, unless every second number would then be 0, or the few upper bits of a large id."""
+    for wide, half in (("<i8", "<u4"), ("<u4", "<u2")):
+        low, high = np.frombuffer(head[: len(head) // 8 * 8], half).reshape(-1, 2).max(axis=0, initial=0)
+        if len(head) >= 64 and low and (high == 0 or (half == "<u2" and high < 16 and low >= 256)):
+            return np.dtype(wide)
+    return np.dtype("<u2")

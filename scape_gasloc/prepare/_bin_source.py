@@ -1,0 +1,160 @@
+"""Converts another trainer's token files, block by block. Every id is kept, and a document without an end token gets one.
+
+Documents are those of Megatron's index. Without one, they end after the tokenizer's end token, and before its first token:
+llm.c's files for Llama 3 have only that.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Generator, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.data._text_bytes import TextBytes
+from scape_gasloc.data.corpus import SPLITS, Split
+from scape_gasloc.data.token_file import token_dtype
+from scape_gasloc.data.tokenizer import Tokenizer
+from scape_gasloc.prepare import _bin_tokenizer
+from scape_gasloc.prepare._bin_choice import Choice, listed, series
+from scape_gasloc.prepare._bin_files import BinFile
+from scape_gasloc.prepare._documents import Notes
+from scape_gasloc.prepare._encoder import Encoded, Part
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text._sources import START, Block, Position
+
+BLOCK_TOKENS = 2**20
+
+
+class _Run(NamedTuple):
+    """Tokens of one file that go to one part."""
+
+    split: Split
+    name: str
+    file: BinFile
+    start: int
+    stop: int
+
+
+class TokenFiles:
+    """The source of the files that `_bin_choice.choose` found. It has no text: `converted` gives the tokens."""
+
+    def __init__(self, choice: Choice, settings: Settings):
+        self.choice, self._settings = choice, settings
+        self._files = {name: file for files in choice.parts.values() for name, file in files.items()}
+        self.total: int | None = sum(file.ids.count for file in self._files.values())
+
+    def describe(self) -> dict[str, Any]:
+        return {
+            "path": str(self.choice.folder.absolute()),
+            "format": next(iter(self._files.values())).kind,
+            "files": {name: file.ids.end for name, file in self._files.items()},
+        }
+
+    def blocks(self, position: Position = START) -> Iterator[Block]:
+        return iter(())
+
+    def tokenizer(self) -> Tokenizer:
+        return _bin_tokenizer.tokenizer_for(
+            self.choice, self._settings.tokenizer, self._settings.is_for_model
+        )
+
+    def remarks(self, tokenizer: Tokenizer, tokens: int) -> tuple[str, ...]:
+        """Returns sentences on what was done, for the user. `tokens` were written."""
+        train, validation = (listed(self.choice.parts[split]) for split in SPLITS)
+        validation = validation or f"the last {100 * self._settings.validation_fraction:g} % of each file"
+        added = tokens - sum(run.stop - run.start for run in self._runs(tokenizer))
+        ends = f" Documents without an end token got one, {added:,} in all." * bool(added)
+        told = f"Converted {self.describe()['format']}'s token files: {train} for training, {validation} for validation."
+        return told + ends, *_bin_tokenizer.remarks(self.choice, tokenizer)
+
+    def converted(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
+        """Yields the tokens after a position, which is the number of a run and that of its tokens that are done."""
+        runs, sizes, end = self._runs(tokenizer), TextBytes(tokenizer), tokenizer.end_of_text
+        before = list(itertools.accumulate((run.stop - run.start for run in runs), initial=0))
+        self.total, (first, done, _) = before[-1], position
+        nothing = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
+        for number, run in enumerate(runs[first:], first):
+            for start in range(run.start + done * (number == first), run.stop, BLOCK_TOKENS):
+                stop = min(start + BLOCK_TOKENS, run.stop)
+                ids = self._read(run.file, start, stop, tokenizer).astype(token_dtype(tokenizer.vocab_size))
+                ends = _ends(run.file, start, stop, tokenizer) - start
+                if stop == run.stop and not _goes_on(run, runs[number + 1 :]):
+                    ends = np.union1d(ends, [len(ids)])
+                lacks = ids[ends - 1] != end
+                ids, ends = np.insert(ids, ends[lacks], end), ends + np.cumsum(lacks)
+                text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())
+                lengths = np.diff(ends, prepend=0)
+                part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
+                after = (number, stop - run.start, 0)
+                block = Block("rows", run.name, start + 1, None, after, before[number] + after[1])
+                yield block, Encoded(nothing | {run.split: part}, Notes())
+
+    def _read(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
+        ids = file.read(start, stop)
+        _bin_tokenizer.check_ids(ids, tokenizer, file, start, self.choice)
+        return ids
+
+    def _runs(self, tokenizer: Tokenizer) -> list[_Run]:
+        parts = self.choice.parts
+        runs = {
+            s: [_Run(s, name, file, 0, file.ids.count) for name, file in parts[s].items()] for s in SPLITS
+        }
+        if not runs["validation"]:
+            # The end, as nanoGPT and Megatron hold out, but of each file: they may have texts of different kinds.
+            whole = [(run, self._cut(run.file, tokenizer)) for run in runs["train"]]
+            runs["train"] = [run._replace(stop=cut) for run, cut in whole]
+            runs["validation"] = [run._replace(split="validation", start=cut) for run, cut in whole]
+        if (share := self._share(tokenizer)) < 1:
+            runs = {split: list(_first(of_split, share)) for split, of_split in runs.items()}
+        return runs["train"] + runs["validation"]
+
+    def _cut(self, file: BinFile, tokenizer: Tokenizer) -> int:
+        """Returns where the validation part of a file begins: with a document, if one begins near enough."""
+        count = file.ids.count
+        if count < 2:
+            raise ValueError(f"{file.path} has one token, too few to hold any out for validation. Remove it.")
+        cut = min(max(1, round(count * (1 - self._settings.validation_fraction))), count - 1)
+        ends = _ends(file, max(cut // 2, cut - BLOCK_TOKENS), cut, tokenizer)
+        return int(ends[-1]) if ends.size else cut
+
+    def _share(self, tokenizer: Tokenizer) -> float:
+        """Returns the share of the tokens that has --max-text-mb of text, judging by the first ones."""
+        if math.isinf(self._settings.max_text_mb):
+            return 1.0
+        ids = self._read(next(iter(self._files.values())), 0, 2**16, tokenizer).astype(np.int64)
+        per_token = TextBytes(tokenizer).of_targets(np.insert(ids, 0, tokenizer.end_of_text)).mean()
+        whole_bytes = per_token * sum(file.ids.count for file in self._files.values())
+        return self._settings.max_text_mb * 1e6 / max(float(whole_bytes), 1.0)
+
+
+def _ends(file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.int64]:
+    """Returns the positions p with start < p <= stop before which a document ends, whatever follows the file."""
+    if file.index is not None:
+        return file.index.starts(start, stop)
+    ids, end = file.read(start, stop + 1), tokenizer.end_of_text
+    is_last = ids == end
+    for first in {*getattr(tokenizer, "beginning", ())[:1]} - {end}:
+        is_last[:-1] |= ids[1:] == first
+    return start + 1 + np.flatnonzero(is_last[: stop - start])
+
+
+def _goes_on(run: _Run, later: list[_Run]) -> bool:
+    """Whether the last document of a run goes on in the next. llm.c fills each shard, wherever that ends."""
+    return any(
+        (next.split, series(next.name), next.start) == (run.split, series(run.name), 0)
+        and run.stop == run.file.ids.count
+        and run.file.index is None
+        for next in later[:1]
+    )
+
+
+def _first(runs: list[_Run], share: float) -> Iterator[_Run]:
+    left = math.ceil(share * sum(run.stop - run.start for run in runs))
+    for run in runs:
+        if left > 0:
+            yield run._replace(stop=min(run.stop, run.start + left))
+        left -= run.stop - run.start

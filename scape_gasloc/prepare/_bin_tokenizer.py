@@ -1,0 +1,189 @@
+"""Finds the tokenizer that made another trainer's token files, or checks the one that the user names.
+
+The files do not say which it was, and with a wrong one a run trains well and then writes nonsense. But a tokenizer cuts a
+text in only one way, so encoding the decoded ids gives them back if it is the right one, and others if not.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import json
+import pathlib
+import pickletools
+import re
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer
+from scape_gasloc.data._special_tokens import ENDS
+from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
+from scape_gasloc.prepare._bin_choice import Choice, listed
+from scape_gasloc.prepare._bin_files import BinFile
+
+USUAL = "gpt2"
+"""The tokenizer of nanoGPT's and llm.c's own scripts."""
+META = "meta.pkl"
+_META_BYTES = 2**24
+_SAMPLES, _SAMPLE_TOKENS = 8, 1024
+_FITS = 0.95  # of pairs of neighbouring ids that come back
+_NO_TEXT = re.compile("[\0-\x08\x0e-\x1f]")
+
+
+class WrongTokenizer(ValueError):
+    """A file has an id that the tokenizer lacks."""
+
+
+def tokenizer_for(choice: Choice, spec: str, is_for_model: bool = False) -> Tokenizer:
+    """Returns the tokenizer that `spec` names, or without one, one that evidently fits. Raises ValueError otherwise.
+
+    One that the user named may fit badly, since ids may be of anything. One that came with a model must fit.
+    """
+    names = listed(name for files in choice.parts.values() for name in files)
+    home, samples = next(iter(choice.parts["train"].values())).path.parent, _samples(choice)
+    characters = characters_in(home / META)
+    if spec:
+        tokenizer = get_tokenizer(spec)
+        if is_for_model and not (
+            _has(tokenizer, characters) if characters else _agreement(tokenizer, samples) >= _FITS
+        ):
+            raise ValueError(
+                f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
+                "the text that they were made of."
+            )
+        if characters and not _has(tokenizer, characters):
+            raise ValueError(
+                f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
+                f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters.{choice.instead}"
+            )
+        return tokenizer
+    if characters:
+        return _of_characters(characters, home / META)
+    beside = [
+        str(x) for x in (home, home / "tokenizer") if (x / FILE).is_file() or (x / "merges.txt").is_file()
+    ]
+    tried = []
+    for candidate in (*beside, "byte", USUAL):
+        try:
+            tokenizer = get_tokenizer(candidate)
+        except (ValueError, ImportError):
+            tried.append(f"{candidate} could not be loaded")
+            continue
+        if _agreement(tokenizer, samples) >= _FITS:
+            return tokenizer
+        tried.append(f"{candidate} does not fit them")
+    raise ValueError(
+        f"{choice.folder} has token ids in {names}, up to {max(int(x.max()) for x in samples):,} in a sample, and they "
+        f"need the tokenizer that made them: {', '.join(tried)}. Name it by --tokenizer: {USUAL}, OWNER/NAME on the hub, or "
+        f"a folder with its {FILE}.{choice.instead}"
+    )
+
+
+def check_ids(
+    ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int, choice: Choice
+) -> None:
+    """Raises ValueError if the tokenizer lacks one of the ids, which begin at `start` of the file."""
+    if ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size:
+        wrong = int(np.argmax((ids < 0) | (ids.astype(np.int64) >= tokenizer.vocab_size)))
+        raise WrongTokenizer(
+            f"{file.path} has the id {ids[wrong]} at position {start + wrong:,}, but tokenizer {tokenizer.name!r} has only "
+            f"the ids 0 to {tokenizer.vocab_size - 1}. Name the --tokenizer that made the file, if it is one of tokens: "
+            f"that of nanoGPT's and llm.c's scripts is {USUAL}.{choice.instead}"
+        )
+
+
+def remarks(choice: Choice, tokenizer: Tokenizer) -> list[str]:
+    """Returns sentences by which the user can see whether the tokenizer is the right one."""
+    samples, name = _samples(choice), next(iter(choice.parts["train"]))
+    told = [f"By tokenizer {tokenizer.name}, {name} begins: {tokenizer.decode(samples[0][:64])[:100]!r}"]
+    if (share := _agreement(tokenizer, samples)) < _FITS:
+        told.append(
+            f"Warning: this tokenizer probably did not make {name}. Decoding and encoding again keeps {share:.0%} of the "
+            "pairs of ids, and with the right one nearly all. If that is not your text, name another --tokenizer and add "
+            "--restart."
+        )
+    return told
+
+
+def _samples(choice: Choice) -> list[NDArray[np.integer]]:
+    """Returns runs of ids from all over the training part, the first from its beginning."""
+    files, samples = list(choice.parts["train"].values()), []
+    for number in range(_SAMPLES):
+        index, part = divmod(number * len(files), _SAMPLES)
+        start = part * files[index].ids.count // _SAMPLES
+        samples.append(files[index].read(start, start + _SAMPLE_TOKENS))
+    return samples
+
+
+def _agreement(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
+    """Returns the share of neighbouring ids that are neighbours again after decoding and encoding."""
+    if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
+        return 0.0
+    borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
+    options = {"special_tokens": True} if isinstance(tokenizer, FastTokenizer) else {}
+    kept = total = 0
+    for ids in samples:
+        for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
+            document = document[~np.isin(document, borders)]
+            text = tokenizer.decode(document, **options)
+            if isinstance(
+                tokenizer, ByteTokenizer
+            ):  # Any small ids come back as bytes, but they are no text.
+                text = _NO_TEXT.sub("", text)
+            before, after = (
+                collections.Counter(itertools.pairwise(x.tolist()))
+                for x in (document, tokenizer.encode(text))
+            )
+            kept, total = kept + (before & after).total(), total + before.total()
+    return kept / total if total else 0.0
+
+
+def characters_in(path: pathlib.Path) -> list[str]:
+    """Returns the character of each id from nanoGPT's meta.pkl, or none if it has no such table.
+
+    Unpickling would run whatever the file says. This only lists the numbers and strings in it, in their order.
+    """
+    if not path.is_file() or path.stat().st_size > _META_BYTES:
+        return []
+    values: list[object] = []
+    memo: dict[object, object] = {}
+    last: object = None
+    try:
+        for code, argument, _ in pickletools.genops(path.read_bytes()):
+            if code.name == "MEMOIZE" or code.name.endswith("PUT"):
+                memo[len(memo) if argument is None else argument] = last
+            elif code.name not in ("PROTO", "FRAME"):
+                last = memo.get(argument) if code.name.endswith("GET") else argument
+                values += [] if last is None else [last]
+    except ValueError:
+        return []
+    for key, step in (("itos", 1), ("stoi", -1)):
+        rest = values[values.index(key) + 1 :] if key in values else []
+        pairs = (pair[::step] for pair in zip(rest[::2], rest[1::2], strict=False))
+        entries = itertools.takewhile(lambda x: isinstance(x[0], int) and isinstance(x[1], str), pairs)
+        table = {entry[0]: entry[1] for entry in entries}
+        characters = [str(table.get(id, "")) for id in range(len(table))]
+        if table and all(len(x) == 1 for x in characters) and len({*characters}) == len(table):
+            return characters
+    return []
+
+
+def _has(tokenizer: Tokenizer, characters: Sequence[str]) -> bool:
+    return len(characters) <= tokenizer.vocab_size and all(
+        tokenizer.decode([id]) == x for id, x in enumerate(characters)
+    )
+
+
+def _of_characters(characters: Sequence[str], source: pathlib.Path) -> FastTokenizer:
+    """Returns a tokenizer with these ids, and one more that ends documents."""
+    flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
+    vocabulary = {token: id for id, token in enumerate((*characters, ENDS[0]))}
+    settings = {
+        "version": "1.0",
+        "added_tokens": [{"id": len(characters), "content": ENDS[0], **flags}],
+        "decoder": {"type": "Fuse"},
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+    }
+    return FastTokenizer({FILE: json.dumps(settings).encode()}, str(source))

@@ -1,0 +1,131 @@
+"""Reads the .idx of Megatron-LM, NeMo and GPT-NeoX, which says what is in the .bin of the same name.
+
+Layout, little-endian, as megatron.core.datasets.indexed_dataset writes it: `_HEADER`; the length of each sequence in int32;
+its first byte in the .bin in int64; the first sequence of each document, and the number of sequences, in int64; and in a
+multimodal data set a byte for each sequence, 0 for text. It may have a billion entries, so it is read in pieces.
+"""
+
+from __future__ import annotations
+
+import bisect
+import pathlib
+import struct
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+MAGIC, OLD_MAGIC = b"MMIDIDX\0\0", b"TNTIDX\0\0"
+_HEADER = struct.Struct("<9sQBQQ")  # magic, version, code of the type, sequences, entries for documents
+_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 6: "<f8", 7: "<f4", 8: "<u2"}
+_PIECE = 2**18
+_AGAIN = "Copy or make both files again."
+
+
+class Column:
+    """Numbers of one type that follow each other in a file."""
+
+    def __init__(self, path: pathlib.Path, dtype: Any, offset: int, count: int):
+        self.path, self.dtype, self.offset, self.count = path, np.dtype(dtype), offset, count
+        self.end = offset + count * self.dtype.itemsize
+
+    def read(self, start: int, stop: int) -> NDArray[Any]:
+        """Returns those from `start` to `stop`, or to the last. A memory map would keep all that was read resident."""
+        count = max(0, min(stop, self.count) - start)
+        numbers = np.fromfile(self.path, self.dtype, count, offset=self.offset + start * self.dtype.itemsize)
+        if len(numbers) < count:
+            raise ValueError(
+                f"{self.path} became shorter while it was read. Start again when it is complete."
+            )
+        return numbers
+
+    def pieces(self) -> Iterator[NDArray[Any]]:
+        return (self.read(start, start + _PIECE) for start in range(0, self.count, _PIECE))
+
+    def below(self, value: int) -> int:
+        """Returns how many are less than `value`, if they ascend."""
+        return bisect.bisect_left(range(self.count), value, key=lambda i: int(self.read(i, i + 1)[0]))
+
+
+class Index:
+    """An index that was checked against itself and against the size of its .bin. `ids` are the numbers in that file."""
+
+    def __init__(self, path: pathlib.Path, bin_path: pathlib.Path):
+        self._path = path
+        code, sequences, documents = self._header()
+        lengths = Column(path, "<i4", _HEADER.size, sequences)
+        self._pointers = Column(path, "<i8", lengths.end, sequences)
+        self._documents = Column(path, "<i8", self._pointers.end, documents)
+        size, wanted = path.stat().st_size, self._documents.end
+        if size not in (wanted, wanted + sequences):
+            raise ValueError(
+                f"{path} must have {wanted:,} bytes for its {sequences:,} sequences, got {size:,}. {_AGAIN}"
+            )
+        if any(modes.any() for modes in Column(path, "i1", wanted, size - wanted).pieces()):
+            raise ValueError(f"{path} is of a multimodal data set, and only text can be converted.")
+        count, size = (
+            sum(int(piece.sum(dtype=np.int64)) for piece in lengths.pieces()),
+            bin_path.stat().st_size,
+        )
+        dtype = np.dtype(_TYPES[code])
+        if dtype.kind == "f" and size in (
+            4 * count,
+            8 * count,
+        ):  # Versions differ in which code has which width.
+            dtype = np.dtype("<f4" if size == 4 * count else "<f8")
+        self.ids = Column(bin_path, dtype, 0, count)
+        if size != self.ids.end:
+            raise ValueError(
+                f"{bin_path} must have {self.ids.end:,} bytes for the {count:,} tokens that {path.name} lists, got "
+                f"{size:,}. {_AGAIN}"
+            )
+        self._check_order(lengths)
+
+    def _header(self) -> tuple[int, int, int]:
+        with open(self._path, "rb") as file:
+            head = file.read(_HEADER.size)
+        if head.startswith(OLD_MAGIC):
+            raise ValueError(
+                f"{self._path} has Megatron's old format 'lazy' or 'cached', which cannot be read. Make it again with "
+                "--dataset-impl mmap."
+            )
+        if len(head) < _HEADER.size or not head.startswith(MAGIC):
+            raise ValueError(
+                f"{self._path} must begin with the {_HEADER.size} bytes of Megatron's header, {MAGIC[:7]!r} first, got "
+                f"{head[:12]!r}. {_AGAIN}"
+            )
+        _, version, code, sequences, documents = _HEADER.unpack(head)
+        if version != 1 or code not in _TYPES:
+            raise ValueError(
+                f"{self._path} must have version 1 and a type from 1 to 8, got version {version} and type {code}. Make it "
+                "with Megatron's tools/preprocess_data.py."
+            )
+        return code, sequences, documents
+
+    def _check_order(self, lengths: Column) -> None:
+        at, is_sound = 0, True
+        for length, pointers in zip(lengths.pieces(), self._pointers.pieces(), strict=True):
+            sizes = length.astype(np.int64) * self.ids.dtype.itemsize
+            ends = at + np.cumsum(sizes)
+            is_sound &= bool(sizes.min() >= 0) and np.array_equal(ends - sizes, pointers)
+            at = int(ends[-1])
+        at = 0
+        for firsts in self._documents.pieces():
+            is_sound &= bool(np.diff(firsts, prepend=at).min() >= 0 and firsts.max() <= lengths.count)
+            at = int(firsts[-1])
+        if not is_sound:
+            raise ValueError(
+                f"{self._path} is damaged: its sequences or documents do not follow each other. {_AGAIN}"
+            )
+
+    def starts(self, after: int, up_to: int) -> NDArray[np.int64]:
+        """Returns the positions p with after < p <= up_to at which a document with tokens begins, or the last one ends."""
+        width = self.ids.dtype.itemsize
+        first, last = (self._pointers.below(position * width + 1) for position in (after, up_to))
+        pointers = self._pointers.read(first, last)
+        if (
+            self._documents.count > 1
+        ):  # Otherwise its writer never ended a document, and each sequence is one.
+            pointers = pointers[self._documents.read(*map(self._documents.below, (first, last))) - first]
+        return np.unique(pointers // width)

@@ -1,0 +1,53 @@
+"""Finds what --source names: text on this machine or on the hub, or the token files of another trainer."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import pathlib
+from typing import Any
+
+from scape_gasloc._files import on_disk
+from scape_gasloc.prepare._bin_choice import choose
+from scape_gasloc.prepare._bin_files import BIN, IDX
+from scape_gasloc.prepare._bin_source import TokenFiles
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text import _sources
+from scape_gasloc.text._hub_source import PRESETS, HubSource
+from scape_gasloc.text._sources import Source
+from scape_gasloc.text._tree import is_text_name
+
+
+def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Source, tuple[str, ...]]:
+    """Returns the source, and sentences for the user about files that were passed over."""
+    path = on_disk(settings.source, "--source")
+    if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
+        return _open_source(settings, before), ()
+    choice = choose(path, settings)
+    return TokenFiles(choice, settings) if choice.parts else _open_source(settings, before), choice.remarks
+
+
+def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
+    """Opens a source of text. A data set on the hub is read at the commit that an earlier call recorded."""
+    path = on_disk(settings.source, "--source")
+    if settings.source == "stdlib":
+        return _sources.stdlib(settings.limit_bytes)
+    if path.exists():
+        column, separator, limit_bytes, *_ = settings.for_encoder
+        return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
+    if _is_path(settings.source):
+        names = os.listdir(path.parent) if path.parent.is_dir() else []
+        similar = difflib.get_close_matches(path.name, names, n=1)
+        raise ValueError(
+            f"there is no file or folder {path}. "
+            f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
+        )
+    name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
+    revision = before["source"]["revision"] if before else settings.revision
+    return HubSource(name, subset, split, settings.column, revision)
+
+
+def _is_path(source: str) -> bool:
+    """Returns whether a name can only mean a file or folder. Data sets on the hub are called NAME or OWNER/NAME."""
+    is_name = (is_text_name(source) or source.endswith((BIN, IDX))) and pathlib.Path(source).parent.is_dir()
+    return is_name or source.startswith(("/", ".", "~")) or source.count("/") > 1
