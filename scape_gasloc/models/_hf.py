@@ -127,7 +127,13 @@ def read_hf_config(folder: str | os.PathLike[str], **settings: Any) -> Config:
     path = Path(folder) / "config.json"
     if not path.is_file():
         raise ValueError(f"there is no config.json in {folder}. Give the folder of the model.")
-    return config_from_hf(json.loads(path.read_text(encoding="utf-8")), settings)
+    try:
+        hf = json.loads(path.read_bytes())  # also with a byte order mark, which an editor may have added
+    except ValueError as error:
+        raise ValueError(f"{path} must be JSON, got: {error}. Repair it, or download it again.") from error
+    if not isinstance(hf, dict):
+        raise ValueError(f"{path} must be a JSON object, got a {type(hf).__name__}. Download it again.")
+    return config_from_hf(hf, settings)
 
 
 def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, Params]:

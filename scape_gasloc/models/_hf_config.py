@@ -6,6 +6,7 @@ the decoders do not implement are an error on import: ignoring one would silentl
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import Any, NamedTuple
 
@@ -140,14 +141,15 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
     _require(hf, family.fixed)
     theta, scaling = _rope_from_hf(hf)
     fields = _fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
-    if kind != "llama":
-        fields["sliding_window"] = _window_from_hf(hf)
-    elif (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
+    config = FAMILIES[kind](**{**fields, "rope_scaling": scaling, **compute, **settings})
+    if isinstance(config, WindowedConfig):  # afterwards, since it counts with numbers that are checked by now
+        return dataclasses.replace(config, sliding_window=settings.get("sliding_window", _window_from_hf(hf)))
+    if (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
         raise ValueError(
             f"a Llama's config.json must have no sliding_window below max_position_embeddings, got {window}, which "
             "transformers ignores for a Llama. Set model_type to 'mistral' to use the window, or remove it."
         )
-    return FAMILIES[kind](**{**fields, "rope_scaling": scaling, **compute, **settings})
+    return config
 
 
 def _window_from_hf(hf: dict[str, Any]) -> int | None:

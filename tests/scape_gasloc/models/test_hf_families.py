@@ -64,6 +64,18 @@ def test_the_window_that_transformers_uses(hf, window):
     assert (config.family, config.sliding_window) == (hf["model_type"], window)
 
 
+def test_config_json_after_an_editor(tmp_path):
+    """Several errors advise to change it."""
+    path = tmp_path / "config.json"
+    for encoding in ("utf-8-sig", "utf-16"):
+        path.write_text(json.dumps(MISTRAL_7B), encoding=encoding)
+        assert models.read_hf_config(tmp_path).sliding_window == 4096
+    for text in ('{"model_type": "mistral",}', "[]"):
+        path.write_text(text)
+        with pytest.raises(ValueError, match=r"config.json must be .*JSON"):
+            models.read_hf_config(tmp_path)
+
+
 def test_missing_keys_have_the_defaults_of_their_family():
     assert config_from_hf(without(QWEN3_600M, "head_dim"), {}).head_dim == 128
     assert config_from_hf(without(MISTRAL_7B, "num_key_value_heads"), {}).n_kv_heads == 8
@@ -82,6 +94,7 @@ def test_missing_keys_have_the_defaults_of_their_family():
         (QWEN3_600M | {"rope_parameters": {FULL: {"rope_theta": 5.0}}}, "one rotary setting for all layers"),
         (QWEN3_600M | {"quantization_config": {"quant_method": "fp8"}}, "quantized weights cannot be read"),
         (QWEN3_600M | {"model_type": "qwen3_moe"}, "got 'qwen3_moe'. Other families"),
+        (MISTRAL_7B | {"num_hidden_layers": "32"}, "n_layers must be an integer of at least 1, got '32'"),
         (MISTRAL_7B | {"hidden_act": "gelu"}, 'hidden_act = "silu"'),
         (MISTRAL_7B | {"sliding_window": 0}, "sliding_window must be an integer of at least 1, got 0"),
     ],
