@@ -46,8 +46,10 @@ _ELSEWHERE = {
     "scape_gasloc.commands.compare": {"expand": "scape_gasloc._files"},
     "scape_gasloc.commands.pretrain": {
         "expand": "scape_gasloc._files",
+        "is_hf": "scape_gasloc.evaluate.trained",
         "prepare_devices": "scape_gasloc.train.mesh",
         "require_same": "scape_gasloc.distributed._processes",
+        "start_from": "scape_gasloc.evaluate.trained",
     },
     "scape_gasloc.evaluate.trained": {"expand": "scape_gasloc._files"},
     "scape_gasloc.report": {"expand": "scape_gasloc._files"},

@@ -12,8 +12,11 @@ from typing import Any
 
 from scape_gasloc._files import Place
 from scape_gasloc.config import Config
+from scape_gasloc.data import _origin
 from scape_gasloc.data._downloads import tokens_here
-from scape_gasloc.data._fast_tokenizer import BESIDE, FILE
+from scape_gasloc.data._fast_tokenizer import BESIDE, FILE, TEMPLATE
+from scape_gasloc.data._likeness import made_by, maker_of
+from scape_gasloc.data._marks import has_prompts
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, tokenizer_of
 
@@ -22,17 +25,18 @@ _GIVE_ONE = (
 )
 
 
-def keep(config: Config, folder: Path, note: Callable[[str], Any]) -> None:
+def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path | None = None) -> None:
     """Copies the tokenizer of the run's data into its folder, unless it is there.
 
-    A run can train without one; `note` then gets the reason.
+    A run can train without one; `note` then gets the reason. `origin` is that of the model which the run continues.
     """
     kept, partial = folder / KEPT_FOLDER, folder / f".{KEPT_FOLDER}"
     if kept.is_dir():
         return
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
-    problem = _copy(tokens_here(config.data.sources[0], config.data.cache), partial)
+    sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
+    problem = "" if _keep_origin(sources, origin, partial) else _copy(sources[0], partial)
     if problem:
         shutil.rmtree(partial)
         note(f"the run keeps no tokenizer: {problem}. To use its model, --tokenizer will have to name one")
@@ -51,6 +55,32 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
             f"{_GIVE_ONE}"
         )
     return tokenizer_of(source)
+
+
+def _keep_origin(sources: list[str], origin: Path | None, to: Path) -> bool:
+    """Writes the run's origin, if its model is prompted otherwise than one that is new and has only seen plain documents."""
+    files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
+    # The template that made the chats counts, whichever the model had before.
+    chats = next((file for file in files if has_prompts(file)), None)
+    try:
+        if chats is not None or (origin is None and files and _has_first_token(files[0].path.parent)):
+            tokenizer = maker_of(chats or files[0])
+        else:
+            tokenizer = get_tokenizer(origin) if origin and files else None
+            if tokenizer is not None and made_by(files[0], tokenizer):  # Runs may go on with other tokens.
+                return False
+    except (ValueError, ImportError):
+        return False
+    if tokenizer is not None:
+        _origin.keep(origin, tokenizer, to, has_chats=chats is not None)
+    return tokenizer is not None
+
+
+def _has_first_token(source: Path) -> bool:
+    try:
+        return bool(json.loads((source / "manifest.json").read_bytes())["settings"]["first_token"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
 
 
 def _copy(source: str, to: Path) -> str:
@@ -77,7 +107,7 @@ def _copy_prepared(source: Path, to: Path) -> str:
     manifest, files = source / "manifest.json", {}
     try:
         digests = json.loads(manifest.read_bytes())["tokenizer"]["blake2b"]
-        for name in (FILE, *BESIDE):
+        for name in (FILE, *BESIDE, TEMPLATE):
             if name == FILE or name in digests:
                 files[name] = (source / name).read_bytes()
                 if hashlib.blake2b(files[name], digest_size=16).hexdigest() != digests[name]:

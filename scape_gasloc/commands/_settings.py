@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,11 +14,15 @@ from scape_gasloc.config.presets import _UNTUNED
 
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
 _OF_A_RUN = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
+FINETUNE = "finetune"
+_ANY_WORKERS = 2**14 * math.lcm(*range(1, 33))  # a batch that passes the checks until one is picked
 
 
 def base_of(name: str, arguments: Sequence[str]) -> settings.Config:
     """The configuration to apply the changes to. `finished` adds the settings that depend on them."""
     wants_help = not {"-h", "--help"}.isdisjoint(arguments)
+    if name == FINETUNE and not wants_help:
+        return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS})
     return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
 
 
@@ -38,9 +43,19 @@ def finished(
     name: str, config: settings.Config, arguments: Sequence[str], in_file: Mapping[str, Any]
 ) -> settings.Config:
     """`config`, which began as `base_of(name)`, tuned for its optimizer and size wherever the user chose nothing."""
+    if config.data.global_batch == _ANY_WORKERS:
+        batch = math.lcm(
+            settings.preset(name).data.global_batch, config.mesh.batch_parts * config.data.accumulate
+        )
+        return settings.update(config, {"data.global_batch": batch})
     if name not in _UNTUNED or in_file.keys() >= _OF_A_RUN:
         return config
+    return tuned(config, chosen_by(arguments, in_file))
+
+
+def chosen_by(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[str]:
+    """The dotted names of the settings that the user gave."""
     chosen = {word[2:].partition("=")[0].replace("-", "_") for word in arguments if word.startswith("--")}
     for key, value in in_file.items():
         chosen |= {f"{key}.{inner}" for inner in value} if isinstance(value, Mapping) else {key}
-    return tuned(config, chosen)
+    return chosen

@@ -5,8 +5,8 @@
     scape-gasloc evaluate runs/demo-1 --tokens data/mine/validation.tokens
     scape-gasloc evaluate runs/demo-1 --tasks my_task --include my_tasks
 
-MODELS are folders of runs, of which the newest checkpoint counts, or of Hugging Face models. --tasks takes lm-eval's names,
-and:
+MODELS are folders of runs, of which the newest checkpoint counts, or Hugging Face models by folder or name. --tasks takes
+lm-eval's names, and:
 
     scape16   the 16 tasks of the SCAPE paper, without examples: ARC-C, ARC-E, HellaSwag, LAMBADA, MMLU, OpenBookQA, PIQA,
               WinoGrande, BoolQ, WiC, RTE, CB, ReCoRD, WSC, MultiRC, COPA (their data are downloaded by lm-eval)
@@ -53,7 +53,7 @@ class Settings:
     in_buckets: ClassVar[tuple[str, ...]] = ("models",)
 
     models: Annotated[tuple[Path, ...], tyro.conf.Positional]
-    """Folders of runs or Hugging Face models."""
+    """Folders of runs or Hugging Face models, or names of models on the hub."""
     tasks: tuple[str, ...] = ()
     """Names of lm-eval's tasks, scape16 or stdlib."""
     include: Path | None = None
@@ -73,7 +73,7 @@ class Settings:
     worker: int | None = None
     """Take this worker's parameters from runs in rounds, counted from 0. The default is the mean of all workers."""
     dtype: Literal["float32", "bfloat16"] | None = None
-    """Type to compute in; by default that of each model's training."""
+    """Type to compute in; by default that of each model's training, and float32 for a Hugging Face model on a CPU."""
     tokenizer: str = ""
     """Name or folder of the tokenizer; by default each model's own."""
 
@@ -211,6 +211,8 @@ def table(results: dict[str, Any]) -> Table:
         if metric in ("acc_norm", "acc", "exact_match", "em", "f1"):
             counted.append((name, metric))
         scores_table.add_row(name, metric, *(f"{column[name][metric]:.4f}" for column in columns))
+        for other in ("perplexity", "loss") if "tokens" in scores else ():  # of --tokens
+            scores_table.add_row("", other, *(f"{column[name][other]:.4f}" for column in columns))
     if len(counted) > 1:
         means = [sum(column[name][metric] for name, metric in counted) / len(counted) for column in columns]
         scores_table.add_section()

@@ -7,6 +7,8 @@ Takes the run's newest whole checkpoint, and from a run in rounds the mean of it
 holds config.json, generation_config.json, model.safetensors and the tokenizer's files:
 
     transformers.AutoModelForCausalLM.from_pretrained("exported"), transformers.AutoTokenizer.from_pretrained("exported")
+
+A model that was continued keeps its chat template, stop tokens and settings of sampling.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from scape_gasloc import models
 from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
 from scape_gasloc._files import Place, names_below, place
 from scape_gasloc.commands._command import run
-from scape_gasloc.data import _exported_tokenizer
+from scape_gasloc.data import _origin
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report.progress import amount
 
@@ -74,7 +76,7 @@ def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat1
 def _save(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> int:
     """Returns the bytes in the folder."""
     models.export_hf(model.config, model.params, out, dtype, end_of_text=model.tokenizer.end_of_text)
-    _exported_tokenizer.save(model.tokenizer, out)
+    _origin.export(model.origin, model.tokenizer, out)
     return sum(path.stat().st_size for path in out.iterdir())
 
 

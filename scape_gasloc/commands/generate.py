@@ -3,11 +3,12 @@
     scape-gasloc generate                                         # the newest run
     scape-gasloc generate runs/demo-1 --prompt "def read_lines(" --tokens 400
     scape-gasloc generate exported --prompt "import " --temperature 0
+    scape-gasloc generate HuggingFaceTB/SmolLM2-135M-Instruct --chat --prompt "What is the capital of France?"
 
-FOLDER is that of a run or of a Hugging Face model (Llama, GPT-2). --temperature 0 always takes the likeliest token.
+FOLDER is that of a run or of a Hugging Face model, or a name on the hub. --temperature 0 always takes the likeliest token.
 Otherwise tokens are drawn from the --top-k likeliest, and of these from the smallest set with a total probability of
---top-p. The same seed gives the same text. Generation ends at the end of a document, after --tokens tokens, or with Ctrl-C.
-When the text gets longer than the model's context, it continues from the last half of it.
+--top-p. The same seed gives the same text. Generation ends with the document or the turn, after --tokens tokens, or with
+Ctrl-C. When the text gets longer than the model's context, it continues from the last half of it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import tyro
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands._command import run
+from scape_gasloc.data._fast_tokenizer import FastTokenizer
 from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.distributed.programs import PROGRAMS, keep_programs
 from scape_gasloc.evaluate import trained
@@ -39,9 +41,11 @@ class Settings:
     in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
 
     folder: Annotated[Path | None, tyro.conf.Positional] = None
-    """Folder of a run or a Hugging Face model, also s3://... or gs://...; by default the newest run."""
+    """Folder of a run or a Hugging Face model, also s3://... or gs://..., or a hub name. By default the newest run."""
     prompt: str | None = None
     """Beginning of the text; "" starts a new document."""
+    chat: bool = False
+    """Put the prompt into the model's chat template as the user's turn, and print only the answer."""
     tokens: int = 200
     """Maximum number of tokens to generate."""
     temperature: float = 0.8
@@ -55,7 +59,7 @@ class Settings:
     worker: int | None = None
     """Take this worker's parameters from a run in rounds, counted from 0. The default is the mean of all workers."""
     dtype: Literal["float32", "bfloat16"] | None = None
-    """Type to compute in; by default that of the training."""
+    """Type to compute in; by default that of the training, and float32 for a Hugging Face model on a CPU."""
     tokenizer: str = ""
     """Name or folder of the tokenizer; by default the model's own."""
 
@@ -70,7 +74,8 @@ class TokenPrinter:
 
     def add(self, ids: list[int], *, last: bool = False) -> None:
         self.ids += ids
-        text = self.tokenizer.decode(self.ids)
+        options = {"special_tokens": True} if isinstance(self.tokenizer, FastTokenizer) else {}
+        text = self.tokenizer.decode(self.ids, **options)
         if last or not text.endswith("\ufffd"):
             self.out.write(text[len(self.text) :])
             self.out.flush()
@@ -93,9 +98,11 @@ def written(
 
 
 def main(settings: Settings, out: TextIO = sys.stdout) -> str:
-    """Generates text; returns it with the prompt."""
+    """Generates text; returns what it printed, which begins with the prompt unless that is a turn of a chat."""
     if settings.tokens < 1:
         raise ValueError(f"--tokens must be at least 1, got {settings.tokens}. 200 is a paragraph or two.")
+    if settings.chat and not settings.prompt:
+        raise ValueError('--chat needs what the user says, such as --prompt "What is the capital of France?"')
     sampling = models.Sampling(settings.temperature, settings.top_k, settings.top_p)
     sampling.check()
     model = trained.load(
@@ -105,22 +112,21 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
         dtype=settings.dtype,
         note=_note,
     )
-    _note(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
-    tokenizer = model.tokenizer
+    tokenizer, stops = model.tokenizer, model._stops
     prompt = settings.prompt
     if prompt is None:  # models with the byte tokenizer were trained on source code
         prompt = _CODE if tokenizer.name == "byte" else _PROSE
-    prompt_ids = [int(token) for token in tokenizer.encode(prompt)]
+    context = _as_chat(model, prompt) if settings.chat else model._encode(prompt) or [tokenizer.end_of_text]
+    _note(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
     printer = TokenPrinter(tokenizer, out)
-    printer.add(prompt_ids)
-    context = [*model.beginning, *prompt_ids] or [tokenizer.end_of_text]
+    printer.add([] if settings.chat else model._encode(prompt, begin=False))
     started, times = time.perf_counter(), []
     end = ""
     with contextlib.suppress(KeyboardInterrupt):
         for token in written(model, context, settings.tokens, sampling, settings.seed):
             times.append(time.perf_counter() - started)
-            if token == tokenizer.end_of_text:
-                end = "the document ends here; "
+            if token in stops:
+                end = f"the {'answer' if settings.chat else 'document'} ends here; "
                 break
             if token < tokenizer.vocab_size:  # a model may have more entries than its tokenizer uses
                 printer.add([token])
@@ -130,6 +136,19 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
         rate = (len(times) - 1) / (times[-1] - times[0])
         _note(f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
     return printer.text
+
+
+def _as_chat(model: trained.Trained, prompt: str) -> list[int]:
+    """The ids of a chat in which the assistant is about to answer. The template writes the first token itself."""
+    template = getattr(model.tokenizer, "template", None)
+    if template is None:
+        raise ValueError(
+            f"--chat needs a model with a chat template, and {model.told} has none. Leave --chat out, or name a "
+            "--tokenizer that has one."
+        )
+    return model._encode(
+        template.render([{"role": "user", "content": prompt}], answer_next=True), begin=False
+    )
 
 
 def _note(text: str) -> None:

@@ -1,11 +1,12 @@
 """Checks a Hugging Face model, and prints the command that continues its training.
 
-    scape-gasloc import FOLDER
-    scape-gasloc train --config demo --checkpoint.parameters_from FOLDER
+    scape-gasloc import MODEL
+    scape-gasloc train --config finetune --checkpoint.parameters_from MODEL --data.source TEXT
 
-Reads Llama and GPT-2 models with config.json and .safetensors files. Nothing is converted or copied: training, generation
-and evaluation read the folder itself. The check reads all of it and names what does not fit: a missing tensor or one of
-another shape, a setting that the decoders do not have, or an output head in a model whose settings tie it to the embedding.
+Reads GPT-2, Llama, Mistral, Qwen 2 and Qwen 3 models with config.json and .safetensors files, from a folder or the hub.
+Nothing is converted: training, generation and evaluation read the same files. The check reads all of them and names what
+does not fit: a missing tensor or one of another shape, a setting that the decoders do not have, or an output head in a model
+whose settings tie it to the embedding.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Settings:
     in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
 
     folder: Annotated[Path, tyro.conf.Positional]
-    """Folder with config.json and .safetensors files."""
+    """Folder with config.json and .safetensors files, or OWNER/NAME on the hub."""
 
 
 def main(settings: Settings) -> None:
@@ -58,22 +59,14 @@ def main(settings: Settings) -> None:
     try:
         tokenizer = get_tokenizer(files)
         table.add_row("tokenizer", f"{tokenizer.name}, {tokenizer.vocab_size:,} ids")
+        table.add_row("chat template", "yes" if getattr(tokenizer, "template", None) else "none")
     except (ValueError, OSError) as error:
         table.add_row("tokenizer", f"cannot be read: {error}")
     console = Console(markup=False, emoji=False)
     console.print(table)
-    console.print("To continue its training, on token files made with its tokenizer:")
-    train = (
-        f"scape-gasloc train --config {_nearest(config)} {trained.FLAG} {quoted(folder)} --data.source TOKENS"
-    )
+    console.print("To continue its training, on a file or folder of text or chats:")
+    train = f"scape-gasloc train --config finetune {trained.FLAG} {quoted(folder)} --data.source TEXT"
     console.print(f"    {here(train)}", soft_wrap=True, highlight=False)
-
-
-def _nearest(config: models.Config) -> str:
-    """The configuration whose model is nearest in size."""
-    count = models.num_params(config)
-    known = ("gpt345m",) if config.family == "gpt" else ("demo", "llama134m", "llama500m", "llama1p8b")
-    return min(known, key=lambda name: abs(np.log(models.num_params(models.preset(name)) / count)))
 
 
 def command() -> None:

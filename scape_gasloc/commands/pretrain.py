@@ -3,6 +3,7 @@
     scape-gasloc train --config demo
     scape-gasloc train --config scape-demo --optimizer.density 0.01 --mesh.data 4 --run.steps 100
     scape-gasloc train --config gasloc-demo --outer.local_steps 30
+    scape-gasloc train --config finetune --checkpoint.parameters_from HuggingFaceTB/SmolLM2-135M --data.source notes
     scape-gasloc train --resume runs/demo-1
 
 --config NAME chooses a set of defaults. --config-file FILE (JSON or YAML) changes some of them, and flags with dotted names,
@@ -40,7 +41,7 @@ from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _settings
+from scape_gasloc.commands import _continuing, _settings
 from scape_gasloc.commands._command import print_anywhere, program
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
@@ -50,12 +51,13 @@ from scape_gasloc.distributed._lost import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
 from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
-from scape_gasloc.evaluate.trained import FLAG, is_hf, start_from
+from scape_gasloc.evaluate.trained import FLAG
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _instead, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
 from scape_gasloc.train._sharing import keep_heap_for
+from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
@@ -69,7 +71,7 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         try:
-            config, resumed = parse(rest)
+            config, resumed, chosen = _parse(rest)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             if os.environ.get("SCAPE_TRACEBACK"):
                 raise
@@ -78,10 +80,14 @@ def main(arguments: list[str] | None = None) -> int:
             return 2
         keep_heap_for(config)  # before the threads that join the processes
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
+        if not resumed:
+            config = _continuing.before_devices(config, chosen, processes)
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _keep_output_to_python()
         require_same_devices()
+        if not resumed:
+            config = _continuing.with_devices(config, chosen)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -109,11 +115,18 @@ def main(arguments: list[str] | None = None) -> int:
         _print_error(f"error: {outcome.failure}")
     if outcome.summary is not None:
         show_summary(outcome, console_on())
+        if warning := worse_warning(outcome.summary, config):
+            print(warning, flush=True)
     return outcome.exit_code
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     """Returns the settings, and the folder of the run to resume."""
+    return _parse(arguments)[:2]
+
+
+def _parse(arguments: list[str]) -> tuple[settings.Config, Place | None, set[str] | None]:
+    """Also returns, for a run whose other settings are still to be picked, the names of those that the user gave."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
     first.add_argument("--config-file")
@@ -134,17 +147,19 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
     for_help = {"prog": program(), "description": description}
     if folder is not None:
-        return _settings.with_flags(base, rest, **for_help), folder
-    config = _settings.with_flags(_with_models_shape(base, rest), rest, **for_help)
-    return _settings.finished(name, config, rest, in_file), None
+        return _settings.with_flags(base, rest, **for_help), folder, None
+    picks = name == _settings.FINETUNE
+    # The model's shape comes first, so that flags can change it.
+    config = _settings.with_flags(_continuing.with_model(base, _start(base, rest), picks), rest, **for_help)
+    chosen = _settings.chosen_by(rest, in_file) if picks else None
+    return _settings.finished(name, config, rest, in_file), None, chosen
 
 
-def _with_models_shape(base: settings.Config, arguments: list[str]) -> settings.Config:
-    """Takes over the shape of a Hugging Face model to start from, before the other settings of the command line are read."""
+def _start(base: settings.Config, arguments: list[str]) -> str:
+    """The model that the run starts from, or ""."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument(FLAG, default=base.checkpoint.parameters_from, dest="source")
-    source = first.parse_known_args(arguments)[0].source
-    return start_from(place(source), base) if source and is_hf(source) else base
+    first.add_argument(FLAG, FLAG.replace("_", "-"), default=base.checkpoint.parameters_from, dest="source")
+    return first.parse_known_args(arguments)[0].source
 
 
 def _keep_output_to_python() -> None:

@@ -28,7 +28,7 @@ from scape_gasloc.commands.export_hf import check_out, write
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._swarm_section import read_password
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
-from scape_gasloc.evaluate.trained import Trained
+from scape_gasloc.evaluate.trained import Trained, origin_in
 from scape_gasloc.report import members
 
 
@@ -51,7 +51,8 @@ class Settings:
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the exported numbers."""
     tokenizer: str = ""
-    """Name or folder of the swarm's tokenizer, for the export. Needed unless that is bytes."""
+    """Name or folder of the swarm's tokenizer, for the export. Needed unless that is bytes. For a swarm that continues a
+    model, name that model: the export then keeps its chat template and stop tokens."""
 
 
 def main(settings: Settings) -> None:
@@ -96,7 +97,7 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
         )
     params, senders = swarm.mean_params(models.abstract_params(model))
     told = f"the mean of {', '.join(x.name for x in senders)} in round {max(x.round for x in senders)}"
-    return Trained(model, params, found, told)
+    return Trained(model, params, found, told, origin=origin_in(tokenizer) if tokenizer else None)
 
 
 def command() -> None:

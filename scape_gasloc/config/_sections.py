@@ -71,7 +71,7 @@ class DataConfig(Settings):
 
     source: str | tuple[str, ...] = "stdlib"
     """"stdlib" (the running Python's own sources), or a folder with train.tokens and validation.tokens. Several folders are
-    mixed."""
+    mixed. A run that continues a model also takes text or chats, which it prepares with the model's tokenizer."""
     weights: tuple[float, ...] = ()
     """Share of each of several sources, in any unit. Empty reads as much of each as it has."""
     mask_documents: bool = False
@@ -79,8 +79,8 @@ class DataConfig(Settings):
     shuffle_near: int = 0
     """Shuffle each sequence among this many neighbours, for slow disks. 0 shuffles among all."""
     cache: str = ""
-    """Folder for the token files of the built-in text. The default is $XDG_CACHE_HOME/scape-gasloc if that variable is set,
-    and else ./data."""
+    """Folder for the token files that a run makes or downloads. The default is $XDG_CACHE_HOME/scape-gasloc if that variable
+    is set, and else ./data."""
     global_batch: int = 16
     """Sequences per optimizer step, of all workers together."""
     accumulate: int = 1
@@ -241,8 +241,8 @@ class CheckpointConfig(Settings):
     keep_every: int = 0
     """Also keep the checkpoints of every n-th step. 0 disables this."""
     parameters_from: str = ""
-    """Folder of another run or of a Hugging Face model, from whose parameters this run starts. It also takes the shape of a
-    Hugging Face model."""
+    """Folder of another run, or folder or hub name of a Hugging Face model, from whose parameters this run starts. It also
+    takes the shape of a Hugging Face model."""
     parameters_worker: int | None = None
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 

@@ -99,6 +99,16 @@ def tiny() -> Config:
     )
 
 
+def finetune() -> Config:
+    """Continues the model of checkpoint.parameters_from. The command line fits the run to model, text and machine."""
+    return Config(
+        run=RunConfig(name="finetune", steps=300),
+        data=DataConfig(global_batch=8, length=128),
+        optimizer=OptimizerConfig(name="onebit", density=1.0, b2=0.99, weight_decay=0.0),
+        schedule=ScheduleConfig(learning_rate=1e-4, end_learning_rate=0.0, warmup_fraction=0.1),
+    )
+
+
 def gpt345m() -> Config:
     """GPT-2 medium on OpenWebText."""
     data = DataConfig(source="data/openwebtext-gpt2", global_batch=512, accumulate=8, length=1024)
@@ -211,7 +221,17 @@ def _large(name: str, data: DataConfig) -> Config:
 
 
 _ALL = (
-    *(demo, scape_demo, gasloc_demo, tiny, gpt345m, llama500m, llama500m_whitened, llama500m_onebit),
+    *(
+        demo,
+        scape_demo,
+        gasloc_demo,
+        tiny,
+        finetune,
+        gpt345m,
+        llama500m,
+        llama500m_whitened,
+        llama500m_onebit,
+    ),
     *(llama1p8b, llama134m, llama551m, gasloc134m, gasloc551m),
 )
 PRESETS = {f.__name__.replace("_", "-"): f for f in _ALL}

@@ -1,7 +1,7 @@
 """Saves a tokenizer with an exported model, so that transformers starts a prompt as training started a document.
 
 In training, the token that ends a document stands before the next one. Many tokenizers make transformers add another token
-before or after a text, which the model has never seen.
+before or after a text, which a model that was trained here from the start has never seen.
 """
 
 from __future__ import annotations
@@ -18,41 +18,52 @@ _ADD_TOKENS = ("TemplateProcessing", "BertProcessing", "RobertaProcessing")
 _ELSEWHERE = ("auto_map", "name_or_path", "tokenizer_file", "tokenizer_object", "vocab_file")
 
 
-def save_unchanged(tokenizer: Tokenizer, folder: Path) -> None:
-    """Writes the tokenizer of a model that came with it, and so knows what it adds to a prompt."""
-    for name in (FILE, *BESIDE, TEMPLATE):  # An earlier export may have left them.
-        (folder / name).unlink(missing_ok=True)
-    tokenizer.save(folder)
-    settings = _read(folder / CONFIG)
-    if not settings.keys().isdisjoint(_ELSEWHERE):
-        generic = {"tokenizer_class": "PreTrainedTokenizerFast"} if "auto_map" in settings else {}
-        _write_settings(settings | generic, folder)
-
-
 def save(tokenizer: Tokenizer, folder: Path) -> None:
     """Writes the tokenizer into a model's folder, so that it adds nothing to a prompt.
 
     The token that ends documents becomes both bos_token and eos_token, as in the config.json of `models.export_hf`.
     """
-    save_unchanged(tokenizer, folder)
-    content = _read(folder / FILE)
-    settings: dict[str, Any] = {}
-    for name in reversed(BESIDE):  # tokenizer_config.json comes last: it overrides the others.
-        settings |= _read(folder / name)
-        (folder / name).unlink(missing_ok=True)
-    end = _token(content, tokenizer.end_of_text)
-    processor = content.get("post_processor")
+    content, settings = _written(tokenizer, folder)
+    end, processor = _token(content, tokenizer.end_of_text), content.get("post_processor")
     if processor != _without_added(processor):
         content["post_processor"] = _without_added(processor)
         data = json.dumps(content, ensure_ascii=False).encode()
         (folder / FILE).write_bytes(data)
         settings[NAMED] = {digest(data, end): tokenizer.name}
-    settings |= {"tokenizer_class": "PreTrainedTokenizerFast", "bos_token": end, "eos_token": end}
-    _write_settings(settings | {"add_bos_token": False, "add_eos_token": False}, folder)
+    settings |= {"bos_token": end, "eos_token": end, "add_bos_token": False, "add_eos_token": False}
+    _write_settings(settings, folder)
+
+
+def save_as_it_came(tokenizer: Tokenizer, folder: Path, first: int | None) -> None:
+    """Writes the tokenizer of a model that knows what it adds to a prompt. `first` is the model's bos_token_id."""
+    content, settings = _written(tokenizer, folder)
+    # The tokenizer's own class may have had these as defaults.
+    ids = {"bos_token": first, "eos_token": tokenizer.end_of_text}
+    known = {
+        key: _token(content, id) for key, id in ids.items() if id is not None and id < tokenizer.vocab_size
+    }
+    _write_settings(known | settings, folder)
+
+
+def _written(tokenizer: Tokenizer, folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Writes tokenizer.json and the template. Returns the content of the former, and the settings."""
+    for name in (FILE, *BESIDE, TEMPLATE):  # An earlier export may have left them.
+        (folder / name).unlink(missing_ok=True)
+    tokenizer.save(folder)
+    settings: dict[str, Any] = {}
+    for name in reversed(BESIDE):  # tokenizer_config.json comes last: it overrides the others.
+        settings |= _read(folder / name)
+        (folder / name).unlink(missing_ok=True)
+    return _read(folder / FILE), settings
 
 
 def _write_settings(settings: dict[str, Any], folder: Path) -> None:
     settings = {key: value for key, value in settings.items() if key not in _ELSEWHERE}
+    # Other classes replace parts of tokenizer.json by their own, and then cut some texts otherwise than training did.
+    settings |= {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "model_input_names": ["input_ids", "attention_mask"],
+    }
     (folder / CONFIG).write_text(json.dumps(settings, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
 

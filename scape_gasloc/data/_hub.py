@@ -6,6 +6,7 @@ import functools
 import os
 import re
 from pathlib import Path
+from typing import Any
 
 from scape_gasloc._here import install
 
@@ -24,17 +25,24 @@ def fetch(name: str, *, weights: bool) -> Path:
     """Returns a folder with the settings and the tokenizer of a model, and with `weights` also with those."""
     try:
         from huggingface_hub import snapshot_download
-        from huggingface_hub.utils import disable_progress_bars
+        from huggingface_hub.utils import tqdm
     except ImportError as error:
         raise ValueError(
             f"there is no folder {name}, and models of the hub need the package huggingface-hub: {install('data')}"
         ) from error
-    if not weights:
-        disable_progress_bars("huggingface_hub.snapshot_download")
+
+    class Late(tqdm):
+        """No bar for a model that is in the cache."""
+
+        def __init__(self, *args: Any, **options: Any):
+            super().__init__(*args, **options | {"delay": 3.0})
+
     # Not the copies of the weights in other layouts and formats.
     wanted = ["*.json", "*.jinja", "merges.txt", *["model*.safetensors"] * weights]
     try:
-        folder = Path(snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"]))
+        folder = Path(
+            snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=Late)
+        )
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(
             f"there is no folder {name}, and no model of that name could be fetched from the hub "

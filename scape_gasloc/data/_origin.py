@@ -86,7 +86,7 @@ def export(origin: Path | None, tokenizer: Tokenizer, to: Path) -> None:
         _exported_tokenizer.save(tokenizer, to)
         return
     ids, generation = _ids(origin), _generation(origin)
-    _exported_tokenizer.save_unchanged(tokenizer, to)
+    _exported_tokenizer.save_as_it_came(tokenizer, to, ids.get("bos_token_id"))
     _write(to / MODEL, _read(to / MODEL) | ids)
     if generation:
         _write(to / GENERATION, generation)

@@ -27,6 +27,8 @@ class Evaluation:
     loss: float
     tokens: int
     disagreement: dict[str, float] = dataclasses.field(default_factory=dict)
+    text_bytes: float = 0.0
+    """The bytes of the text in UTF-8, if they are known."""
 
     @property
     def perplexity(self) -> float:
@@ -34,8 +36,13 @@ class Evaluation:
 
     @property
     def bits_per_token(self) -> float:
-        """The loss in bits. With the byte tokenizer, these are bits per byte."""
+        """The loss in bits."""
         return self.loss / math.log(2)
+
+    @property
+    def bits_per_byte(self) -> float | None:
+        """The loss in bits for each byte of text, by which models with different tokenizers can be compared."""
+        return self.bits_per_token * self.tokens / self.text_bytes if self.text_bytes else None
 
 
 def place(

@@ -11,8 +11,11 @@ from jax.sharding import Mesh
 from numpy.typing import NDArray
 
 from scape_gasloc.data import eval_batches
+from scape_gasloc.data._likeness import made_by
+from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer as ByteTokenizer  # Earlier versions had it here.
+from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.evaluate._evaluate import evaluate
 from scape_gasloc.evaluate.trained import Trained
 
@@ -26,10 +29,10 @@ def score_tokens(
     compared.
     """
     file = open_tokens(path)
-    if file.tokenizer_name != model.tokenizer.name:
+    if difference := made_by(file, model.tokenizer):
         raise ValueError(
-            f"the tokens must be of the model's tokenizer {model.tokenizer.name!r}, got {file.tokenizer_name!r} in {path}. "
-            "Prepare the text again with the model's tokenizer."
+            f"the tokens must be of the model's tokenizer {model.tokenizer.name!r}, got {file.tokenizer_name!r} in {path}: "
+            f"{difference}. Prepare the text again with the model's tokenizer."
         )
     if most and most < len(file):
         header = dataclasses.replace(file.header, count=most)
@@ -39,9 +42,9 @@ def score_tokens(
     batches = eval_batches(file, rows, length, num_workers=mesh.size, vocab_size=model.config.vocab_size)
     result = evaluate(model.config, model.params, batches, mesh, mesh.axis_names)
     assert result is not None
-    bits = result.loss * result.tokens / math.log(2)
+    result = dataclasses.replace(result, text_bytes=TextBytes(model.tokenizer).of_batches(batches))
     return {
-        "bits_per_byte": bits / text_bytes(model.tokenizer, file.tokens[1:]),
+        "bits_per_byte": result.bits_per_byte or math.nan,
         "perplexity": result.perplexity,
         "loss": result.loss,
         "tokens": result.tokens,
@@ -50,8 +53,4 @@ def score_tokens(
 
 def text_bytes(tokenizer: Tokenizer, tokens: NDArray[np.integer]) -> int:
     """Returns the number of UTF-8 bytes in the text, without the tokens that end documents."""
-    end = tokenizer.end_of_text
-    if isinstance(tokenizer, ByteTokenizer):
-        return int(np.sum(tokens != end))
-    documents = np.split(tokens, np.flatnonzero(tokens == end))
-    return sum(len(tokenizer.decode(ids[ids != end]).encode()) for ids in documents)
+    return int(TextBytes(tokenizer).of_targets(np.append(tokenizer.end_of_text, tokens)).sum())

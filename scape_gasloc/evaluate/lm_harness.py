@@ -71,8 +71,7 @@ class Harness(TemplateLM):
 
     def tok_encode(self, string: str, add_special_tokens: bool | None = None, **kwargs: Any) -> list[int]:
         """Returns the ids of a text, after the tokens that the model's tokenizer puts there in transformers."""
-        beginning = () if add_special_tokens is False else self.model.beginning
-        return [*beginning, *(int(token) for token in self.model.tokenizer.encode(string))]
+        return self.model._encode(string, begin=add_special_tokens is not False)
 
     def _loglikelihood_tokens(
         self, requests: Sequence[tuple[Any, list[int], list[int]]], disable_tqdm: bool = False, **kwargs: Any
@@ -159,13 +158,13 @@ class Harness(TemplateLM):
         self, prompts: list[list[int]], max_tokens: int, sampling: models.Sampling, until: list[str]
     ) -> list[str]:
         """Continues each prompt until all texts have ended."""
-        model, tokenizer = self.model, self.model.tokenizer
+        model, tokenizer, stops = self.model, self.model.tokenizer, self.model._stops
         columns: list[np.ndarray] = []
 
         def texts() -> Iterator[tuple[str, bool]]:
             """Yields the text of each row so far, and whether it has ended."""
             for row in np.stack(columns, axis=1):
-                ends = np.flatnonzero(row == tokenizer.end_of_text)
+                ends = np.flatnonzero(np.isin(row, stops))
                 ids = row[: ends[0]] if ends.size else row
                 # The model's vocabulary may be larger than the tokenizer's.
                 text = tokenizer.decode(ids[ids < tokenizer.vocab_size])

@@ -1,12 +1,12 @@
-"""Loads a trained model from the folder of a run, or from one in Hugging Face format.
+"""Loads a trained model from the folder of a run, or in Hugging Face format from a folder or the hub.
 
 model = trained.load("runs/demo-1");  models.generate(model.config, model.params, [model.tokenizer.encode("def ")], 100)
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
@@ -22,12 +22,17 @@ from scape_gasloc.checkpoint import CHECKPOINT_FOLDER, Checkpoints, runs
 from scape_gasloc.checkpoint._run_tokenizer import of_run
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._model_section import section_for
+from scape_gasloc.data import _hub, _origin
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
-from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
+from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._likeness import made_by
+from scape_gasloc.data._marks import has_prompts
+from scape_gasloc.data.token_file import TokenFile
+from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer
 from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
 
 FLAG = "--checkpoint.parameters_from"
-"""The option of scape-gasloc train that also takes the folder of a Hugging Face model."""
+"""The option of scape-gasloc train that also takes the folder or the name of a Hugging Face model."""
 __getattr__ = elsewhere(__name__)
 
 
@@ -42,22 +47,62 @@ class Trained:
     """The origin of the parameters, as a text for the user."""
     beginning: tuple[int, ...] = ()
     """The tokens that the model's tokenizer puts before a prompt."""
+    origin: Path | None = None
+    """A folder with the stop tokens and the settings of sampling that the model came with."""
+
+    @property
+    def _stops(self) -> list[int]:
+        return [self.tokenizer.end_of_text, *_origin.stops(self.origin)]
+
+    def _encode(self, prompt: str, *, begin: bool = True) -> list[int]:
+        """Returns the ids that transformers makes of a prompt, except that the first token is not doubled."""
+        options = {"special_tokens": True} if isinstance(self.tokenizer, FastTokenizer) else {}
+        ids, first = [int(id) for id in self.tokenizer.encode(prompt, **options)], list(self.beginning)
+        return first + ids if begin and ids[: len(first)] != first else ids
 
 
 def is_hf(folder: str | Place) -> bool:
-    """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no safetensors."""
+    """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no safetensors.
+
+    A name on the hub counts as such a folder.
+    """
     folder = place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
-    return any(folder.glob("*.safetensors"))
+    return any(folder.glob("*.safetensors")) or _hub.is_hub_name(str(folder))
 
 
 def hf_here(folder: str | Place) -> Path:
-    """The folder of a model in Hugging Face format, or if it is in a bucket that of its copy on this machine."""
+    """The folder of a model in Hugging Face format, or of its copy on this machine if it is in a bucket or on the hub."""
     folder = place(folder)
     if isinstance(folder, BucketPath):
         return copy_of(folder, lambda name: name.endswith(".safetensors") or is_of_tokenizer(name))
+    if _hub.is_hub_name(name := str(folder)):
+        settings = _hub.fetch(name, weights=False)
+        if not (settings / _origin.MODEL).is_file():
+            raise ValueError(f"{name} has no {_origin.MODEL} on the hub. Name a model for transformers.")
+        models.read_hf_config(settings)  # This refuses other kinds of model before the download.
+        return _hub.fetch(name, weights=True)
     return folder
+
+
+def tokenizer_folder(model: str | Place) -> Path | None:
+    """The folder on this machine with the tokenizer of a Hugging Face model or of a run; None if it has none."""
+    model = place(model)
+    if isinstance(model, Path) and _hub.is_hub_name(str(model)):
+        folder = _hub.fetch(str(model), weights=False)
+    else:
+        inner = model / KEPT_FOLDER if (model / KEPT_FOLDER / "tokenizer.json").is_file() else model
+        if isinstance(inner, BucketPath) and not inner.is_dir():
+            return None
+        folder = copy_of(inner, is_of_tokenizer) if isinstance(inner, BucketPath) else inner
+    return folder if any((folder / name).is_file() for name in ("tokenizer.json", "merges.txt")) else None
+
+
+def origin_in(model: str | Place) -> Path | None:
+    """The folder with what a Hugging Face model, or the one that a run continues, came with besides its weights."""
+    folder = tokenizer_folder(model)
+    return folder if folder is not None and (folder / _origin.MODEL).is_file() else None
 
 
 def load(
@@ -72,29 +117,35 @@ def load(
     """Loads the model in a folder. For a run, its parameters come from the newest complete checkpoint.
 
     Args:
-      folder: the folder of a run or of a Hugging Face model, on a disk or in a bucket.
+      folder: the folder of a run or of a Hugging Face model, on a disk or in a bucket, or the name of a model on the hub.
       worker: the worker whose parameters are taken from a run in rounds. By default, the mean of all workers.
       tokenizer: an argument of `get_tokenizer`. By default, the model's tokenizer.
-      dtype: the dtype of the computation. By default, that of the training.
+      dtype: the dtype of the computation. By default, that of the training; for a Hugging Face model on a CPU, float32.
       sharding: the sharding of every parameter. By default, all are on one device.
       note: is called with a message about each damaged checkpoint.
     """
-    folder, beginning = place(folder), ()
+    folder = place(folder)
     sharding = sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
     if is_hf(folder):
         if worker is not None:
             raise ValueError(
                 f"a worker can be taken from a run in rounds only, got {worker} for {folder}. Leave it out."
             )
-        origin, folder = str(folder), hf_here(folder)
-        config, params = models.import_hf(folder)
+        told, origin = str(folder), hf_here(folder)
+        config, params = models.import_hf(origin)
         params = jax.device_put(params, sharding)
-        text_tokenizer = get_tokenizer(tokenizer or folder)
-        beginning = _beginning(folder, text_tokenizer)
+        text_tokenizer = get_tokenizer(tokenizer or origin)
+        dtype = dtype or ("float32" if jax.default_backend() == "cpu" else None)
     else:
         run = run_config(folder)
         text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
-        config = run.model.build()
+        config, origin = run.model.build(), origin_in(folder)
+        start = place(run.checkpoint.parameters_from)
+        if origin is None and run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
+            # A run of an earlier version kept only the tokenizer of its data.
+            with contextlib.suppress(ValueError):
+                if (found := origin_in(start)) and (own := get_tokenizer(found)).name == text_tokenizer.name:
+                    origin, text_tokenizer = found, own
         if worker is not None:
             changes = {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker}
             run = update(run, changes)
@@ -104,7 +155,7 @@ def load(
         )
         with Checkpoints(folder) as checkpoints:
             step = checkpoints.newest_whole(note, parameters_only=True)
-            params, origin = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
+            params, told = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
         raise ValueError(
             f"the model's vocabulary must cover the tokenizer's, got {config.vocab_size} ids in {folder} and "
@@ -112,17 +163,8 @@ def load(
             "trained with."
         )
     config = dataclasses.replace(config, dtype=dtype) if dtype else config
-    return Trained(config, params, text_tokenizer, origin, beginning)
-
-
-def _beginning(folder: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
-    """Returns the tokens that the tokenizer puts before a text, if config.json names the same.
-
-    Earlier versions exported models with tokenizers that put another token there, which the model has never seen.
-    """
-    added = getattr(tokenizer, "beginning", ())
-    expected = json.loads((folder / "config.json").read_bytes()).get("bos_token_id", *added[:1])
-    return added if expected in added else ()
+    beginning = _origin.beginning(origin, text_tokenizer) if origin else ()
+    return Trained(config, params, text_tokenizer, told, beginning, origin)
 
 
 def run_config(folder: Place) -> Config:
@@ -152,20 +194,41 @@ def start_from(folder: Place, config: Config) -> Config:
     return update(config, changes)
 
 
+def check_tokens(folder: Place, tokens: TokenFile) -> None:
+    """Raises ValueError unless the tokens are those that the Hugging Face model in `folder` knows."""
+    own = _tokenizer_in(folder)
+    # Chats bring their own way to end a turn.
+    if own is not None and (difference := made_by(tokens, own, any_end=has_prompts(tokens))):
+        raise _other_tokens(folder, tokens.tokenizer_name, own.name, f": {difference}")
+
+
+def _tokenizer_in(folder: Place) -> Tokenizer | None:
+    """Without its tokenizer, only the size of a model's vocabulary can be compared."""
+    files = hf_here(folder)
+    try:
+        return get_tokenizer(files)
+    except (ValueError, OSError):
+        return None
+
+
+def _other_tokens(folder: Place, of_data: str, of_model: str, why: str = "") -> ValueError:
+    return ValueError(
+        f"the tokens must be those the model in {folder} was trained on, got tokenizer {of_data!r} in the data and "
+        f"{of_model!r} in the model's folder{why}. Prepare the data with the model's tokenizer, or give the text itself as "
+        "--data.source."
+    )
+
+
 def start_params(
     folder: Place, model: models.Config, tokenizer_name: str, sharding: jax.sharding.Sharding
 ) -> Any:
-    """Returns the parameters of the Hugging Face model in `folder`, for a run of `model` on tokens of that tokenizer."""
-    files = hf_here(folder)
-    try:
-        name = get_tokenizer(files).name
-    except (ValueError, OSError):  # Without its tokenizer, only the size of the vocabulary can be compared.
-        name = tokenizer_name
-    if name != tokenizer_name:
-        raise ValueError(
-            f"the tokens must be those the model in {folder} was trained on, got tokenizer {tokenizer_name!r} in the data "
-            f"and {name!r} in the model's folder. Prepare the data with the model's tokenizer."
-        )
-    _, params = models.import_hf(files)
+    """Returns the parameters of the Hugging Face model in `folder`, for a run of `model` on tokens of that tokenizer.
+
+    With "" as its name, the tokens are taken to have passed `check_tokens`.
+    """
+    own = _tokenizer_in(folder) if tokenizer_name else None
+    if own is not None and own.name != tokenizer_name:
+        raise _other_tokens(folder, tokenizer_name, own.name)
+    _, params = models.import_hf(hf_here(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return jax.device_put(jax.tree.map(np.asarray, params), sharding)

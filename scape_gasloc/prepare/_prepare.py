@@ -36,6 +36,7 @@ from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import open_source
 from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _sources
+from scape_gasloc.text._hub_source import PRESETS as PRESETS
 from scape_gasloc.text._sources import Block, Source
 
 _COMMIT_SECS = 2.0

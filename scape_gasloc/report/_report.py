@@ -133,10 +133,14 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     unit, workers = ("round" if "islands" in summary else "step"), f"{summary['workers']}"
     if summary.get("island_devices", 1) > 1:
         workers = f"{summary['islands']} islands of {summary['island_devices']}"
+    before, change = summary.get("validation_loss_before"), ""
+    if before is not None:
+        change = " (better)" if summary["validation_loss"] <= before else " (WORSE)"
     rows = [
         ("steps", f"{summary['steps']}" + (f" ({', '.join(lost(summary))})" if lost(summary) else "")),
         ("training loss (nats per token)", f"{summary['train_loss']:.4f}"),
-        ("validation loss (nats per token)", f"{summary['validation_loss']:.4f}"),
+        *([] if before is None else [("validation loss before the first step", f"{before:.4f}")]),
+        ("validation loss (nats per token)", f"{summary['validation_loss']:.4f}{change}"),
         ("validation perplexity", f"{summary['perplexity']:.3f}"),
     ]
     if summary.get("bits_per_byte") is not None:

@@ -51,7 +51,9 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             suffix, packing = suffixes(name)
             if suffix in (PARQUET, _ARROW):
                 groups["parquet"].append(name)
-            elif suffix in _JSON_LINES or (suffix == _JSON and packing):
+            elif suffix in _JSON_LINES or (
+                suffix == _JSON and (packing or _has_chats(folder / name, column))
+            ):
                 groups["lines"].append(name)
             elif suffix in _PLAIN or suffix in _SOURCE_CODE:
                 groups["text"].append(name)
@@ -169,6 +171,10 @@ def is_source_code(name: str) -> bool:
 def is_accessory(name: str) -> bool:
     """Returns whether a file is of those that come with data: a script, a readme, settings, a part of a tokenizer."""
     return is_source_code(name) or suffixes(name) == (_JSON, "") or bool(_ACCESSORY.search(name.lower()))
+
+
+def _has_chats(path: pathlib.Path, column: str) -> bool:
+    return _json_records.has_chats(head_of(path, "latin-1")[0], column)
 
 
 def _has_column(path: pathlib.Path, column: str, encoding: str) -> bool:

@@ -48,6 +48,7 @@ class RunLog:
         self._counted: list[dict[str, Any]] = []  # the same on the host, since the last line
         self._due: dict[int, dict[str, Any]] = {}  # further figures of steps whose line is not written yet
         self._paused_secs = 0.0
+        self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
         # As of the last line or pause: skipped steps, and the last step that was not skipped.
         self.skipped_in_row, self._skipped, self._sound_step = 0, skipped, start_step
         self.longest_skip = 0, start_step  # how many steps in a row, and the sound step before them
@@ -70,6 +71,10 @@ class RunLog:
                 f"first step after {self._done[1] - self._began:.1f} s, compilation included; a line's loss is the "
                 "mean since the line before"
             )
+        # On a CPU the call of a step may wait for the one before. Several would then seem to end at once in `flush`.
+        for number, figures, _ in self._in_flight:
+            if getattr(figures.get("loss"), "is_ready", lambda: False)():
+                self._seen_done.setdefault(number, time.perf_counter() - self._paused_secs)
         while len(self._in_flight) > self._max_in_flight:
             self._complete_oldest()
 
@@ -97,7 +102,7 @@ class RunLog:
         step, measured, sent_bytes = self._in_flight.popleft()
         jax.block_until_ready(measured)
         tokens = measured.get("tokens", self._tokens_per_step)
-        now = time.perf_counter() - self._paused_secs
+        now = max(self._done[1], self._seen_done.pop(step, time.perf_counter() - self._paused_secs))
         if self._clock is not None:
             secs = None if self._mark is None else now - self._done[1]
             self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)

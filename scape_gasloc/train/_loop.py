@@ -17,7 +17,7 @@ from scape_gasloc.train._run import Outcome, Run
 from scape_gasloc.train._state import State, Trouble, save
 from scape_gasloc.train._validation import record_validation, validate
 from scape_gasloc.train.method import Sent
-from scape_gasloc.train.summary import resume_hint, startup_text
+from scape_gasloc.train.summary import BEFORE, resume_hint, startup_text
 
 
 class Loop:
@@ -72,6 +72,10 @@ class Loop:
         """Takes the remaining steps, until a signal arrives or too many steps in a row were skipped."""
         config, state = self._config, self._state
         total, save_is_due = config.run.steps, False
+        if config.checkpoint.parameters_from and state.step == 0 and BEFORE not in state.totals:
+            with self._log.pause():
+                if start := self._validate(config.eval.final_batches):  # as at the end, to compare the two
+                    state.totals[BEFORE] = start.loss
         while state.step < total and not self._run.stop.here():
             trouble = self._trouble()
             if trouble is not None:
@@ -137,7 +141,7 @@ class Loop:
         result = validate(run.setup, self._state, batches, should_stop)
         if result is not None:
             record_validation(run.setup, self._state, result, self._writer, run.progress)
-            if self._report is not None and self._state.step < self._config.run.steps:
+            if self._report is not None and 0 < self._state.step < self._config.run.steps:
                 self._report.refresh()
         return result
 

@@ -43,7 +43,9 @@ class MemberRounds(Rounds):
         self._swarm: gasloc_jax.Swarm = self._round.swarm
         tokenizer = setup.data.train.tokenizer_name
         self._swarm.terms["tokenizer"] = tokenizer
-        self._swarm.about = {"model": to_dict(setup.config.model), "tokenizer": tokenizer}
+        # An earlier version, which may export this swarm, refuses the settings that it does not know.
+        model = {key: value for key, value in to_dict(setup.config.model).items() if value is not None}
+        self._swarm.about = {"model": model, "tokenizer": tokenizer}
         self._step, self._bytes_told, self.in_flight = 0, 0, 0
         self._fates: collections.Counter[str] = collections.Counter()
         self._secs: dict[str, float] = {}

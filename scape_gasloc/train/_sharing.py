@@ -33,7 +33,7 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
         except TooFewDevices as error:
             raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
         return
-    _make_cpu_devices(_on_cpu(config, cpu_devices or _cores()))
+    _make_cpu_devices(_on_cpu(config, cpu_devices or cores()))
     prepare_devices(1, mesh.platform)
 
 
@@ -49,12 +49,12 @@ def mesh_for(shape: Mapping[str, int]) -> SharedMesh:
     first = next(iter(shape.values()))
     if left_out() or not gpu_models():
         keep_heap()
-    _make_cpu_devices(largest_divisor(first, _cores()))
+    _make_cpu_devices(largest_divisor(first, cores()))
     prepare_devices(1)
     return shared_mesh(shape, jax.devices()[: largest_divisor(first, jax.device_count())])
 
 
-def _cores() -> int:
+def cores() -> int:
     """The best number of virtual devices: XLA spreads the small operations of one badly over cores, and more repeat work."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 

@@ -29,7 +29,7 @@ class State:
     Attributes:
       params, opt_state: in the form that `method` works on.
       loader: the training data, at the position of the next batch.
-      totals: bytes, seconds and rollbacks, summed over all attempts at the run.
+      totals: bytes, seconds and rollbacks, summed over all attempts at the run, and the loss that it started from.
       source: the run or model that the first parameters come from; empty if they are new.
       told: a note for the user on what a resumed run does differently, such as another number of workers.
       method: how the workers train, with what it has counted and decided so far.
@@ -66,10 +66,10 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
     """
     config, loader, method = setup.config, _make_loader(setup), make_method(setup)
     method.check(0, note)
-    params = models.init_params(setup.model, config.run.seed, setup.param_shardings)
-    source = ""
     if config.checkpoint.parameters_from:
-        params, source = _params_from(place(config.checkpoint.parameters_from), setup, params)
+        params, source = _params_from(place(config.checkpoint.parameters_from), setup)
+    else:
+        params, source = models.init_params(setup.model, config.run.seed, setup.param_shardings), ""
     totals = {"bytes_sent": 0.0, "dense_bytes": 0.0, "secs": 0.0, "rollbacks": 0.0}
     return State(0, *method.begin(params), loader, totals, source, method=method)
 
@@ -104,12 +104,13 @@ def _make_loader(setup: Setup) -> BatchLoader:
     )
 
 
-def _params_from(folder: Place, setup: Setup, like: Any) -> tuple[Any, str]:
-    """The parameters of a run or of a Hugging Face model, shaped and placed as `like`, and a description of their source."""
+def _params_from(folder: Place, setup: Setup) -> tuple[Any, str]:
+    """The parameters of a run or of a Hugging Face model, placed on the devices, and a description of their source."""
     if trained.is_hf(folder):
-        tokenizer = setup.data.train.tokenizer_name
-        return trained.start_params(folder, setup.model, tokenizer, setup.param_shardings), str(folder)
+        trained.check_tokens(folder, setup.data.train.files[0])
+        return trained.start_params(folder, setup.model, "", setup.param_shardings), str(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
+    like = models.init_params(setup.model, 0, setup.param_shardings)
     with Checkpoints(folder) as checkpoints:
         step = checkpoints.newest_whole(print, parameters_only=True)
         params = checkpoints.restore_params(like, setup.config, step)

@@ -24,14 +24,14 @@ from scape_gasloc.checkpoint._sight import require_shared
 from scape_gasloc.checkpoint._writer import NotWritten, not_written
 from scape_gasloc.config import dotted
 from scape_gasloc.distributed._processes import from_first, is_first
-from scape_gasloc.evaluate import Evaluation
+from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.train import _live_report
 from scape_gasloc.train._loop import Loop
 from scape_gasloc.train._run import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State, Trouble, restore, start
-from scape_gasloc.train.summary import summarise
+from scape_gasloc.train.summary import BEFORE, summarise
 
 NOT_WRITTEN = 74  # exit code: EX_IOERR of sysexits.h
 
@@ -127,7 +127,10 @@ def _attempt(
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
             if is_first():
-                _run_tokenizer.keep(config, files, note)
+                origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
+                _run_tokenizer.keep(config, files, note, origin)
+                if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
+                    metrics.truncate_after(files / metrics.METRICS_FILE, -1)
                 if resume:  # not earlier: some settings may be new, and the checkpoint had to fit them
                     runs.save_config(config, files)
                 writer = stack.enter_context(

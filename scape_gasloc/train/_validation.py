@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
+from pathlib import Path
 
 import jax
 
 from scape_gasloc.data import EvalBatches, eval_batches
+from scape_gasloc.data._likeness import maker_of
+from scape_gasloc.data._text_bytes import TextBytes
+from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.data.tokenizer import ByteTokenizer
 from scape_gasloc.evaluate import Evaluation, evaluate
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import Progress, duration, quantity
@@ -38,8 +44,19 @@ def validate(
         return None
     del params  # frees memory for the next evaluation
     all_rows = _held_out(setup, batches, 0, 1)
+    if counter := _text_bytes(setup.data.validation.tokenizer_name, setup.data.validation.files[0].path):
+        result = dataclasses.replace(result, text_bytes=counter.of_batches(all_rows))
+    if state.step == 0:  # All workers have the same model.
+        return result
     disagreement = method.disagreement(state.params, state.opt_state, all_rows, should_stop)
     return None if disagreement is None else dataclasses.replace(result, disagreement=disagreement)
+
+
+@functools.lru_cache(maxsize=1)
+def _text_bytes(tokenizer_name: str, tokens: Path) -> TextBytes | None:
+    """None if the token file came without its tokenizer."""
+    tokenizer = ByteTokenizer() if tokenizer_name == "byte" else maker_of(open_tokens(tokens, verify=False))
+    return None if tokenizer is None else TextBytes(tokenizer)
 
 
 def _held_out(setup: Setup, batches: int, process_index: int, process_count: int) -> EvalBatches:
@@ -62,8 +79,8 @@ def record_validation(
 ) -> None:
     """Writes the result to metrics.jsonl and prints it."""
     record = {"step": state.step, "validation_loss": result.loss, "validation_perplexity": result.perplexity}
-    if setup.data.validation.tokenizer_name == "byte":
-        record["bits_per_byte"] = result.bits_per_token
+    if result.bits_per_byte is not None:
+        record["bits_per_byte"] = result.bits_per_byte
     apart = result.disagreement
     writer.write({**record, **apart, **state.bytes_so_far, **state.simulated_time})
     text = f"step {state.step}  validation loss {result.loss:.4f} ({quantity(result.tokens)} tokens)"

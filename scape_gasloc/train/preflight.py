@@ -18,6 +18,7 @@ from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config
 from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
 from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data._likeness import are_alike
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
@@ -162,7 +163,7 @@ def open_data(config: Config) -> Data:
     train = mixture(trains, config.data.weights)
     # Validation has the proportions of training, whatever the sizes of the held-out files.
     validation = mixture(validations, train.shares)
-    if train.tokenizer_name != validation.tokenizer_name:
+    if not are_alike(trains[0], validations[0]):
         raise ValueError(
             f"training and validation tokens must come from one tokenizer, got {train.tokenizer_name!r} in "
             f"{train} and {validation.tokenizer_name!r} in {validation}. Make both again with one."

@@ -20,6 +20,9 @@ from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State
 from scape_gasloc.train.outer import growth_warning, make_outer
 
+BEFORE = "validation_loss_before"
+"""In the totals and the summary of a run that starts from parameters: their loss."""
+
 
 def startup_text(setup: Setup, folder: Place, state: State) -> str:
     """Describes the run that is about to start, in a few aligned lines."""
@@ -30,9 +33,14 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     devices = f" x {divided}{device}"
     if setup.workers_per_device > 1:
         devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
+    start = config.checkpoint.parameters_from
+    name = start or config.model.preset
     rows = [
         ("run", f"{folder}" + (f", resuming from step {step}" if step else "")),
-        ("model", f"{config.model.preset}, {setup.parameters:,} parameters"),
+        (
+            "model",
+            f"{name}, {setup.parameters:,} parameters" + f", computed in {setup.model.dtype}" * bool(start),
+        ),
         *([("start", f"parameters of {state.source}")] if state.source else []),
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
@@ -62,6 +70,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         )
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
+        *([("rate", f"{config.schedule.learning_rate:g} at its peak")] if start else []),
         ("memory", f"about {estimate_memory(config, devices=setup.mesh.size)}"),
         (
             "curves",
@@ -110,6 +119,20 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
     return rows
 
 
+def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
+    """A warning if the run ended above the loss that it started from."""
+    before, after = summary.get(BEFORE), summary["validation_loss"]
+    if before is None or after <= before:
+        return None
+    return (
+        f"WARNING: the model got worse: its validation loss rose from {before:.4f} to {after:.4f}. Start again with "
+        f"--schedule.learning_rate {config.schedule.learning_rate / 4:.2g}"
+        + f" --schedule.end_learning_rate {config.schedule.end_learning_rate / 4:.2g}"
+        * bool(config.schedule.end_learning_rate)
+        + ", or with fewer --run.steps if the loss fell at first."
+    )
+
+
 def resume_hint(folder: Place) -> str:
     """The command that goes on with the run, started by this Python."""
     count = jax.process_count()
@@ -131,9 +154,10 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
     return {
         "steps": state.step,
         "train_loss": statistics.fmean(tail),
+        **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
         "perplexity": final.perplexity,
-        "bits_per_byte": final.bits_per_token if setup.data.validation.tokenizer_name == "byte" else None,
+        "bits_per_byte": final.bits_per_byte,
         "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged),
         "secs": state.totals["secs"],
         **state.simulated_time,

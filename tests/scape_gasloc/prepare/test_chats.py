@@ -70,6 +70,14 @@ def test_every_form_gives_the_same_tokens(tmp_path, chats, name):
     assert make(tmp_path, name, "other")["parts"] == make(tmp_path)["parts"]
 
 
+def test_a_downloaded_folder_means_its_chats_and_not_its_readme(tmp_path, chats):
+    (tmp_path / "set").mkdir()
+    (tmp_path / "set" / "README.md").write_text("# Chats")
+    (tmp_path / "set" / "info.json").write_text('{"rows": 20}')
+    (tmp_path / "set" / "data.json").write_bytes(FORMS["sharegpt.json"](chats))
+    assert list(make(tmp_path, "set")["source"]["files"]) == ["data.json"]
+
+
 def test_the_loss_is_on_the_answers_and_documents_are_whole_chats(tmp_path, chats):
     manifest, tokenizer = make(tmp_path), get_tokenizer(tmp_path / "out")
     tokens = open_tokens(tmp_path / "out" / "train.tokens")

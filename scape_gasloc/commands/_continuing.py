@@ -1,0 +1,101 @@
+"""Completes the settings of a new run that continues a model: its tokens, its dtype, and the picks of `finetune`."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection
+from typing import Any
+
+import jax
+
+from scape_gasloc._files import place
+from scape_gasloc._here import here
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.config import Config, to_dict, update
+from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.distributed._processes import from_first, is_first
+from scape_gasloc.evaluate import trained
+from scape_gasloc.report import CONFIG_FILE
+from scape_gasloc.report._terminal import console_on
+from scape_gasloc.train import _picks, preflight
+
+
+def with_model(base: Config, source: str, is_finetune: bool) -> Config:
+    """`base` with the shape of the model in `source`. That of a run is taken by `finetune`, and for a Mistral or Qwen."""
+    if source and trained.is_hf(source):
+        return trained.start_from(place(source), base)
+    if not source or not (place(source) / CONFIG_FILE).is_file():
+        return base
+    model = runs.load_config(source).model
+    if (
+        not is_finetune and model.family is None
+    ):  # A Mistral's parameters would fit a Llama, without its window.
+        return base
+    length = min(base.data.length, model.build().max_length)
+    return update(base, {"model": to_dict(model), "data.length": length})
+
+
+def before_devices(config: Config, chosen: Collection[str] | None, processes: int) -> Config:
+    """Prepares the sources that are text. For `finetune`, `chosen` names the settings that the user gave."""
+    source = config.checkpoint.parameters_from
+    if not source and chosen is not None:
+        example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
+        raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
+    if not source:
+        return config
+    if not trained.is_hf(source):
+        runs.load_config(source)  # raises a clear error if this is no run
+    config = _with_tokens(config)
+    if (
+        trained.is_hf(source)
+        and preflight.lacking_source(config) is None
+        and "stdlib" not in config.data.sources
+    ):
+        folder = tokens_here(config.data.sources[0], config.data.cache)
+        trained.check_tokens(place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False))
+    return config if chosen is None else update(config, _picks.workers(config, chosen, processes))
+
+
+def with_devices(config: Config, chosen: Collection[str] | None) -> Config:
+    """Adds the settings that depend on the devices, and says what `finetune` picked."""
+    source = config.checkpoint.parameters_from
+    if chosen is None:
+        is_open = source and config.model.dtype is None and config.model.build().dtype != "float32"
+        widens = is_open and jax.default_backend() == "cpu" and trained.is_hf(source)
+        return update(config, {"model.dtype": "float32"}) if widens else config
+    if problem := preflight.missing_data(config):
+        raise ValueError(problem)
+    # Hosts may differ in cores and free memory.
+    picked: dict[str, Any] = json.loads(from_first(lambda: json.dumps(_picks.picks(config, chosen))))
+    config = update(config, picked)
+    if is_first():
+        of_mesh = {"mesh.data", "mesh.worker"}
+        workers = (
+            () if of_mesh & {*chosen} else ("mesh.data" if config.outer.name == "none" else "mesh.worker",)
+        )
+        print(_picks.described(config, {*picked, *workers}), flush=True)
+    return config
+
+
+def _with_tokens(config: Config) -> Config:
+    # Only now, since most runs do without the readers of text.
+    from scape_gasloc.commands.prepare_data import ProgressLine, show_result
+    from scape_gasloc.prepare._for_run import is_text, prepared
+
+    model, sources = config.checkpoint.parameters_from, []
+    for source in config.data.sources:
+        found = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
+        if found is None or (source == "stdlib" and get_tokenizer(found).name == "byte"):
+            sources.append(source)
+            continue
+        console = console_on(highlight=False)
+        console.quiet = not is_first()
+        with ProgressLine(console) as show:
+            folder, manifest = prepared(source, str(found), config.data.cache, show, model)
+        console.print(f"{source} is prepared in {folder}", soft_wrap=True, markup=False)
+        show_result(manifest, console)
+        sources.append(str(folder))
+    return update(config, {"data.source": sources[0] if isinstance(config.data.source, str) else sources})

@@ -1,0 +1,162 @@
+"""The settings that `--config finetune` picks for a model, a text and a machine, wherever the user chose none."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Any
+
+import jax
+
+from scape_gasloc import models
+from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.data._marks import has_prompts
+from scape_gasloc.data.document_index import open_documents
+from scape_gasloc.distributed import gpu_models
+from scape_gasloc.train import preflight
+from scape_gasloc.train._memory import fits_with_checkpoint
+from scape_gasloc.train._sharing import cores
+from scape_gasloc.train.mesh import left_out, prepare_devices
+
+_PASSES, _MANY_TOKENS = 2, 2e7  # over a text with fewer tokens; a larger one is read once
+_STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever their text, they are taken
+_CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
+_EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
+# The rate times the width, as in muP. It follows the model and the method alone, for the sake of swarms.
+_RATE_BY_WIDTH = 0.1
+_RATE_FACTORS = {"onebit": 0.5, "distributed_lion": 0.2, "demo": 0.2}  # their steps are signs
+_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten"}
+
+
+def workers(config: Config, chosen: Collection[str], processes: int) -> dict[str, Any]:
+    """A worker for each GPU, or for each process on CPUs. Call it before `prepare_for`."""
+    mesh, count = config.mesh, processes
+    rows = 0 if "data.global_batch" in chosen else config.data.accumulate  # the fewest of a device
+    if not {"mesh.data", "mesh.worker"}.isdisjoint(chosen):
+        return {"data.global_batch": mesh.batch_parts * rows} if rows else {}
+    if mesh.platform in ("gpu", "tpu") or (mesh.platform == "auto" and gpu_models() and not left_out()):
+        prepare_devices(processes, mesh.platform, processes=processes)
+        count = max(1, jax.device_count() // mesh.devices_of_worker)
+    picked = {"mesh.data" if config.outer.name == "none" else "mesh.worker": count}
+    return picked | ({"data.global_batch": count * mesh.fsdp * rows} if rows else {})
+
+
+def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
+    """All other settings. The devices and the token files must exist."""
+    picked: dict[str, Any] = {}
+    data = preflight.open_data(config)
+    for pick in (_optimizer, _rate, _dtype, _length, _batch, _steps, _memory, _intervals):
+        values = {key: value for key, value in pick(config, data, chosen).items() if key not in chosen}
+        config, picked = update(config, values), picked | values
+    return picked
+
+
+def described(config: Config, picked: Collection[str]) -> str:
+    """Tells the user the most important picks, as the flags that would change them."""
+    tokens, now = len(preflight.open_data(config).train), dotted(config)
+    shown = (
+        "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
+        "data.accumulate", "model.remat", "run.steps",
+    )  # fmt: skip
+    flags = " ".join(f"--{key} {now[key]}" for key in shown if key in picked)
+    passes = config.run.steps * config.tokens_per_step / tokens
+    text = (
+        f"The run reads the text {passes:.1f} times."
+        if passes >= 1
+        else f"The run reads {passes:.1%} of the text."
+    )
+    if config.swarm.is_on:
+        text += " All members of a swarm need the same --run.steps."
+    elif "run.steps" in picked and config.run.steps == _steps_in_time(config):
+        text += " That is about half an hour's work for this CPU; a larger --run.steps reads more."
+    return f"Picked for this model, text and machine: {flags}\n{text}" if flags else text
+
+
+def _on_cpu() -> bool:
+    return jax.default_backend() == "cpu"
+
+
+def _optimizer(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    name = config.optimizer.name
+    # A worker that is alone, or alone in its island, has nothing to compress.
+    if config.mesh.data == 1 and _OF_EXCHANGE.isdisjoint(chosen):
+        name = "adamw"
+    if name == "onebit":
+        return {"optimizer.name": name, "optimizer.b1": 0.95}
+    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1} if name != "adamw" else {}
+    return {"optimizer.name": name} | sparse
+
+
+def _rate(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    rate = _RATE_BY_WIDTH * _RATE_FACTORS.get(config.optimizer.name, 1) / max(config.model.build().width, 128)
+    return {"schedule.learning_rate": max(float(f"{rate:.2g}"), config.schedule.end_learning_rate)}
+
+
+def _dtype(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    narrow = not _on_cpu() and preflight.old_gpu(update(config, {"model.dtype": "bfloat16"})) is None
+    return {"model.dtype": "bfloat16" if narrow else "float32"}
+
+
+def _length(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    """Long enough for most chats, and short enough that a small text fills a few batches."""
+    length, chats = 256 if _on_cpu() else 1024, [file for file in data.train.files if has_prompts(file)]
+    if chats:
+        usual = max(len(file) / (len(open_documents(file)) - 1) for file in chats)
+        length = min(max(length, 2 ** math.ceil(math.log2(2 * usual))), 4 * length)
+    length = min(length, config.model.build().max_length)
+    while length > 8 and min(map(len, data.train.files)) <= 4 * config.data.global_batch * length:
+        length //= 2
+    return {"data.length": length, "data.mask_documents": bool(chats)}
+
+
+def _wanted_tokens(data: preflight.Data) -> int:
+    return len(data.train) * (_PASSES if len(data.train) < _MANY_TOKENS else 1)
+
+
+def _batch(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    parts, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
+    fewest, most = (512, 1024) if _on_cpu() else (4096, 2**18)
+    tokens = min(max(_wanted_tokens(data) / _STEPS, fewest), most, len(data.train) / 4)
+    return {"data.global_batch": parts * 2 ** max(0, math.floor(math.log2(tokens / (parts * length))))}
+
+
+def _steps_in_time(config: Config) -> float:
+    if not _on_cpu():
+        return math.inf
+    flops = 6 * models.num_params(config.model.build()) * config.tokens_per_step
+    return max(10, round(_CPU_SECS * _CORE_FLOPS * cores() * jax.process_count() / flops))
+
+
+def _steps(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    steps = min(math.ceil(_wanted_tokens(data) / config.tokens_per_step), _steps_in_time(config))
+    steps = config.run.steps if "run.steps" in chosen else _STEPS if config.swarm.is_on else int(steps)
+    if config.outer.name == "none":
+        return {"run.steps": steps}
+    # A short run still gets ten rounds, and whole ones.
+    local = config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
+    return {"run.steps": max(local, steps - steps % local), "outer.local_steps": local}
+
+
+def _memory(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    """The fewest micro-batches that fit, with recomputation only if no number does."""
+    rows = config.data.global_batch // config.mesh.batch_parts
+    splits = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
+    for more in ({}, {"model.remat": True}):
+        for split in splits:
+            values = {key: value for key, value in (split | more).items() if key not in chosen}
+            if fits_with_checkpoint(update(config, values)):
+                return values
+    return {}  # The run is refused, with advice.
+
+
+def _intervals(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    steps, tokens = config.run.steps, config.tokens_per_step // config.data.accumulate
+    batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, 4096), 2**21) / tokens)
+    return {
+        # As many each time, so that the losses can be compared.
+        "eval.batches": config.eval.final_batches if "eval.final_batches" in chosen else batches,
+        "eval.final_batches": batches,
+        "eval.every": max(10, math.ceil(steps / 4)),
+        "checkpoint.every": min(1000, max(50, math.ceil(steps / 4))),
+        "log.every": min(20, math.ceil(steps / 30)),
+    }

@@ -1,0 +1,187 @@
+"""Continues a real model on a text that is new to it, with four workers: what each method learns, forgets and sends.
+
+    sh scripts/bench/finetune_text.sh data/finetune
+    python scripts/bench/finetune.py --text data/finetune --out runs/finetune-study --methods AdamW
+    python scripts/bench/finetune.py --text data/finetune --out runs/finetune-study
+    python scripts/bench/finetune.py --out runs/finetune-study
+
+The third command runs the whole study, and the last only writes the table. Each run is `scape-gasloc train --config
+finetune`, at two learning rates. A command resumes where it was stopped, and several may fill one folder at once.
+"""
+
+import dataclasses
+import functools
+import json
+import pathlib
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from scape_gasloc.commands import _command
+from scripts.bench._lib.common import save
+from scripts.bench._lib.english import key_of
+from scripts.bench._lib.folder import claim
+from scripts.bench._lib.study import Row, Study, finished, markdown
+
+_SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optimizer.name onebit"
+_WHITENED = "--optimizer.whiten True"
+DENSE = "AdamW"
+# Name -> flags, and the lower of two learning rates. The other is three times as high.
+METHODS = {
+    DENSE: ("--mesh.data 4 --optimizer.name adamw", 3e-4),
+    "onebit": (_ONEBIT, 1.5e-4),
+    "SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1", 3e-4),
+    "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
+    "GASLoC": ("--mesh.worker 4 --outer.name gasloc", 3e-4),
+    "whitened onebit": (f"{_ONEBIT} {_WHITENED}", 1.5e-4),
+    "whitened SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1 {_WHITENED}", 3e-4),
+}
+_ROWS, _LENGTH, _EVALUATED = 4, 256, 8192
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The study of continued training."""
+
+    out: pathlib.Path
+    """Folder for the runs and their table."""
+    text: pathlib.Path | None = None
+    """A folder with the text to learn in new/, and another in other/. Without it nothing is trained."""
+    methods: tuple[str, ...] = tuple(METHODS)
+    """Methods to train."""
+    model: str = "HuggingFaceTB/SmolLM2-135M"
+    """Name or folder of the model."""
+    steps: int = 100
+    """Steps of 1,024 tokens in each run."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """A run; without a method, the model as it comes."""
+
+    model: str
+    method: str = ""
+    rate: float = 0.0
+    steps: int = 0
+
+
+def _call(*arguments: Any) -> None:
+    subprocess.run([sys.executable, "-m", "scape_gasloc", *map(str, arguments)], check=True)
+
+
+def _tokens(text: pathlib.Path, name: str, model: str, work: pathlib.Path) -> pathlib.Path:
+    out = work / f"{name}-{key_of(model)}"
+    with claim(out.with_suffix(".lock"), wait=True):
+        # Quotations are separated by lines with a percent sign; speeches have none.
+        options = "--separator", "\\n%\\n", "--validation-fraction", 0.05 if name == "new" else 0.5
+        _call(
+            "prepare", "--source", text / name, "--tokenizer", model, *options, "--workers", 1, "--out", out
+        )
+    return out
+
+
+def train(text: pathlib.Path, work: pathlib.Path, run: Run) -> dict[str, Any]:
+    """The losses on both texts after the run, and what a worker sent."""
+    new, other = (_tokens(text, name, run.model, work) for name in ("new", "other"))
+    folder = work / key_of(run)
+    if not run.method:
+        return {"loss": _loss(run.model, other, work / "before.json")}
+    if (folder / "config.json").exists():
+        _call("train", "--resume", folder)
+    else:
+        _call(
+            *(
+                "train",
+                "--config",
+                "finetune",
+                "--checkpoint.parameters_from",
+                run.model,
+                "--data.source",
+                new,
+            ),
+            *("--run.folder", folder, "--run.steps", run.steps, "--schedule.learning_rate", run.rate),
+            *(
+                "--data.global_batch",
+                _ROWS,
+                "--data.length",
+                _LENGTH,
+                "--checkpoint.keep",
+                1,
+                "--eval.every",
+                0,
+            ),
+            *("--eval.final_batches", _EVALUATED // (_ROWS * _LENGTH), *METHODS[run.method][0].split()),
+        )
+    summary = json.loads((folder / "summary.json").read_text())
+    result = {
+        "before": summary["validation_loss_before"],
+        "loss": summary["validation_loss"],
+        "other": _loss(folder, other, folder / "other.json"),
+        "bytes": summary["bytes_sent_total"],
+    }
+    shutil.rmtree(folder)  # gigabytes of checkpoints
+    return result
+
+
+def _loss(model: str | pathlib.Path, tokens: pathlib.Path, out: pathlib.Path) -> float:
+    one_window = "--most-tokens", 2049, "--batch-tokens", 1
+    _call("evaluate", model, "--tokens", tokens / "validation.tokens", *one_window, "--out", out)
+    ((scores,),) = (x["scores"].values() for x in json.loads(out.read_text())["models"].values())
+    return scores["loss"]
+
+
+def table(settings: Settings) -> Iterator[Row]:
+    """Each method that has both its runs, at the better rate."""
+    done = finished(settings.out / "runs.jsonl", Run)
+    whole = [name for name in METHODS if all(run in done for run in _runs(settings, name))]
+    best = {name: min(_runs(settings, name), key=lambda run: done[run]["loss"]) for name in whole}
+    if DENSE not in best:
+        return
+    dense = done[best[DENSE]]
+    first = (
+        "before training",
+        "",
+        f"{dense['before']:.3f}",
+        "",
+        f"{done[Run(settings.model)]['loss']:.3f}",
+        "",
+    )
+    columns = ("method", "learning rate", "loss", "share of AdamW's gain", "loss on other text", "bytes")
+    yield dict(zip(columns, first, strict=True))
+    for name, run in best.items():
+        x = done[run]
+        gain = (x["before"] - x["loss"]) / (dense["before"] - dense["loss"])
+        share = "1" if name == DENSE else f"1/{dense['bytes'] / x['bytes']:.0f}"
+        cells = name, f"{run.rate:g}", f"{x['loss']:.3f}", f"{100 * gain:.0f} %", f"{x['other']:.3f}", share
+        yield dict(zip(columns, cells, strict=True))
+
+
+def _runs(settings: Settings, name: str) -> list[Run]:
+    return [Run(settings.model, name, float(f"{x * METHODS[name][1]:.2g}"), settings.steps) for x in (1, 3)]
+
+
+def main(settings: Settings) -> None:
+    """Trains what the folder lacks, and writes the table."""
+    if unknown := [name for name in settings.methods if name not in METHODS]:
+        raise ValueError(f"methods must be among {', '.join(map(repr, METHODS))}, got {unknown[0]!r}.")
+    journal, work = settings.out / "runs.jsonl", settings.out / "unfinished"
+    if settings.text:
+        work.mkdir(parents=True, exist_ok=True)
+        study = Study(journal, functools.partial(train, settings.text, work))
+        for run in (
+            Run(settings.model),
+            *(run for name in settings.methods for run in _runs(settings, name)),
+        ):
+            with claim(work / f"{key_of(run)}.lock", wait=not run.method) as is_ours:
+                if is_ours:
+                    study.result(run)
+    elif not journal.exists():
+        raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
+    save(settings.out / "tables.json", {"methods": (rows := list(table(settings)))}, indent=1)
+    print(markdown(rows) if rows else f"The table needs both runs of {DENSE}.")
+
+
+if __name__ == "__main__":
+    _command.run(main, Settings, __doc__)

@@ -1,0 +1,264 @@
+"""From a model and a text to an export, by `--config finetune`. tests/test_real_models.py does so with real models."""
+
+import dataclasses
+import io
+import json
+import shutil
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from scape_gasloc import models
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.commands import _continuing, evaluate, export_hf, generate, pretrain
+from scape_gasloc.config import dotted
+from scape_gasloc.data import _hub
+from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.evaluate import trained
+from scape_gasloc.prepare import Settings, prepare
+from scape_gasloc.report import metrics
+from scape_gasloc.train import _memory, _picks
+from tests.helpers import long
+from tests.scape_gasloc.chat_models import (
+    BOS,
+    END,
+    END_OF_TEXT,
+    SAMPLING,
+    save_chats,
+    save_model,
+    save_tokenizer,
+)
+from tests.scape_gasloc.runs_for_tests import command, environment
+
+START = (
+    "--config finetune --checkpoint.parameters_from model --data.cache cache --log.tensorboard False".split()
+)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_model(tmp_path / "model", adds_first=True)
+    save_chats(tmp_path / "chats.jsonl")
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes" / "a.txt").write_text("".join(f"The tide came in at {i}.\n" for i in range(2000)))
+
+
+def read(path):
+    return json.loads(Path(path).read_text())
+
+
+def train(*flags):
+    assert pretrain.main([*START, "--run.folder", "run", *flags]) == 0
+    return read("run/summary.json")
+
+
+def picked(*flags, source="notes"):
+    config, _, chosen = pretrain._parse([*START, "--data.source", source, *flags])
+    return _continuing.with_devices(_continuing.before_devices(config, chosen, 1), chosen)
+
+
+def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypatch):
+    summary = train("--data.source", "chats.jsonl", "--schedule.learning_rate", "0.01", "--run.steps", "8")
+    said = capsys.readouterr().out
+    assert (
+        "Picked for this model, text and machine: --mesh.data 1 --optimizer.name adamw --data.length 64"
+        in said
+    )
+    assert "model      model, " in said and "(better)" in said and "WARNING" not in said
+    first = metrics.read("run")[0]
+    assert first["step"] == 0 and first["validation_loss"] == summary["validation_loss_before"]
+    assert summary["validation_loss"] < summary["validation_loss_before"] - 0.2
+    scores = evaluate.main(
+        evaluate.Settings(models=(Path("run"),), tokens=next(Path("cache").rglob("val*.tokens")))
+    )
+    (scored,) = scores["run"]["scores"].values()
+    assert "perplexity" in capsys.readouterr().out
+    assert scored["tokens"] < 0.3 * len(next(Path("cache").rglob("val*.tokens")).read_bytes()) / 2
+
+    original = {name: read(f"model/{name}") for name in ("generation_config.json", "tokenizer.json")}
+    template = Path("model/chat_template.jinja").read_text()
+    shutil.rmtree("model"), shutil.rmtree("cache")
+    export_hf.main(export_hf.Settings(run=Path("run"), out=Path("out")))
+    assert {name: read(f"out/{name}") for name in original} == original
+    assert SAMPLING.items() <= original["generation_config.json"].items()
+    assert Path("out/chat_template.jinja").read_text() == template
+    assert [read("out/config.json")[f"{x}_token_id"] for x in ("bos", "eos", "pad")] == [
+        BOS,
+        END,
+        END_OF_TEXT,
+    ]
+    assert read("out/tokenizer_config.json")["bos_token"] == "<s>"
+
+    given, encode = [], get_tokenizer("out").encode
+
+    def scripted(config, params, prompts, *_, **__):
+        given.append(list(prompts[0]))
+        yield from ([id] for id in (*encode("Yes").tolist(), END_OF_TEXT, 0))
+
+    monkeypatch.setattr(models, "generate", scripted)
+    for model in ("run", "out"):
+        ask = generate.Settings(folder=Path(model), prompt="Hi", chat=True)
+        assert generate.main(ask, io.StringIO()) == "Yes"
+        assert given[-1] == encode("<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n").tolist()
+        plain = dataclasses.replace(ask, prompt="<|im_end|>", chat=False)
+        assert generate.main(plain, io.StringIO()) == "<|im_end|>Yes" and given[-1] == [BOS, END]
+
+
+@long
+def test_a_model_that_got_worse_is_told_and_a_resumed_run_knows_where_it_began(capsys):
+    summary = train("--data.source", "notes", "--schedule.learning_rate", "30", "--run.steps", "3")
+    said = capsys.readouterr().out
+    assert (
+        "(WORSE)" in said
+        and "WARNING: the model got worse" in said
+        and "--schedule.learning_rate 7.5" in said
+    )
+    shutil.rmtree("model")
+    assert pretrain.main(["--resume", "run", "--run.steps", "4"]) == 0
+    assert read("run/summary.json")["validation_loss_before"] == summary["validation_loss_before"]
+    assert [record["step"] for record in metrics.read("run")].count(0) == 1
+
+
+def test_picks_follow_text_machine_and_flags(monkeypatch):
+    config = picked()
+    assert (config.optimizer.name, config.data.length, config.model.dtype) == ("adamw", 64, "float32")
+    assert config.run.steps * config.tokens_per_step == pytest.approx(2 * 48_000, rel=0.05)
+    three = picked("--mesh.data", "3", "--data.length", "32")
+    assert (three.optimizer.name, three.data.length, three.data.global_batch % 3) == ("onebit", 32, 0)
+    assert picked("--mesh.data", "2", "--optimizer.name", "scape").optimizer.density == 0.1
+    rounds = picked("--outer.name", "gasloc", "--mesh.worker", "4")
+    assert rounds.optimizer.name == "adamw" and rounds.run.steps % rounds.outer.local_steps == 0
+    assert picked("--run.steps", "7", "--outer.name", "gasloc", "--outer.local_steps", "5").run.steps == 7
+
+    monkeypatch.setattr(_picks, "_CPU_SECS", 0)
+    monkeypatch.setattr(_memory, "available_bytes", lambda: _memory.estimate_memory(config).total_bytes)
+    small = picked()
+    assert (
+        small.run.steps == 10
+        and small.data.accumulate > 1
+        and small.tokens_per_step == config.tokens_per_step
+    )
+
+
+def test_members_of_a_swarm_agree_whatever_their_text():
+    flags = "--outer.name", "gasloc", "--swarm.listen", "127.0.0.1:7447"  # which is not opened
+    one, other = (dotted(picked(*flags, source=source)) for source in ("notes", "chats.jsonl"))
+    assert not [
+        key for key in one if key.startswith(("schedule", "outer", "run", "model")) and one[key] != other[key]
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--config finetune", "finetune needs a model to start from"),
+        ("--config demo --checkpoint.parameters_from notes/model", "there is no run in notes/model"),
+        (
+            f"{' '.join(START)} --data.source nots",
+            "there is no train.tokens and no validation.tokens in nots",
+        ),
+        (
+            f"{' '.join(START)} --data.source bytes",
+            "they are of different kinds. Prepare the data with the model's",
+        ),
+        (
+            f"{' '.join(START)} --data.source table.csv",
+            "prepare --source table.csv --tokenizer model --first-token",
+        ),
+    ],
+)
+def test_what_cannot_start_leaves_no_run(flags, message, capsys):
+    prepare(Settings(source="notes", out=Path("bytes"), separator="\n", workers=1))
+    Path("table.csv").write_text("title,body\na,b\nc,d\n")
+    assert pretrain.main(flags.split()) == 2
+    assert message in capsys.readouterr().err and not Path("runs").exists()
+
+
+def test_names_of_the_hub_are_no_paths():
+    assert all(map(_hub.is_hub_name, ("owner/model-1.5", "gpt2")))
+    assert not any(map(_hub.is_hub_name, ("notes/model", "runs/demo-9", "./a/b", "a/b/c", "model")))
+    assert trained.load("model").config.dtype == "float32" != models.read_hf_config("model").dtype
+
+
+@long
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--mesh.data 2",
+        "--mesh.data 2 --optimizer.name scape --optimizer.whiten True --data.accumulate 2",
+        "--mesh.data 2 --mesh.fsdp 2 --optimizer.name adamw",
+        "--mesh.worker 2 --outer.name gasloc",
+    ],
+)
+def test_every_method_learns_chats(flags):
+    summary = train("--data.source", "chats.jsonl", "--schedule.learning_rate", "0.005", *flags.split())
+    assert summary["validation_loss"] < summary["validation_loss_before"] - 0.2
+
+
+@long
+def test_a_base_model_learns_the_template_of_its_data_and_a_second_run_keeps_it():
+    shutil.rmtree("model")
+    save_model(Path("model"), None, end="<|endoftext|>")
+    Path("model/generation_config.json").write_text(json.dumps({"eos_token_id": END_OF_TEXT}))
+    tokenizer = str(save_tokenizer(Path("of-chats")))
+    prepare(
+        Settings(
+            source="chats.jsonl", tokenizer=tokenizer, out=Path("chats"), validation_fraction=0.2, workers=1
+        )
+    )
+    train("--data.source", "chats", "--run.steps", "2")
+    again = "--checkpoint.parameters_from run --run.folder second --data.source notes --run.steps 2".split()
+    assert pretrain.main([*START, *again]) == 0
+    assert runs.load_config("second").model == runs.load_config("run").model
+    export_hf.main(export_hf.Settings(run=Path("second"), out=Path("out")))
+    assert read("out/generation_config.json")["eos_token_id"] == [END_OF_TEXT, END]
+    assert get_tokenizer("out").template is not None
+
+
+def start_all(*commands):
+    options = {"env": environment(), "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    processes = [subprocess.Popen(command(*START, *map(str, flags)), **options) for flags in commands]
+    try:
+        said = [process.communicate(timeout=280)[0] for process in processes]
+    finally:
+        for process in processes:
+            process.kill()
+    assert [process.returncode for process in processes] == [0] * len(processes), said
+
+
+def free_address():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return f"127.0.0.1:{server.getsockname()[1]}"
+
+
+@long
+def test_two_processes_prepare_once_and_get_a_worker_each():
+    common = (
+        "--data.source",
+        "notes",
+        "--run.folder",
+        "run",
+        "--coordinator",
+        free_address(),
+        "--processes",
+        2,
+    )
+    start_all((*common, "--process", 0), (*common, "--process", 1))
+    summary = read("run/summary.json")
+    assert summary["workers"] == 2 and summary["validation_loss"] < summary["validation_loss_before"]
+
+
+@long
+def test_a_swarm_continues_a_model_on_different_texts():
+    address = free_address()
+    common = "--outer.name", "gasloc", "--swarm.round_secs", 3
+    start_all(
+        (*common, "--data.source", "notes", "--run.folder", "a", "--swarm.listen", address),
+        (*common, "--data.source", "chats.jsonl", "--run.folder", "b", "--swarm.join", address),
+    )
+    for name in "ab":
+        summary = read(f"{name}/summary.json")
+        assert summary["validation_loss"] < summary["validation_loss_before"] and summary["bytes_sent_total"]
