@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from scape_gasloc.prepare import _megatron
 from scape_gasloc.prepare._megatron import Column, Index
+from scape_gasloc.text._tree import is_lfs_pointer
 
 BIN, IDX = ".bin", ".idx"
 NANOGPT, LLMC, MEGATRON = "nanoGPT", "llm.c", "Megatron"
@@ -22,7 +23,6 @@ TEXT = "text"
 _LLMC_TYPES = {20240520: (1, "<u2"), 20240801: (7, "<u4")}  # magic -> version, type
 _LLMC_HEADER_BYTES = 1024
 _LLMC_MAGICS = range(20240101, 20250101)  # All its files begin with a date.
-_LFS = b"version https://git-lfs"
 _SAMPLE_BYTES = 2**16
 _UNWRITTEN = 4096  # zeros at the end, which no text has
 # Long enough that ids will not begin so by chance.
@@ -80,7 +80,7 @@ def says_so(path: pathlib.Path) -> bool:
     """Whether a .bin, which may be missing, is of tokens by its header, its index or Megatron's way to name it."""
     if (index := path.with_suffix(IDX)).is_file():
         head = _head(index)
-        if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC, _LFS)):
+        if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC)) or is_lfs_pointer(head):
             return True
     return path.is_file() and (_magic(_head(path)) in _LLMC_TYPES or bool(_OF_MEGATRON.search(path.stem)))
 
@@ -96,7 +96,7 @@ def other_kind(path: pathlib.Path) -> str | None:
         return "weights in the format safetensors"
     # The last character may be cut.
     if head and not _CONTROLS.search(head) and "\ufffd" not in head.decode("utf-8", "replace")[:-1]:
-        return None if head.startswith(_LFS) else TEXT
+        return None if is_lfs_pointer(head) else TEXT
     return next((kind for mark, kind in _OTHER_KINDS.items() if head.startswith(mark)), None)
 
 
@@ -111,7 +111,7 @@ def open_bin(path: pathlib.Path, raw_type: np.dtype | None = None) -> BinFile:
             f"{index} is only an index: its tokens are in {path.name}, which is missing. Copy that file too."
         )
     for file in (path, index):
-        if file.is_file() and _head(file).startswith(_LFS):
+        if file.is_file() and is_lfs_pointer(_head(file)):
             raise ValueError(
                 f"{file} is only the pointer that Git LFS puts in the place of a file. Run `git lfs pull` there."
             )

@@ -110,7 +110,7 @@ def kind_of(path: pathlib.Path, column: str, separator: str = "", encoding: str 
         return "text"
     with open(path, "rb") as file:
         start = file.read(64)
-    if start.startswith(b"version ") and b"git-lfs" in start:
+    if is_lfs_pointer(start):
         raise Refused(
             f"{path} is only the pointer that Git LFS puts in the place of a file. Run `git lfs pull` there."
         )
@@ -134,6 +134,11 @@ def kind_of(path: pathlib.Path, column: str, separator: str = "", encoding: str 
         return "text"
     is_regular = len(table.names) > 1 and table.names_row == 1 and table.regular_rows == table.rows
     return "table" if is_regular else "text"
+
+
+def is_lfs_pointer(head: bytes) -> bool:
+    """Returns whether a file that begins so only stands for one that Git LFS has not fetched."""
+    return head.startswith(b"version ") and b"git-lfs" in head[:64]
 
 
 def head_of(path: pathlib.Path, encoding: str = "") -> tuple[str, bool]:
