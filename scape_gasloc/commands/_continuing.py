@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -41,21 +42,24 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
 def before_devices(config: Config, chosen: Collection[str] | None, processes: int) -> Config:
     """Prepares the sources that are text. For `finetune`, `chosen` names the settings that the user gave."""
     source = config.checkpoint.parameters_from
-    if not source and chosen is not None:
+    if chosen is not None and (not source or "data.source" not in chosen):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
     if not source:
         return config
     if not trained.is_hf(source):
         runs.load_config(source)  # raises a clear error if this is no run
-    config = _with_tokens(config)
-    if (
-        trained.is_hf(source)
-        and preflight.lacking_source(config) is None
-        and "stdlib" not in config.data.sources
-    ):
+    config = with_tokens(config, source, must_exist=chosen is not None)
+    if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
-        trained.check_tokens(place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False))
+        try:
+            trained.check_tokens(
+                place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
+            )
+        except ValueError as error:
+            if chosen is not None or trained.is_hf(source):
+                raise
+            print(f"WARNING: {error}", flush=True)  # Runs could always go on with other tokens.
     return config if chosen is None else update(config, _picks.workers(config, chosen, processes))
 
 
@@ -80,13 +84,22 @@ def with_devices(config: Config, chosen: Collection[str] | None) -> Config:
     return config
 
 
-def _with_tokens(config: Config) -> Config:
+def with_tokens(config: Config, model: str, *, must_exist: bool = False) -> Config:
+    """Prepares the sources that are text with the tokenizer of a model or a run."""
     # Only now, since most runs do without the readers of text.
     from scape_gasloc.commands.prepare_data import ProgressLine, show_result
     from scape_gasloc.prepare._for_run import is_text, prepared
+    from scape_gasloc.prepare._source import not_found
 
-    model, sources = config.checkpoint.parameters_from, []
+    sources = []
     for source in config.data.sources:
+        if (
+            must_exist
+            and source != "stdlib"
+            and isinstance(path := place(source), Path)
+            and not path.exists()
+        ):
+            raise not_found(path)
         found = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
         if found is None or (source == "stdlib" and get_tokenizer(found).name == "byte"):
             sources.append(source)

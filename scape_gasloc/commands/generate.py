@@ -146,9 +146,13 @@ def _as_chat(model: trained.Trained, prompt: str) -> list[int]:
             f"--chat needs a model with a chat template, and {model.told} has none. Leave --chat out, or name a "
             "--tokenizer that has one."
         )
-    return model._encode(
-        template.render([{"role": "user", "content": prompt}], answer_next=True), begin=False
-    )
+    try:
+        text = template.render([{"role": "user", "content": prompt}], answer_next=True)
+    except ValueError as error:
+        raise ValueError(
+            f"the chat template of {model.told} does not take a single question: {error}"
+        ) from error
+    return model._encode(text, begin=False)
 
 
 def _note(text: str) -> None:

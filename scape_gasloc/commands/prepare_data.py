@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import signal
 import time
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -27,6 +28,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
 from scape_gasloc._here import here, quoted
 from scape_gasloc.commands import _command
+from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.prepare import Settings, State, prepare, told
 from scape_gasloc.prepare._documents import TOO_LONG
 from scape_gasloc.prepare._left_out import lost_text
@@ -140,6 +142,10 @@ def main(settings: Settings) -> int:
     source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]
     train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
     console.print(here(train), soft_wrap=True, markup=False)
+    if is_hub_name(settings.tokenizer) or Path(settings.tokenizer or "byte", "config.json").is_file():
+        start = f"--checkpoint.parameters_from {quoted(settings.tokenizer)} --data.source {source}"
+        console.print("Or continue the model that the tokenizer belongs to:")
+        console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True, markup=False)
     return 0
 
 

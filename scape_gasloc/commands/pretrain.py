@@ -82,6 +82,8 @@ def main(arguments: list[str] | None = None) -> int:
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if not resumed:
             config = _continuing.before_devices(config, chosen, processes)
+        elif config.checkpoint.parameters_from and "--data.source" in rest:  # the text that it began with
+            config = _continuing.with_tokens(config, str(resumed))
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _keep_output_to_python()

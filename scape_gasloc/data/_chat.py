@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import datetime
 import functools
+import itertools
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -45,25 +46,42 @@ class ChatTemplate:
         return _unmarked(self._marked(messages, answer_next, tools))
 
     def with_answers(self, messages: Sequence[Message], tools: Any = None) -> tuple[str, list[Span]]:
-        """Returns the text of a chat, and where the assistant's turns are in it, each with the token that ends it."""
+        """Returns the text of a chat, and where the assistant's turns are in it, each with the token that ends it.
+
+        Turns with the weight 0, as in OpenAI's files, are left out. Raises Unfit if the template drops a part of the chat.
+        """
         marked = self._marked(messages, False, tools)
-        text, spans = _unmarked(marked), []
+        text, spans, done = _unmarked(marked), [], 0
+        counts = [x.get("weight", 1) != 0 for x in messages if x["role"] == "assistant"]
+        for i, message in enumerate(messages):
+            if message.get("tool_calls") or message["role"] in (
+                "system",
+                "tool",
+            ):  # Not all templates know these.
+                without = (
+                    {**message, "tool_calls": None}
+                    if message.get("tool_calls")
+                    else {**message, "content": _BLANK}
+                )
+                without = {key: value for key, value in without.items() if value is not None}
+                if self.render([*messages[:i], without, *messages[i + 1 :]], tools=tools) == text:
+                    raise Unfit(
+                        f"it leaves out {'tool calls' if message.get('tool_calls') else message['role'] + ' turns'}"
+                    )
         if _OPEN in marked:  # The template says it itself.
             for i, found in enumerate(re.finditer(f"{_OPEN}[^{_CLOSE}]*{_CLOSE}", marked)):
                 spans.append((found.start() - 2 * i, found.end() - 2 * i - 2))
-            return text, spans
+            return text, list(itertools.compress(spans, counts)) if len(spans) == len(counts) else spans
         for i, message in enumerate(messages):
             if message["role"] == "assistant":
                 # Templates trim and rewrite turns, some depending on the later ones. So a turn is what changes with it.
                 blank = [*messages[:i], {"role": "assistant", "content": _BLANK}, *messages[i + 1 :]]
                 start, end = _difference(text, self.render(blank, tools=tools))
-                done = spans[-1][1] if spans else 0
                 if self._header and (before := text.rfind(self._header, done, start)) >= 0:
                     start = before + len(self._header)
                 ended = self._end_of_turn.match(text, end)
-                if max(start, done) < (end := ended.end() if ended else end):
-                    spans.append((max(start, done), end))
-        return text, spans
+                spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
+        return text, [(start, end) for start, end in itertools.compress(spans, counts) if start < end]
 
     @functools.cached_property
     def turn_change(self) -> str:
@@ -90,7 +108,7 @@ class ChatTemplate:
         try:
             return self._template.render(**values, add_generation_prompt=answer_next)
         except Exception as error:  # A template is a program, and fails in all the ways of one.
-            raise Unfit(f"the chat template does not take this chat: {error}") from error
+            raise Unfit(str(error)) from error
 
 
 def _unmarked(text: str) -> str:

@@ -24,12 +24,8 @@ def save(tokenizer: Tokenizer, folder: Path) -> None:
     The token that ends documents becomes both bos_token and eos_token, as in the config.json of `models.export_hf`.
     """
     content, settings = _written(tokenizer, folder)
-    end, processor = _token(content, tokenizer.end_of_text), content.get("post_processor")
-    if processor != _without_added(processor):
-        content["post_processor"] = _without_added(processor)
-        data = json.dumps(content, ensure_ascii=False).encode()
-        (folder / FILE).write_bytes(data)
-        settings[NAMED] = {digest(data, end): tokenizer.name}
+    end = _token(content, tokenizer.end_of_text)
+    settings |= _add_nothing(tokenizer, content, folder)
     settings |= {"bos_token": end, "eos_token": end, "add_bos_token": False, "add_eos_token": False}
     _write_settings(settings, folder)
 
@@ -42,7 +38,19 @@ def save_as_it_came(tokenizer: Tokenizer, folder: Path, first: int | None) -> No
     known = {
         key: _token(content, id) for key, id in ids.items() if id is not None and id < tokenizer.vocab_size
     }
+    if settings.get("add_bos_token") is False:  # transformers 5 goes by tokenizer.json alone.
+        settings |= _add_nothing(tokenizer, content, folder)
     _write_settings(known | settings, folder)
+
+
+def _add_nothing(tokenizer: Tokenizer, content: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Rewrites a tokenizer.json that adds tokens to a prompt. Returns the settings by which it keeps its name."""
+    processor = content.get("post_processor")
+    if processor == _without_added(processor):
+        return {}
+    data = json.dumps(content | {"post_processor": _without_added(processor)}, ensure_ascii=False).encode()
+    (folder / FILE).write_bytes(data)
+    return {NAMED: {digest(data, _token(content, tokenizer.end_of_text)): tokenizer.name}}
 
 
 def _written(tokenizer: Tokenizer, folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:

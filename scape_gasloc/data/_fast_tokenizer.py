@@ -100,6 +100,11 @@ class FastTokenizer:
         """The chat template, if the tokenizer has one."""
         return self._special.template
 
+    @property
+    def unknown(self) -> int | None:
+        """The token for text that has no other."""
+        return self._lost_text.unknown
+
     @functools.cached_property
     def _lost_text(self) -> LostText:
         return LostText(self._tokenizer, self.model)

@@ -47,6 +47,7 @@ def make_loader(
     """Returns an endless iterator of `{"tokens": int32 (global_batch, length + 1)}`.
 
     Batches of chats also have "weight", float32 (global_batch, length): 1 for the targets in the assistant's turns, else 0.
+    Their rows begin where a chat begins.
 
     Args:
       tokens: the training data. Any few batches contain the files of a mixture by their shares.
@@ -82,7 +83,7 @@ def make_loader(
         raise ValueError(
             f"shuffle_near must be 0 or at least 2, got {shuffle_near}. 0 shuffles among all sequences."
         )
-    sizes = [max(0, len(file) - 1) // length for file in text.files]
+    sizes = Marks(text.files, length, None).sizes(short_rows=False)
     # A file of a mixture may be small and repeat often. A single file must fill a batch.
     for file, windows in zip(text.files, sizes, strict=True):
         if windows < (global_batch if len(sizes) == 1 else 1):
@@ -121,16 +122,17 @@ class BatchLoader(Iterator[Batch]):
         num_threads: int,
     ):
         length, global_batch = identity["length"], identity["global_batch"]
-        self.sequences = sum((len(file) - 1) // length for file in text.files)
+        marks = Marks(text.files, length, end_of_text)
+        self.sequences = sum(marks.sizes(short_rows=False))
         self.batches_per_epoch = self.sequences // global_batch
         self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
-        self._identity, marks = identity, Marks(text.files, end_of_text)
+        self._identity = identity
 
         def read(batch: int) -> Batch:
             files, windows = order(batch)
-            files, starts = files[rows], windows[rows] * length
-            tokens = text.read_windows(files, starts, length + 1)
-            return {"tokens": tokens, **marks(tokens, files, starts)}
+            files, windows = files[rows], windows[rows]
+            tokens = text.read_windows(files, marks.starts(files, windows), length + 1)
+            return {"tokens": tokens, **marks(tokens, files, windows)}
 
         # grain reads ahead. It only sees the numbers of the batches.
         dataset = grain.MapDataset.range(_ENDLESS).map(read)
@@ -252,31 +254,32 @@ class EvalBatches:
     end_of_text: int | None
 
     def _windows(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Returns the file and the start of each window."""
-        sizes = [
-            -(-(len(file) - 1) // self.length) for file in self.text.files
-        ]  # The last window may be short.
+        """Returns the file and the number of each window."""
+        sizes = Marks(self.text.files, self.length, None).sizes(short_rows=True)
         counts = sizes
         if self.max_batches is not None:
             total = min(sum(sizes), self.max_batches * self.global_batch)
             ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)
             counts = np.clip(np.diff(ends, prepend=0), 1, sizes).tolist()
-        starts = [
-            np.arange(k, dtype=np.int64) * n // k * self.length for n, k in zip(sizes, counts, strict=True)
-        ]
+        starts = [np.arange(k, dtype=np.int64) * n // k for n, k in zip(sizes, counts, strict=True)]
         return np.repeat(np.arange(len(sizes)), counts), np.concatenate(starts)
 
     def __len__(self) -> int:
         return -(-len(self._windows()[0]) // self.global_batch)
 
     def __iter__(self) -> Iterator[Batch]:
-        (all_files, all_starts), marks = self._windows(), Marks(self.text.files, self.end_of_text)
+        (all_files, all_windows), marks = (
+            self._windows(),
+            Marks(self.text.files, self.length, self.end_of_text),
+        )
+        all_starts = marks.starts(all_files, all_windows)
         sizes = np.array([len(file) for file in self.text.files])
         # Each file counts by its share, however many of its tokens are read.
         file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
         file_weights = np.asarray(self.text.shares) * file_targets.sum() / file_targets
         for first in range(0, len(all_starts), self.global_batch):
-            files, starts = (x[first : first + self.global_batch][self.rows] for x in (all_files, all_starts))
+            every = all_files, all_windows, all_starts
+            files, windows, starts = (x[first : first + self.global_batch][self.rows] for x in every)
             size = self.rows.stop - self.rows.start
             tokens = np.zeros((size, self.length + 1), np.int32)
             weight = np.zeros((size, self.length), np.float32)
@@ -285,7 +288,7 @@ class EvalBatches:
                 rows = np.flatnonzero(targets == count)
                 tokens[rows, : count + 1] = self.text.read_windows(files[rows], starts[rows], count + 1)
                 weight[rows, :count] = file_weights[files[rows], None]
-            marked = marks(tokens, files, starts)
+            marked = marks(tokens, files, windows)
             yield {"tokens": tokens, **marked, "weight": weight * marked.get("weight", np.float32(1))}
 
 

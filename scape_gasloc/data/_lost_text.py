@@ -20,21 +20,21 @@ class LostText:
     def __init__(self, tokenizer: Any, model: dict[str, Any]):
         self._tokenizer = tokenizer
         named = model.get("unk_token")
-        self._unknown: int | None = tokenizer.token_to_id(named) if named else model.get("unk_id")
+        self.unknown: int | None = tokenizer.token_to_id(named) if named else model.get("unk_id")
         self._is_dropped: dict[str, bool] = {}
 
     def __call__(self, text: str, ids: NDArray[np.integer]) -> int:
         """Returns how many bytes of `text` its `ids` have lost."""
-        if self._unknown is None:
+        if self.unknown is None:
             if not any(map(self._drops, set(text))):
                 return 0
             return sum(len(x.encode()) * n for x, n in collections.Counter(text).items() if self._drops(x))
-        if self._unknown not in ids:
+        if self.unknown not in ids:
             return 0
         # The unknown token's own string, as in WikiText, loses nothing.
-        text = text.replace(self._tokenizer.id_to_token(self._unknown), " ")
+        text = text.replace(self._tokenizer.id_to_token(self.unknown), " ")
         encoded = self._tokenizer.encode(text, add_special_tokens=False)
-        spans = (span for id, span in zip(encoded.ids, encoded.offsets, strict=True) if id == self._unknown)
+        spans = (span for id, span in zip(encoded.ids, encoded.offsets, strict=True) if id == self.unknown)
         return sum(len(text[start:end].encode()) for start, end in spans)
 
     def _drops(self, character: str) -> bool:

@@ -1,4 +1,4 @@
-"""What a batch says about its tokens besides their ids: the documents of a row, and the targets that count.
+"""Where the rows of a batch lie in their files, which documents they have, and which of their targets count.
 
 Token files of chats have NAME.prompts next to them, in the format of NAME.documents. Its pieces alternate: the targets of
 the first count in the loss, those of the second do not, and so on.
@@ -7,15 +7,17 @@ the first count in the loss, those of the second do not, and so on.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from scape_gasloc._here import here
 from scape_gasloc.data.document_index import open_documents
-from scape_gasloc.data.token_file import TokenFile, open_tokens
+from scape_gasloc.data.token_file import TokenFile, TokenHeader, open_tokens
 
 PROMPTS = ".prompts"
 
@@ -38,40 +40,88 @@ def has_prompts(tokens: TokenFile) -> bool:
     return False
 
 
-class Marks:
-    """The marks of the files of a mixture. `end_of_text` is None if documents need not be told apart."""
+def chat_rows(tokens: TokenFile, length: int) -> NDArray[np.int64]:
+    """Divides a file of chats into rows of `length` + 1 tokens, so that an answer is in one row with all that precedes it.
 
-    def __init__(self, files: Sequence[TokenFile], end_of_text: int | None):
-        self._end_of_text = end_of_text
-        self._prompts = [_index(file, PROMPTS) if has_prompts(file) else None for file in files]
+    A row has as many whole chats as fit. A longer chat is cut into rows from its last answer backwards. Returns (rows, 2):
+    the first and the last token that belong to each row. Every row has a target that counts.
+    """
+    return _chat_rows(tokens.path, tokens.header, length)
+
+
+@functools.lru_cache(maxsize=8)
+def _chat_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
+    starts, prompts = (_index(path, suffix).astype(np.int64) for suffix in (".documents", PROMPTS))
+    answers = prompts.reshape(-1, 2)  # the first target of each, and one after the last
+    answers = np.minimum(
+        answers[(answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)], header.count
+    )
+    begins = np.ascontiguousarray(answers[:, 0])
+    fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
+    rows, chat = [], 0
+    while chat < len(starts) - 1:
+        first, following = int(starts[chat]), max(int(fitting[chat]), chat + 1)
+        end = int(starts[following])
+        # The last answer that begins before `end`, as long as it has a target after `first`.
+        while (i := np.searchsorted(begins, end) - 1) >= 0 and (last := min(end, answers[i, 1]) - 1) > first:
+            rows.append((max(first, last - length), last))
+            end = rows[-1][0] + 1
+        chat = following
+    return np.array(sorted(rows), np.int64).reshape(-1, 2)
+
+
+class Marks:
+    """The rows of the files of a mixture, and their marks. `end_of_text` is None if documents need not be told apart."""
+
+    def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
+        self._files, self._length, self._end_of_text = files, length, end_of_text
+        self._chats = {
+            i: (chat_rows(file, length), _index(file.path, PROMPTS))
+            for i, file in enumerate(files)
+            if has_prompts(file)
+        }
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
-        self._documents: list[NDArray[np.uint64] | None] = [None] * len(files)
+        self._documents = {}
         for i, file in enumerate(files if end_of_text is not None else ()):
             with contextlib.suppress(FileNotFoundError, ValueError):  # Tokens from `write_tokens` have none.
-                self._documents[i] = _index(file, ".documents")
+                self._documents[i] = _index(file.path, ".documents")
+
+    def sizes(self, *, short_rows: bool) -> list[int]:
+        """The number of rows in each file. With `short_rows`, the last of a file need not be full."""
+        sizes = [(len(file) - 1 + short_rows * (self._length - 1)) // self._length for file in self._files]
+        return [len(self._chats[i][0]) if i in self._chats and n else n for i, n in enumerate(sizes)]
+
+    def starts(self, files: NDArray[np.integer], rows: NDArray[np.integer]) -> NDArray[np.int64]:
+        """Where these rows of these files are read."""
+        starts = rows.astype(np.int64) * self._length
+        for i, (places, _) in self._chats.items():
+            latest = max(0, len(self._files[i]) - self._length - 1)
+            starts[files == i] = np.minimum(places[rows[files == i], 0], latest)
+        return starts
 
     def __call__(
-        self, tokens: NDArray[np.int32], files: NDArray[np.integer], starts: NDArray[np.integer]
+        self, tokens: NDArray[np.int32], files: NDArray[np.integer], rows: NDArray[np.integer]
     ) -> dict[str, np.ndarray]:
-        """Returns "weight" and "documents", where needed, for rows of `tokens` that were read at these places."""
+        """Returns "weight" and "documents", where needed, for the `tokens` of these rows."""
         marks: dict[str, np.ndarray] = {}
-        if any(index is not None for index in self._prompts):
+        if self._chats:
             marks["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
         if self._end_of_text is not None:
             marks["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
-        for row, (file, start) in enumerate(
-            zip(files.tolist(), starts.tolist(), strict=True) if marks else ()
-        ):
-            targets = np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
-            if (index := self._prompts[file]) is not None:
-                marks["weight"][row] = np.searchsorted(index, targets, "right") % 2
-            if (index := self._documents[file]) is not None:
-                # An input belongs to the document of its target.
+        for i, start in enumerate(self.starts(files, rows).tolist() if marks else ()):
+            file, targets = int(files[i]), np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
+            if file in self._chats:
+                places, prompts = self._chats[file]
+                first, last = places[rows[i]].tolist()
+                is_answer = np.searchsorted(prompts, targets, "right") % 2
+                marks["weight"][i] = is_answer * (targets > first) * (targets <= last)
+            if (index := self._documents.get(file)) is not None:
+                # The token that ends a document stands before the next, but a chat begins with its own first token.
+                inputs = targets - np.uint64(file in self._chats)
                 before = np.searchsorted(index, np.uint64(start), "right")
-                marks["documents"][row] = np.searchsorted(index, targets, "right") - before
+                marks["documents"][i] = np.searchsorted(index, inputs, "right") - before
         return marks
 
 
-def _index(tokens: TokenFile, suffix: str) -> NDArray[np.uint64]:
-    whole = open_tokens(tokens.path, verify=False)  # `tokens` may be its beginning alone.
-    return open_documents(whole, tokens.path.with_suffix(suffix))
+def _index(tokens: Path, suffix: str) -> NDArray[np.uint64]:
+    return open_documents(open_tokens(tokens, verify=False), tokens.with_suffix(suffix))

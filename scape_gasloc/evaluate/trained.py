@@ -195,7 +195,7 @@ def start_from(folder: Place, config: Config) -> Config:
 
 
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
-    """Raises ValueError unless the tokens are those that the Hugging Face model in `folder` knows."""
+    """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
     own = _tokenizer_in(folder)
     # Chats bring their own way to end a turn.
     if own is not None and (difference := made_by(tokens, own, any_end=has_prompts(tokens))):
@@ -204,9 +204,9 @@ def check_tokens(folder: Place, tokens: TokenFile) -> None:
 
 def _tokenizer_in(folder: Place) -> Tokenizer | None:
     """Without its tokenizer, only the size of a model's vocabulary can be compared."""
-    files = hf_here(folder)
+    files = tokenizer_folder(folder)
     try:
-        return get_tokenizer(files)
+        return None if files is None else get_tokenizer(files)
     except (ValueError, OSError):
         return None
 

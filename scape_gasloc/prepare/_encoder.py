@@ -156,7 +156,7 @@ class Encoder:
         try:
             text, answers = tokenizer.template.with_answers(chat.messages, chat.tools)
         except Unfit as error:
-            notes.add(UNFIT, f"{place}: {str(error.__cause__)[:80]}")
+            notes.add(UNFIT, f"{place}: {str(error)[:80]}")
             return None
         ids, counted = tokenizer.encode_chat(text := replace_surrogates(text), answers)
         if not counted.any():
@@ -182,9 +182,9 @@ def _in_pieces(text: str) -> Iterator[str]:
 
 def _no_template(place: str) -> ValueError:
     return ValueError(
-        f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Prepare it with the "
-        f"--tokenizer of a chat model, such as HuggingFaceTB/SmolLM2-135M-Instruct, or put a {TEMPLATE} into the "
-        "tokenizer's folder."
+        f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Continue a chat "
+        "model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. To teach a "
+        f"base model to chat, save it in a folder, and put a {TEMPLATE} there."
     )
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import os
 import pathlib
 import re
-from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from scape_gasloc._files import on_disk, place
@@ -19,6 +19,7 @@ from scape_gasloc.prepare._folder import MANIFEST, WORK, earlier_call
 from scape_gasloc.prepare._left_out import EmptyPart
 from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text._tree import all_names
 
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
@@ -62,8 +63,9 @@ def prepared(
     template = getattr(loaded, "template", None)
     about = loaded.name, getattr(loaded, "beginning", ()), template and template.source
     digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0
-    for name, path in _files(pathlib.Path(source)) if source != "stdlib" else ():
-        with open(path, "rb") as file:
+    path = pathlib.Path(source)
+    for name in () if source == "stdlib" else all_names(path) if path.is_dir() else [""]:
+        with open(path / name, "rb") as file:
             digest.update(os.fsencode(name) + hashlib.file_digest(file, "blake2b").digest())
             size += file.tell()
     name = re.sub(r"[^\w.-]", "_", pathlib.Path(source).absolute().name)[:40]
@@ -95,23 +97,9 @@ def prepared(
 
 def _prepare(settings: _Settings, size: int, show: Show) -> dict[str, Any] | None:
     first = min(_FRACTIONS[0], _VALIDATION_BYTES / max(size, 1))
-    for fraction in (first, *_FRACTIONS[1:-1]):
-        try:
+    for fraction in (first, *_FRACTIONS[1:]):
+        with contextlib.suppress(EmptyPart):
             return prepare(dataclasses.replace(settings, validation_fraction=fraction), show)
-        except EmptyPart:
-            continue
-    return prepare(dataclasses.replace(settings, validation_fraction=_FRACTIONS[-1]), show)
-
-
-def _files(source: pathlib.Path) -> Iterator[tuple[str, pathlib.Path]]:
-    """Yields the name and the path of each file that could be part of the text."""
-    if source.is_file():
-        yield "", source
-    seen = set()
-    for parent, folders, names in os.walk(source, followlinks=True):
-        is_ours = {"train.tokens", "metrics.jsonl"} & {*names} or os.path.realpath(parent) in seen
-        seen.add(os.path.realpath(parent))
-        folders[:] = [] if is_ours else sorted(name for name in folders if name[0] != ".")
-        for name in () if is_ours else sorted(names):
-            if name[0] != "." and (path := pathlib.Path(parent, name)).is_file():
-                yield path.relative_to(source).as_posix(), path
+    raise ValueError(
+        f"{settings.source} is too little to train and validate on. Give some pages of text, or ten chats."
+    )

@@ -15,7 +15,7 @@ from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _sources
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Source
-from scape_gasloc.text._tree import is_text_name
+from scape_gasloc.text._tree import is_text_name, passed_over
 
 
 def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Source, tuple[str, ...]]:
@@ -24,7 +24,12 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
         return _open_source(settings, before), ()
     choice = choose(path, settings)
-    return TokenFiles(choice, settings) if choice.parts else _open_source(settings, before), choice.remarks
+    if choice.parts:
+        return TokenFiles(choice, settings), choice.remarks
+    source = _open_source(settings, before)
+    if isinstance(source, _sources.Files) and path.is_dir() and not settings.files and not choice.remarks:
+        return source, tuple(filter(None, [passed_over(path, source.names)]))
+    return source, choice.remarks
 
 
 def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
@@ -36,15 +41,20 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
         column, separator, limit_bytes, *_ = settings.for_encoder
         return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
     if _is_path(settings.source):
-        names = os.listdir(path.parent) if path.parent.is_dir() else []
-        similar = difflib.get_close_matches(path.name, names, n=1)
-        raise ValueError(
-            f"there is no file or folder {path}. "
-            f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
-        )
+        raise not_found(path)
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
     revision = before["source"]["revision"] if before else settings.revision
     return HubSource(name, subset, split, settings.column, revision)
+
+
+def not_found(path: pathlib.Path) -> ValueError:
+    """Returns the error for a source that is not there."""
+    names = os.listdir(path.parent) if path.parent.is_dir() else []
+    similar = difflib.get_close_matches(path.name, names, n=1)
+    return ValueError(
+        f"there is no file or folder {path}. "
+        f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
+    )
 
 
 def _is_path(source: str) -> bool:

@@ -135,7 +135,10 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         workers = f"{summary['islands']} islands of {summary['island_devices']}"
     before, change = summary.get("validation_loss_before"), ""
     if before is not None:
-        change = " (better)" if summary["validation_loss"] <= before else " (WORSE)"
+        after = summary["validation_loss"]
+        change = (
+            " (the same)" if abs(after - before) < 5e-5 else " (better)" if after < before else " (WORSE)"
+        )
     rows = [
         ("steps", f"{summary['steps']}" + (f" ({', '.join(lost(summary))})" if lost(summary) else "")),
         ("training loss (nats per token)", f"{summary['train_loss']:.4f}"),

@@ -10,10 +10,14 @@ from typing import Any
 COLUMNS = ("messages", "conversations", "conversation")
 """Where a chat is looked for, in a record that lacks the default column."""
 DEFAULT_COLUMN = "text"
+BESIDE = ("system", "tools")
+"""Further columns that belong to a chat."""
+_KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
 _KEYS = (("role", "content"), ("from", "value"))
 _ROLES = {
     "human": "user",
-    "observation": "tool",
+    "developer": "system",
+    **dict.fromkeys(("observation", "function"), "tool"),
     **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "model", "function_call"), "assistant"),
 }
 
@@ -45,7 +49,7 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
 
 
 def chat_of(turns: list[Any], record: Mapping[str, Any]) -> Chat | None:
-    """Returns the chat of a record, or None if a turn has no role, or something else than text."""
+    """Returns the chat of a record, or None if a turn has no known role, or something else than text."""
     messages = [_message(turn) for turn in turns]
     whole = [message for message in messages if message is not None]
     if len(whole) < len(messages):
@@ -59,17 +63,41 @@ def chat_of(turns: list[Any], record: Mapping[str, Any]) -> Chat | None:
         return None
 
 
+def without_none(value: Any) -> Any:
+    """Removes the keys that an object has only because a table gives all rows the same."""
+    if isinstance(value, dict):
+        return {key: without_none(x) for key, x in value.items() if x is not None}
+    return [*map(without_none, value)] if isinstance(value, list) else value
+
+
 def _message(turn: Any) -> dict[str, Any] | None:
     if not isinstance(turn, dict):
         return None
-    turn = {key: value for key, value in turn.items() if value is not None}  # Tables give each turn all keys.
-    role = turn.pop("role", None) or turn.pop("from", None)
-    content = turn.pop("content", turn.pop("value", "" if turn.get("tool_calls") else None))
+    turn = {key: value for key, value in turn.items() if value is not None}
+    role = str(turn.pop("role", None) or turn.pop("from", None)).strip().lower()
+    content = turn.pop("content", turn.pop("value", None))
+    try:
+        if role == "function_call":  # as in ShareGPT
+            turn["function_call"], content = json.loads(content), None
+        if "function_call" in turn:
+            turn["tool_calls"] = [{"type": "function", "function": turn.pop("function_call")}]
+        for call in turn.get("tool_calls", ()):
+            # OpenAI stores the arguments as a string, and templates expect an object.
+            if isinstance(arguments := call.get("function", {}).get("arguments"), str):
+                call["function"]["arguments"] = json.loads(arguments or "{}")
+    except (ValueError, TypeError, AttributeError):
+        return None
+    if not turn.get("tool_calls"):
+        turn.pop("tool_calls", None)
+    elif content is None:
+        content = ""
     if isinstance(content, list) and all(
         isinstance(x, dict) and isinstance(x.get("text"), str) for x in content
     ):
         content = "".join(part["text"] for part in content)
-    if not isinstance(role, str) or not isinstance(content, str):
-        return None
-    role = role.strip().lower()
-    return {"role": _ROLES.get(role, role), "content": content, **turn}
+    role = _ROLES.get(role, role)
+    return (
+        {"role": role, "content": content, **turn}
+        if role in _KNOWN_ROLES and isinstance(content, str)
+        else None
+    )

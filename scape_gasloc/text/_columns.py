@@ -47,6 +47,13 @@ def check_column(schema: Any, column: str, source: str) -> str:
     return name
 
 
+def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
+    """Returns the column of text, or that of chats and those that belong to it. Raises as `check_column` does."""
+    name = check_column(schema, column, source)
+    beside = _chats.BESIDE if _is_chat(schema.field(name).type) else ()
+    return [name, *(x for x in beside if x in schema.names)]
+
+
 def _is_chat(kind: Any) -> bool:
     types = arrow_library().types
     if not (types.is_list(kind) or types.is_large_list(kind)) or not types.is_struct(kind.value_type):
@@ -65,13 +72,16 @@ def _is_text(kind: Any) -> bool:
 
 
 def texts_of(batches: Iterable[Any], skip: int = 0) -> Iterator[bytes | None]:
-    """Yields the values in the only column of Arrow batches, without the first `skip`."""
+    """Yields the values in the first column of Arrow batches, without the first `skip`."""
     arrow = arrow_library()
     for batch in batches:
         column = batch.column(0)[skip:]
         skip = max(0, skip - len(batch))
         if _is_chat(column.type):
-            records = ({_chats.COLUMNS[0]: turns or []} for turns in column.to_pylist())
+            rows = batch[len(batch) - len(column) :].rename_columns(
+                [_chats.COLUMNS[0], *batch.schema.names[1:]]
+            )
+            records = ({_chats.COLUMNS[0]: []} | _chats.without_none(row) for row in rows.to_pylist())
             yield from (_chats.Record(json.dumps(record, default=str).encode()) for record in records)
             continue
         if arrow.types.is_dictionary(column.type):
@@ -104,7 +114,7 @@ def parquet_texts(path: pathlib.Path, column: str, skip: int) -> Iterator[bytes 
     """Yields the column of text of a parquet file, without the first `skip` rows."""
     import pyarrow.parquet
 
-    columns = [parquet_column(path, column)]
+    columns = columns_to_read(pyarrow.parquet.read_schema(path), parquet_column(path, column), str(path))
     with pyarrow.parquet.ParquetFile(path) as file:
         for group in range(file.num_row_groups):
             if skip < (size := file.metadata.row_group(group).num_rows):
@@ -123,5 +133,5 @@ def arrow_texts(path: pathlib.Path, column: str, skip: int) -> Iterator[bytes | 
         else:
             file.seek(0)
             batches = reader = arrow.ipc.open_stream(file)
-        columns = [check_column(reader.schema, column, str(path))]
+        columns = columns_to_read(reader.schema, column, str(path))
         yield from texts_of((batch.select(columns) for batch in batches), skip)

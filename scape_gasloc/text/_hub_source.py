@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc._here import install
-from scape_gasloc.text._columns import check_column, texts_of
+from scape_gasloc.text._columns import columns_to_read, texts_of
 from scape_gasloc.text._sources import START, Block, Position, packed
 
 PRESETS: dict[str, tuple[str, str, str]] = {
@@ -57,8 +57,8 @@ class HubSource:
                 f"Known there: {', '.join(PRESETS)}, and data sets by their own names."
             ) from error
         features = data.features or next(iter(data.take(1).with_format("arrow").iter(1))).schema
-        column = check_column(getattr(features, "arrow_schema", features), column, name)
-        self._data = data.select_columns([column]).with_format("arrow")
+        columns = columns_to_read(getattr(features, "arrow_schema", features), column, name)
+        self._data = data.select_columns(columns).with_format("arrow")
         splits = data.info.splits or {}
         self.total: int | None = splits[split].num_examples or None if split in splits else None
 

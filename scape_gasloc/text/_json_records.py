@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._chats import chat_column, is_chat
+from scape_gasloc.text._chats import is_chat
 from scape_gasloc.text._columns import text_column
 from scape_gasloc.text._stored import Refused
 
@@ -25,20 +25,11 @@ JSON = json.JSONDecoder(strict=False)
 
 def has_records(head: str, column: str) -> bool:
     """Returns whether text that starts with `head` is JSON whose first record has the column."""
-    return text_column(_first_record(head, column), column) is not None
-
-
-def has_chats(head: str, column: str) -> bool:
-    """Returns whether text that starts with `head` is JSON whose first record is a chat."""
-    return chat_column(_first_record(head, column), column) is not None
-
-
-def _first_record(head: str, column: str) -> dict[str, Any]:
     try:
         record = JSON.decode(next(_records(_Cursor(None, "", head), column, len(head), top=True), "0"))
     except (EOFError, ValueError, RecursionError):
-        return {}
-    return record if isinstance(record, dict) else {}
+        return False
+    return isinstance(record, dict) and text_column(record, column) is not None
 
 
 def is_lines(head: str, column: str, named_so: bool) -> bool:

@@ -7,7 +7,7 @@ import fnmatch
 import os
 import pathlib
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Literal
 
 from scape_gasloc.text import _json_records, _tables
@@ -30,6 +30,7 @@ _SOURCE_CODE = _PROSE | frozenset(
     ".jl .r .scala .kt .swift .lua .pl .php".split()
 )
 _SKIPPED_FOLDERS = {"__pycache__", "node_modules"}
+_ABOUT = re.compile(r"(^|/)(readme|licen[sc]e|copying)[^/]*$", re.IGNORECASE)
 _HEAD_BYTES = 2**16
 _MIN_ROWS = 3
 
@@ -52,14 +53,14 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             if suffix in (PARQUET, _ARROW):
                 groups["parquet"].append(name)
             elif suffix in _JSON_LINES or (
-                suffix == _JSON and (packing or _has_chats(folder / name, column))
+                suffix == _JSON and (packing or _has_records(folder / name, column))
             ):
                 groups["lines"].append(name)
             elif suffix in _PLAIN or suffix in _SOURCE_CODE:
                 groups["text"].append(name)
             elif suffix in TABLES and _has_column(folder / name, column, encoding):
                 groups["table"].append(name)
-        chosen = max(groups.values(), key=lambda group: sum((folder / name).stat().st_size for name in group))
+        chosen = max(groups.values(), key=lambda group: _weight(folder, group))
         if not chosen:  # Next to other files, a .json probably contains settings.
             chosen = [name for name in names if suffixes(name)[0] == _JSON]
     if not chosen:
@@ -72,6 +73,24 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             f"no text was found in {folder}, which is without {missing}{others}. Choose files by --files '*.log'."
         )
     return chosen
+
+
+def _weight(folder: pathlib.Path, names: list[str]) -> tuple[int, int]:
+    """Returns the bytes of these files: first without those that only describe a folder, then with them."""
+    sizes = {name: (folder / name).stat().st_size for name in names}
+    return sum(size for name, size in sizes.items() if not _ABOUT.search(name)), sum(sizes.values())
+
+
+def passed_over(folder: pathlib.Path, read: Collection[str]) -> str | None:
+    """Returns a sentence on the files that `names_below` chose and those that it did not, if there are such."""
+    others = collections.Counter(suffixes(name)[0] or "no suffix" for name in {*all_names(folder)} - {*read})
+    if not others:
+        return None
+    first = ", ".join([*read][:3]) + ", ..." * (len(read) > 3)
+    kinds = ", ".join(
+        f"{count} of {suffix}" for suffix, count in sorted(others.items(), key=lambda x: (-x[1], x[0]))[:5]
+    )
+    return f"Read {len(read)} of {len(read) + others.total()} files ({first}). Passed over: {kinds}."
 
 
 def all_names(folder: pathlib.Path) -> list[str]:
@@ -94,6 +113,14 @@ def _files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
         for parent, folders, files in os.walk(start):
             seen.add(os.path.realpath(parent))
             folders[:] = sorted(name for name in folders if name[0] != "." and name not in _SKIPPED_FOLDERS)
+            # The folders of runs and models have files that look like text.
+            if (
+                parent != str(folder)
+                and "config.json" in files
+                and {"metrics.jsonl", "model.safetensors"} & {*files}
+            ):
+                folders.clear()
+                continue
             # Links come last. A file that is also in a real folder then gets its name there.
             waiting += [path for name in folders if (path := pathlib.Path(parent, name)).is_symlink()]
             if "train.tokens" in files and parent != str(folder):  # An earlier call wrote this folder.
@@ -178,8 +205,8 @@ def is_accessory(name: str) -> bool:
     return is_source_code(name) or suffixes(name) == (_JSON, "") or bool(_ACCESSORY.search(name.lower()))
 
 
-def _has_chats(path: pathlib.Path, column: str) -> bool:
-    return _json_records.has_chats(head_of(path, "latin-1")[0], column)
+def _has_records(path: pathlib.Path, column: str) -> bool:
+    return _json_records.has_records(head_of(path, "latin-1")[0], column)
 
 
 def _has_column(path: pathlib.Path, column: str, encoding: str) -> bool:

@@ -71,10 +71,7 @@ class RunLog:
                 f"first step after {self._done[1] - self._began:.1f} s, compilation included; a line's loss is the "
                 "mean since the line before"
             )
-        # On a CPU the call of a step may wait for the one before. Several would then seem to end at once in `flush`.
-        for number, figures, _ in self._in_flight:
-            if getattr(figures.get("loss"), "is_ready", lambda: False)():
-                self._seen_done.setdefault(number, time.perf_counter() - self._paused_secs)
+        self._note_done()
         while len(self._in_flight) > self._max_in_flight:
             self._complete_oldest()
 
@@ -98,11 +95,29 @@ class RunLog:
         yield
         self._paused_secs += time.perf_counter() - began
 
+    def _note_done(self, *, oldest: bool = False) -> None:
+        """Notes the time of the steps that are found complete. Several at once share the time since the one before."""
+        done = []
+        for i, (step, measured, _) in enumerate(self._in_flight):
+            if step not in self._seen_done:
+                if not (oldest and i == 0) and not getattr(measured.get("loss"), "is_ready", lambda: False)():
+                    break
+                done.append(step)
+        if done:
+            last, now = (
+                max(self._seen_done.values(), default=self._done[1]),
+                time.perf_counter() - self._paused_secs,
+            )
+            self._seen_done |= {
+                step: last + (now - last) * (i + 1) / len(done) for i, step in enumerate(done)
+            }
+
     def _complete_oldest(self) -> None:
+        jax.block_until_ready(self._in_flight[0][1])
+        self._note_done(oldest=True)
         step, measured, sent_bytes = self._in_flight.popleft()
-        jax.block_until_ready(measured)
         tokens = measured.get("tokens", self._tokens_per_step)
-        now = max(self._done[1], self._seen_done.pop(step, time.perf_counter() - self._paused_secs))
+        now = self._seen_done.pop(step)
         if self._clock is not None:
             secs = None if self._mark is None else now - self._done[1]
             self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)

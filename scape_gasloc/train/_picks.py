@@ -7,10 +7,12 @@ from collections.abc import Collection
 from typing import Any
 
 import jax
+import numpy as np
 
 from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.data._marks import has_prompts
+from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.data._marks import Marks, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train import preflight
@@ -53,18 +55,20 @@ def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
 
 def described(config: Config, picked: Collection[str]) -> str:
     """Tells the user the most important picks, as the flags that would change them."""
-    tokens, now = len(preflight.open_data(config).train), dotted(config)
+    data, now = preflight.open_data(config), dotted(config)
     shown = (
         "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
-        "data.accumulate", "model.remat", "run.steps",
+        "data.accumulate", "model.remat", "optimizer.density", "outer.local_steps", "run.steps",
     )  # fmt: skip
     flags = " ".join(f"--{key} {now[key]}" for key in shown if key in picked)
-    passes = config.run.steps * config.tokens_per_step / tokens
+    passes = config.run.steps * config.tokens_per_step / _tokens(config, data)
     text = (
         f"The run reads the text {passes:.1f} times."
         if passes >= 1
         else f"The run reads {passes:.1%} of the text."
     )
+    if cut := int(np.sum(_chat_lengths(data) > config.data.length + 1)):
+        text += f" {cut:,} chats are longer than --data.length, so their later answers are learned without the beginning."
     if config.swarm.is_on:
         text += " All members of a swarm need the same --run.steps."
     elif "run.steps" in picked and config.run.steps == _steps_in_time(config):
@@ -83,8 +87,8 @@ def _optimizer(config: Config, data: preflight.Data, chosen: Collection[str]) ->
         name = "adamw"
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
-    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1} if name != "adamw" else {}
-    return {"optimizer.name": name} | sparse
+    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1}
+    return {"optimizer.name": name} | (sparse if OPTIMIZERS[name].takes("density") else {})
 
 
 def _rate(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
@@ -99,24 +103,36 @@ def _dtype(config: Config, data: preflight.Data, chosen: Collection[str]) -> dic
 
 def _length(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
     """Long enough for most chats, and short enough that a small text fills a few batches."""
-    length, chats = 256 if _on_cpu() else 1024, [file for file in data.train.files if has_prompts(file)]
-    if chats:
-        usual = max(len(file) / (len(open_documents(file)) - 1) for file in chats)
-        length = min(max(length, 2 ** math.ceil(math.log2(2 * usual))), 4 * length)
+    length, chats = 256 if _on_cpu() else 1024, _chat_lengths(data)
+    if chats.size:
+        length = min(max(length, 2 ** math.ceil(math.log2(np.quantile(chats, 0.95)))), 4 * length)
     length = min(length, config.model.build().max_length)
-    while length > 8 and min(map(len, data.train.files)) <= 4 * config.data.global_batch * length:
+    while length > 8 and min(_rows(data, length)) < 4 * config.data.global_batch:
         length //= 2
-    return {"data.length": length, "data.mask_documents": bool(chats)}
+    return {"data.length": length, "data.mask_documents": bool(chats.size)}
 
 
-def _wanted_tokens(data: preflight.Data) -> int:
-    return len(data.train) * (_PASSES if len(data.train) < _MANY_TOKENS else 1)
+def _chat_lengths(data: preflight.Data) -> np.ndarray:
+    return np.concatenate([[], *(np.diff(open_documents(x)) for x in data.train.files if has_prompts(x))])
+
+
+def _rows(data: preflight.Data, length: int) -> list[int]:
+    return Marks(data.train.files, length, None).sizes(short_rows=False)
+
+
+def _tokens(config: Config, data: preflight.Data) -> int:
+    """The tokens of one pass, with those that fill the rows of chats."""
+    return max(1, sum(_rows(data, config.data.length))) * config.data.length
+
+
+def _wanted_tokens(config: Config, data: preflight.Data) -> int:
+    return _tokens(config, data) * (_PASSES if len(data.train) < _MANY_TOKENS else 1)
 
 
 def _batch(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
     parts, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
     fewest, most = (512, 1024) if _on_cpu() else (4096, 2**18)
-    tokens = min(max(_wanted_tokens(data) / _STEPS, fewest), most, len(data.train) / 4)
+    tokens = min(max(_wanted_tokens(config, data) / _STEPS, fewest), most, _tokens(config, data) / 4)
     return {"data.global_batch": parts * 2 ** max(0, math.floor(math.log2(tokens / (parts * length))))}
 
 
@@ -128,7 +144,7 @@ def _steps_in_time(config: Config) -> float:
 
 
 def _steps(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
-    steps = min(math.ceil(_wanted_tokens(data) / config.tokens_per_step), _steps_in_time(config))
+    steps = min(math.ceil(_wanted_tokens(config, data) / config.tokens_per_step), _steps_in_time(config))
     steps = config.run.steps if "run.steps" in chosen else _STEPS if config.swarm.is_on else int(steps)
     if config.outer.name == "none":
         return {"run.steps": steps}
@@ -151,7 +167,8 @@ def _memory(config: Config, data: preflight.Data, chosen: Collection[str]) -> di
 
 def _intervals(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
     steps, tokens = config.run.steps, config.tokens_per_step // config.data.accumulate
-    batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, 4096), 2**21) / tokens)
+    fewest = 16 * config.data.length  # A row of a chat may have few targets.
+    batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, fewest), 2**21) / tokens)
     return {
         # As many each time, so that the losses can be compared.
         "eval.batches": config.eval.final_batches if "eval.final_batches" in chosen else batches,

@@ -122,7 +122,7 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
 def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
     """A warning if the run ended above the loss that it started from."""
     before, after = summary.get(BEFORE), summary["validation_loss"]
-    if before is None or after <= before:
+    if before is None or after < before + 5e-5:
         return None
     return (
         f"WARNING: the model got worse: its validation loss rose from {before:.4f} to {after:.4f}. Start again with "

@@ -117,7 +117,7 @@ def test_a_model_that_got_worse_is_told_and_a_resumed_run_knows_where_it_began(c
         and "--schedule.learning_rate 7.5" in said
     )
     shutil.rmtree("model")
-    assert pretrain.main(["--resume", "run", "--run.steps", "4"]) == 0
+    assert pretrain.main(["--resume", "run", "--run.steps", "4", "--data.source", "notes"]) == 0
     assert read("run/summary.json")["validation_loss_before"] == summary["validation_loss_before"]
     assert [record["step"] for record in metrics.read("run")].count(0) == 1
 
@@ -154,11 +154,12 @@ def test_members_of_a_swarm_agree_whatever_their_text():
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
+        (" ".join(START), "finetune needs a model to start from, and a text"),
         ("--config finetune", "finetune needs a model to start from"),
         ("--config demo --checkpoint.parameters_from notes/model", "there is no run in notes/model"),
         (
             f"{' '.join(START)} --data.source nots",
-            "there is no train.tokens and no validation.tokens in nots",
+            "there is no file or folder nots. Did you mean notes?",
         ),
         (
             f"{' '.join(START)} --data.source bytes",

@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import re
 
 import numpy as np
 import pyarrow
@@ -72,28 +73,59 @@ def test_every_form_gives_the_same_tokens(tmp_path, chats, name):
 
 def test_a_downloaded_folder_means_its_chats_and_not_its_readme(tmp_path, chats):
     (tmp_path / "set").mkdir()
-    (tmp_path / "set" / "README.md").write_text("# Chats")
+    (tmp_path / "set" / "README.md").write_text("# Chats" * 9999)
     (tmp_path / "set" / "info.json").write_text('{"rows": 20}')
     (tmp_path / "set" / "data.json").write_bytes(FORMS["sharegpt.json"](chats))
-    assert list(make(tmp_path, "set")["source"]["files"]) == ["data.json"]
+    assert make(tmp_path, "set")["remarks"] == [
+        "Read 1 of 3 files (data.json). Passed over: 1 of .json, 1 of .md."
+    ]
 
 
-def test_the_loss_is_on_the_answers_and_documents_are_whole_chats(tmp_path, chats):
+@pytest.mark.parametrize("length", [7, 50, 200, 10_000])
+def test_each_answer_token_counts_once_and_sees_its_chat(tmp_path, chats, length):
     manifest, tokenizer = make(tmp_path), get_tokenizer(tmp_path / "out")
     tokens = open_tokens(tmp_path / "out" / "train.tokens")
-    starts = open_documents(tokens)
-    first = tokenizer.decode(tokens.tokens[: starts[1] - 1], special_tokens=True)
-    assert first in map(tokenizer.template.render, chats)
-    batches = list(eval_batches(tokens, 2, 50, end_of_text=END))
+    starts, texts = open_documents(tokens), [*map(tokenizer.template.render, chats)]
+    assert tokenizer.decode(tokens.tokens[: starts[1] - 1], special_tokens=True) in texts
+    batches = list(eval_batches(tokens, 1, length, end_of_text=END))
     answers = np.concatenate([x["tokens"][:, 1:][x["weight"] > 0] for x in batches])
-    assert len(answers) == manifest["parts"]["train"]["answer_tokens"]
+    assert len(answers) == manifest["parts"]["train"]["answer_tokens"] and all(
+        x["weight"].any() for x in batches
+    )
     turns = tokenizer.decode(answers, special_tokens=True).split("<|im_end|>")
     assert turns[1::2] == ["YOU ARE WELCOME"] * (len(starts) - 1) and all(
         x.startswith("IT IS") for x in turns[:-1:2]
     )
     # The token that ends documents also ends each of the four turns.
-    ends = np.concatenate([np.diff(x["documents"], prepend=0).ravel() for x in batches])[: len(tokens) - 1]
-    assert np.flatnonzero(ends).tolist() == (starts[1:-1] - 1).tolist()
+    for batch in batches if length >= 200 else ():
+        inputs, documents = batch["tokens"][0, :-1], batch["documents"][0]
+        for number in np.unique(documents[batch["weight"][0] > 0]):
+            seen = tokenizer.decode(inputs[documents == number], special_tokens=True)
+            assert any(seen.startswith(text[:-11]) for text in texts)
+
+
+def test_tools_weights_and_the_columns_beside_a_chat(tmp_path):
+    folder = save_tokenizer(tmp_path / "tokenizer")
+    (folder / "chat_template.jinja").write_text(
+        "{{ tools | tojson }}{% for m in messages %}{{ m.role }}:{{ m.content }}{% for call in m.tool_calls %}"
+        "{{ call.function.arguments | tojson }}{% endfor %}<|im_end|>{% endfor %}"
+    )
+
+    def record(i, arguments):
+        wrong, call = {"weight": 0}, {"content": None, "tool_calls": [{"function": {"arguments": arguments}}]}
+        turns = [x | more for x, more in zip(chat("a", "WRONG", "b", ""), ({}, wrong, {}, call), strict=True)]
+        return {"messages": turns, "system": f"pirate {i}", "tools": '["sum"]'}
+
+    (tmp_path / "chats.jsonl").write_bytes(lines(record(i, json.dumps({f"k{i}": 1})) for i in range(20)))
+    table = [record(i, {f"k{i}": 1}) for i in range(20)]
+    (tmp_path / "chats.parquet").write_bytes(parquet(table))
+    assert make(tmp_path)["parts"] == make(tmp_path, "chats.parquet", "other")["parts"]
+    batch = next(iter(eval_batches(open_tokens(tmp_path / "out" / "train.tokens"), 1, 100)))
+    decode = get_tokenizer(folder).decode
+    assert decode(batch["tokens"][0]).startswith('["sum"]system:pirate')
+    assert re.fullmatch(r'{"k\d+": 1}', decode(batch["tokens"][0, 1:][batch["weight"][0] > 0]))
+    with pytest.raises(ValueError, match=r"chats.jsonl:1: it leaves out tool calls"):
+        make(tmp_path, out="third", tokenizer=str(save_tokenizer(tmp_path / "without")))
 
 
 def test_chats_mix_with_plain_text(tmp_path, chats):
