@@ -79,6 +79,8 @@ def whiten(
     with the norm of G, so that clipping acts as before. F is a running sum of this worker's G G^T, and c one of the squares
     of G's columns. Rows and columns without a gradient stay zero, and a matrix that is not finite passes unchanged.
 
+    The workers must draw from the same data. If each has another kind of text, their factors differ and bias the mean.
+
     The last two axes of a parameter are the matrix, so layers may be stacked, and the kernels of Flax's attention are read
     as (inputs, heads * size). Vectors, norm scales and biases pass unchanged; use optax.masked for others. Parameters with
     "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its own part.
