@@ -26,7 +26,7 @@ import tyro
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands._command import run
-from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.distributed.programs import PROGRAMS, keep_programs
 from scape_gasloc.evaluate import trained
@@ -74,7 +74,7 @@ class TokenPrinter:
 
     def add(self, ids: list[int], *, last: bool = False) -> None:
         self.ids += ids
-        options = {"special_tokens": True} if isinstance(self.tokenizer, FastTokenizer) else {}
+        options = with_special_tokens(self.tokenizer)
         text = self.tokenizer.decode(self.ids, **options)
         if last or not text.endswith("\ufffd"):
             self.out.write(text[len(self.text) :])

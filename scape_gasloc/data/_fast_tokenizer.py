@@ -174,6 +174,11 @@ class FastTokenizer:
             (folder / name).write_bytes(data)
 
 
+def with_special_tokens(tokenizer: object) -> dict[str, bool]:
+    """Returns the arguments by which `encode` and `decode` keep all special tokens. Other tokenizers take none."""
+    return {"special_tokens": True} if isinstance(tokenizer, FastTokenizer) else {}
+
+
 def digest(file: bytes, end: str) -> str:
     """Returns a checksum of a tokenizer.json and the string of the token that ends documents."""
     return hashlib.blake2b(file + b"\0" + end.encode(), digest_size=8).hexdigest()

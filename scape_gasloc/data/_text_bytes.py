@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._fast_tokenizer import FastTokenizer, with_special_tokens
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
 
 _ONE_BYTE = re.compile("<0x[0-9A-Fa-f]{2}>")
@@ -41,7 +41,7 @@ class TextBytes:
         return sum(float(np.sum(self.of_targets(batch["tokens"]) * batch["weight"])) for batch in batches)
 
     def _measured(self, id: int) -> tuple[int, int]:
-        options = {"special_tokens": True} if isinstance(self._tokenizer, FastTokenizer) else {}
+        options = with_special_tokens(self._tokenizer)
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")
         if "\ufffd" in once and "\ufffd" not in token:  # It has a part of a character.

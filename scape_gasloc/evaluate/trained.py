@@ -24,7 +24,7 @@ from scape_gasloc.config import Config, update
 from scape_gasloc.config._model_section import section_for
 from scape_gasloc.data import _hub, _origin
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
-from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data._likeness import made_by
 from scape_gasloc.data._marks import has_prompts
 from scape_gasloc.data.token_file import TokenFile
@@ -56,7 +56,7 @@ class Trained:
 
     def _encode(self, prompt: str, *, begin: bool = True) -> list[int]:
         """Returns the ids that transformers makes of a prompt, except that the first token is not doubled."""
-        options = {"special_tokens": True} if isinstance(self.tokenizer, FastTokenizer) else {}
+        options = with_special_tokens(self.tokenizer)
         ids, first = [int(id) for id in self.tokenizer.encode(prompt, **options)], list(self.beginning)
         return first + ids if begin and ids[: len(first)] != first else ids
 

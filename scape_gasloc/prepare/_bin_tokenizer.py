@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer
+from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer, with_special_tokens
 from scape_gasloc.data._special_tokens import ENDS
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
 from scape_gasloc.prepare._bin_choice import Choice, listed
@@ -122,7 +122,7 @@ def _agreement(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> 
     if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
         return 0.0
     borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
-    options = {"special_tokens": True} if isinstance(tokenizer, FastTokenizer) else {}
+    options = with_special_tokens(tokenizer)
     kept = total = 0
     for ids in samples:
         for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
