@@ -12,8 +12,9 @@ from scape_gasloc.data.corpus import decode_source
 from scape_gasloc.data.tokenizer import replace_surrogates
 from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Chat, Record, chat_of, is_chat
 from scape_gasloc.text._columns import text_column
-from scape_gasloc.text._json_records import JSON
+from scape_gasloc.text._json_cursor import JSON
 from scape_gasloc.text._sources import Block
+from scape_gasloc.text._stored import TooLong
 
 EXAMPLES = 5
 """The number of places that are named for each reason. All are counted."""
@@ -118,15 +119,17 @@ def _raw(
         for line, data in block.data:
             if data is None:
                 notes.add(IRREGULAR, f"{block.name}:{line}")
+            elif isinstance(data, TooLong):
+                notes.add(TOO_LONG, f"{block.name}:{line}")
             else:
                 yield f"{block.name}:{line}", *_decoded(data)
     elif block.kind in ("rows", "records"):
         texts = block.data if block.kind == "rows" else _split(block.data, separator.encode())
         for number, data in enumerate(texts, block.first):
             place = f"{block.name}:{number}"
-            if not isinstance(data, Record):
+            if not isinstance(data, Record | TooLong):
                 yield place, *_decoded(data or b"")
-            elif len(data) > limit:
+            elif isinstance(data, TooLong) or len(data) > limit:
                 notes.add(TOO_LONG, place)
             else:
                 yield from _parsed(data, DEFAULT_COLUMN, place, notes)
@@ -134,7 +137,7 @@ def _raw(
         records = block.data if isinstance(block.data, list) else _split(block.data, b"\n")
         for number, data in enumerate(records, block.first):
             place = f"{block.name}:{number}"
-            if len(data) > limit:
+            if isinstance(data, TooLong) or len(data) > limit:
                 notes.add(TOO_LONG, place)
             elif data.strip():
                 yield from _parsed(data, column, place, notes)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import pathlib
+import sys
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from scape_gasloc.text import _chats
-from scape_gasloc.text._stored import Refused, arrow_library
+from scape_gasloc.text._stored import BESIDE_TEXT, Refused, TooLong, arrow_library
 
 _ROWS = 128
 """The number of rows that are read at once, which bounds the memory."""
+_BATCH_BYTES = 2**24  # Long rows are read in smaller numbers.
 
 
 def find_column(names: Collection[str], column: str) -> str | None:
@@ -71,22 +73,34 @@ def _is_text(kind: Any) -> bool:
     )
 
 
-def texts_of(batches: Iterable[Any], skip: int = 0) -> Iterator[bytes | None]:
-    """Yields the values in the first column of Arrow batches, without the first `skip`."""
-    arrow = arrow_library()
+def texts_of(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) -> Iterator[bytes | None]:
+    """Yields the values in the first column of Arrow batches, without the first `skip`.
+
+    Rows far above `limit` bytes are not copied out of their batch, and become `TooLong`.
+    """
     for batch in batches:
-        column = batch.column(0)[skip:]
+        for start in range(skip, len(batch), _ROWS):
+            yield from _values(batch.slice(start, _ROWS), limit + BESIDE_TEXT)
         skip = max(0, skip - len(batch))
-        if _is_chat(column.type):
-            rows = batch[len(batch) - len(column) :].rename_columns(
-                [_chats.COLUMNS[0], *batch.schema.names[1:]]
-            )
-            records = ({_chats.COLUMNS[0]: []} | _chats.without_none(row) for row in rows.to_pylist())
+
+
+def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
+    arrow, is_chat = arrow_library(), _is_chat(rows.column(0).type)
+    if is_chat:
+        rows = rows.rename_columns([_chats.COLUMNS[0], *rows.schema.names[1:]])
+    else:
+        rows = rows.column(0)
+        rows = (rows.dictionary_decode() if arrow.types.is_dictionary(rows.type) else rows).cast(
+            arrow.large_binary()
+        )
+    for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
+        if part.nbytes > limit:
+            yield TooLong()
+        elif is_chat:
+            records = ({_chats.COLUMNS[0]: []} | _chats.without_none(row) for row in part.to_pylist())
             yield from (_chats.Record(json.dumps(record, default=str).encode()) for record in records)
-            continue
-        if arrow.types.is_dictionary(column.type):
-            column = column.dictionary_decode()
-        yield from column.cast(arrow.large_binary()).to_pylist()
+        else:
+            yield from part.to_pylist()
 
 
 def parquet_column(path: pathlib.Path, column: str) -> str:
@@ -110,28 +124,39 @@ def parquet_rows(path: pathlib.Path) -> int:
     return pyarrow.parquet.read_metadata(path).num_rows
 
 
-def parquet_texts(path: pathlib.Path, column: str, skip: int) -> Iterator[bytes | None]:
-    """Yields the column of text of a parquet file, without the first `skip` rows."""
+def parquet_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Iterator[bytes | None]:
+    """Yields the column of text of a parquet file as `texts_of` does. Each page of it has to be unpacked whole."""
     import pyarrow.parquet
 
     columns = columns_to_read(pyarrow.parquet.read_schema(path), parquet_column(path, column), str(path))
-    with pyarrow.parquet.ParquetFile(path) as file:
-        for group in range(file.num_row_groups):
-            if skip < (size := file.metadata.row_group(group).num_rows):
-                batches = file.iter_batches(_ROWS, row_groups=[group], columns=columns, use_threads=False)
-                yield from texts_of(batches, skip)
-            skip = max(0, skip - size)
+    # Without a buffer, a row group's whole column would be read at once.
+    with pyarrow.parquet.ParquetFile(path, buffer_size=BESIDE_TEXT, pre_buffer=False) as file:
+        for number in range(file.num_row_groups):
+            group = file.metadata.row_group(number)
+            if skip < group.num_rows:
+                chunks = map(group.column, range(group.num_columns))
+                size = sum(
+                    x.total_uncompressed_size for x in chunks if x.path_in_schema.split(".")[0] in columns
+                )
+                if group.num_rows == 1 and size > limit + BESIDE_TEXT:
+                    yield TooLong()
+                else:
+                    rows = min(_ROWS, max(1, _BATCH_BYTES * group.num_rows // max(size, 1)))
+                    batches = file.iter_batches(rows, row_groups=[number], columns=columns, use_threads=False)
+                    yield from texts_of(batches, skip, limit)
+            skip = max(0, skip - group.num_rows)
 
 
-def arrow_texts(path: pathlib.Path, column: str, skip: int) -> Iterator[bytes | None]:
-    """Yields the column of text of an Arrow file, such as `datasets` saves to disk, without the first `skip` rows."""
+def arrow_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Iterator[bytes | None]:
+    """Yields the column of text of an Arrow file, such as `datasets` saves to disk, as `texts_of` does."""
     arrow = arrow_library()
-    with arrow.OSFile(str(path)) as file:
-        if file.read(6) == b"ARROW1":
-            reader = arrow.ipc.open_file(path)
-            batches = map(reader.get_batch, range(reader.num_record_batches))
-        else:
-            file.seek(0)
+    with arrow.memory_map(str(path)) as file:  # Rows that are passed over are then never read.
+        is_stream = file.read(6) != b"ARROW1"
+        file.seek(0)
+        if is_stream:
             batches = reader = arrow.ipc.open_stream(file)
+        else:
+            reader = arrow.ipc.open_file(file)
+            batches = map(reader.get_batch, range(reader.num_record_batches))
         columns = columns_to_read(reader.schema, column, str(path))
-        yield from texts_of((batch.select(columns) for batch in batches), skip)
+        yield from texts_of((batch.select(columns) for batch in batches), skip, limit)

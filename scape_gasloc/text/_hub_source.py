@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pathlib
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -28,9 +29,18 @@ class HubSource:
       split: the split, such as "train".
       column: the column of text.
       revision: a branch, tag or commit, or "" for the newest commit. The commit is recorded.
+      limit_bytes: the maximum size of a document.
     """
 
-    def __init__(self, name: str, subset: str, split: str, column: str, revision: str = ""):
+    def __init__(
+        self,
+        name: str,
+        subset: str,
+        split: str,
+        column: str,
+        revision: str = "",
+        limit_bytes: int = sys.maxsize,
+    ):
         try:
             import datasets
         except ImportError as error:
@@ -39,6 +49,7 @@ class HubSource:
                 f"installed: {install('data')}"
             ) from error
         self.name, self.subset, self.split, self.column = name, subset, split, column
+        self._limit_bytes = limit_bytes
         try:
             self.revision = "" if pathlib.Path(name).is_dir() else _commit(name, revision)
             data = datasets.load_dataset(
@@ -71,7 +82,7 @@ class HubSource:
         files = self._data.num_shards
         for index in range(first, files):
             part = self._data.shard(num_shards=files, index=index)
-            for rows in packed(texts_of(part.skip(done).iter(_ROWS))):
+            for rows in packed(texts_of(part.skip(done).iter(_ROWS), limit=self._limit_bytes)):
                 done, row = done + len(rows), row + len(rows)
                 yield Block("rows", self.name, row - len(rows) + 1, rows, (index, done, row), row)
             done = 0

@@ -6,30 +6,64 @@ encode documents parse them, as they parse JSON lines.
 
 from __future__ import annotations
 
+import io
 import json
+import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._chats import is_chat
-from scape_gasloc.text._columns import text_column
-from scape_gasloc.text._stored import Refused
+from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, is_chat, is_message
+from scape_gasloc.text._columns import find_column, text_column
+from scape_gasloc.text._json_cursor import JSON, Cursor
+from scape_gasloc.text._stored import Refused, TooLong
 
 _CHUNK_CHARACTERS = 2**20
-_MAX_RECORD_CHARACTERS = 2**30
-_BLANKS = " \t\n"
-# An error this close to the end of the text may come from a word or a number that was cut there.
-_CUT_CHARACTERS = 16
-JSON = json.JSONDecoder(strict=False)
-"""It accepts line ends and tabs in strings, because people who write JSON by hand do not escape them."""
+_SEARCHED_CHUNKS = 256
+_GUESS_CHARACTERS = 2**22  # of a value, while the format is guessed
+_MAX_KEYS = 100  # that are kept of an object, for errors and to recognize a message
 
 
-def has_records(head: str, column: str) -> bool:
-    """Returns whether text that starts with `head` is JSON whose first record has the column."""
+def has_records(head: str, column: str) -> bool | None:
+    """Returns whether text that starts with `head` is JSON whose first record has the column; None if it ends too early."""
+    return starts_with_a_record(io.StringIO(head), column)
+
+
+def starts_with_a_record(file: TextIO, column: str) -> bool | None:
+    """The same as `has_records`, for a whole file."""
     try:
-        record = JSON.decode(next(_records(_Cursor(None, "", head), column, len(head), top=True), "0"))
-    except (EOFError, ValueError, RecursionError):
+        first = next(_Finder(Cursor(file, "", _GUESS_CHARACTERS), column).records(top=True), "0")
+        record = None if first is None else JSON.decode(first)
+    except EOFError:
+        return None
+    except (ValueError, RecursionError):
         return False
-    return isinstance(record, dict) and text_column(record, column) is not None
+    return first is None or (isinstance(record, dict) and text_column(record, column) is not None)
+
+
+def names_column(file: TextIO, column: str) -> bool:
+    """Returns whether the column stands in a file as a key. This rules out most other JSON much faster than parsing it."""
+    names = "|".join(map(re.escape, (column, *COLUMNS)))
+    key, tail = re.compile(rf'"\s*(?:{names})\s*"\s*:\s*["\[{{]', re.IGNORECASE), ""
+    for _ in range(_SEARCHED_CHUNKS):
+        if not (text := file.read(_CHUNK_CHARACTERS)):
+            break
+        if key.search(tail + text):
+            return True
+        tail = text[-len(names) - 100 :]
+    return False
+
+
+def is_long_lines(file: TextIO) -> bool:
+    """Returns whether JSON with a long first line has a second one that begins like it, and so is no part of it."""
+    start = ""
+    while piece := file.readline(_CHUNK_CHARACTERS):
+        start = start or piece.lstrip()[:1]
+        if start and piece.endswith("\n"):
+            break
+    while piece := file.readline(_CHUNK_CHARACTERS):
+        if not piece.isspace():
+            return start != "[" or piece.lstrip()[0] == "["
+    return False
 
 
 def is_lines(head: str, column: str, named_so: bool) -> bool:
@@ -43,7 +77,8 @@ def is_lines(head: str, column: str, named_so: bool) -> bool:
     lines = [line for line in head.split("\n") if line and not line.isspace()]
     start = lines[0].lstrip()[0] if lines else ""
     if start == "[":
-        return len(lines) > 1 and all(isinstance(_parsed(line), list) for line in lines[:2])
+        # The head may end inside the second line.
+        return len(lines) > 1 and isinstance(_parsed(lines[0]), list) and lines[1].lstrip()[0] == "["
     first = _parsed(lines[0]) if lines else None
     if start != "{" or (first is None and len(lines) == 1):
         return named_so or isinstance(first, str)
@@ -58,7 +93,7 @@ def is_lines(head: str, column: str, named_so: bool) -> bool:
 
 
 def records(file: TextIO, name: str, column: str, limit: int) -> Iterator[bytes]:
-    """Yields the JSON of each record.
+    """Yields the JSON of each record, or `TooLong`.
 
     Args:
       file: the text of the file.
@@ -66,13 +101,13 @@ def records(file: TextIO, name: str, column: str, limit: int) -> Iterator[bytes]
       column: the column of text. Only objects that have it are records.
       limit: how many characters a record may have. A larger object can only hold records.
     """
-    cursor, count = _Cursor(file, name), 0
-    for record in _records(cursor, column, limit, top=True):
+    finder, count = _Finder(Cursor(file, name, limit), column), 0
+    for record in finder.records(top=True):
         count += 1
-        yield record.encode("utf-8", "surrogateescape")
-    if not count and cursor.others:
+        yield TooLong() if record is None else record.encode("utf-8", "surrogateescape")
+    if not count and finder.others:
         raise Refused(
-            f"JSON must have objects with the text in {column!r}, got {', '.join(cursor.others)[:200]} in {name}. "
+            f"JSON must have objects with the text in {column!r}, got {', '.join(finder.others)[:200]} in {name}. "
             "Use --column NAME."
         )
 
@@ -93,148 +128,145 @@ def _starts_with_a_value(head: str) -> bool:
         return False
 
 
-class _Cursor:
-    """Reads JSON value by value, without holding the whole file in memory."""
+class _Finder:
+    """Walks through JSON. Its methods pass the next value and yield the records in it, with None for one too long."""
 
-    def __init__(self, file: TextIO | None, name: str, text: str = ""):
-        self._file, self._name, self._text, self._at = file, name, text, 0
+    def __init__(self, cursor: Cursor, column: str):
+        self._cursor, self._column = cursor, column
         self.others: dict[str, None] = {}
         """The keys of objects that do not have the column, for an error."""
-        self._decode = JSON.raw_decode
-        self._passed_lines = 0
 
-    def _more(self, characters: int = _CHUNK_CHARACTERS) -> bool:
-        if not (data := self._file.read(characters) if self._file is not None else ""):
-            return False
-        self._passed_lines += self._text.count("\n", 0, self._at)
-        self._text, self._at = self._text[self._at :] + data, 0
-        return True
-
-    def peek(self) -> str:
-        """Returns the next character that is not blank, or "" at the end."""
-        while True:
-            while self._at < len(self._text):
-                if self._text[self._at] not in _BLANKS:
-                    return self._text[self._at]
-                self._at += 1
-            if not self._more():
-                return ""
-
-    def take(self, expected: str) -> None:
-        """Passes the next character, which must be the `expected` one."""
-        character = self.peek()
-        if not character:
-            raise EOFError
-        if character != expected:
-            raise self.error(f"{expected!r} is missing before {character!r}")
-        self._at += 1
-
-    def value(self, limit: int = _MAX_RECORD_CHARACTERS) -> tuple[str, Any]:
-        """Passes the next value and returns it, as written and parsed; raises EOFError if the file or `limit` ends in it."""
-        self.peek()
-        while True:
-            try:
-                value, end = self._decode(self._text, self._at)
-                # A number at the end of the text may have more digits.
-                if end < len(self._text) or not self._more():
-                    break
-                continue
-            except RecursionError as error:
-                raise self.error("values inside each other too deeply") from error
-            except json.JSONDecodeError as error:
-                # Either the value goes on after the text that was read so far, or it is wrong.
-                size, open_string = len(self._text), error.msg.startswith("Unterminated string")
-                if open_string or error.pos > size - _CUT_CHARACTERS:
-                    if size - self._at > limit:
-                        raise EOFError from error
-                    if self._more(max(size - self._at, _CHUNK_CHARACTERS)):
-                        continue
-                    if open_string or error.pos >= len(self._text.rstrip()):
-                        raise EOFError from error
-                raise self.error(error.msg, error.pos) from error
-        start, self._at = self._at, end
-        return self._text[start:end], value
-
-    def back(self, written: str) -> None:
-        """Returns to the start of the value that was just passed."""
-        self._at -= len(written)
-
-    def error(self, problem: str, at: int | None = None) -> Refused:
-        line = self._passed_lines + self._text.count("\n", 0, self._at if at is None else at) + 1
-        return Refused(
-            f"{self._name} must be valid JSON, which it is not in line {line}: {problem}. Repair it there."
-        )
-
-
-def _records(cursor: _Cursor, column: str, limit: int, top: bool = False) -> Iterator[str]:
-    """Yields the records in the next value, or in all that follow if this is the `top` level."""
-    while start := cursor.peek():
-        if start == "[":
-            yield from _elements(cursor, column, top)
-        elif start == "{":
-            try:
-                written, value = cursor.value(limit)
-            except EOFError:  # The object is too large for a record, or the file was cut short.
-                yield from _members(cursor, column, limit)
+    def records(self, top: bool = False) -> Iterator[str | None]:
+        """At the `top` level, this passes all values that follow."""
+        cursor = self._cursor
+        while start := cursor.peek():
+            if start == "[":
+                yield from self._elements(top)
+            elif start == "{":
+                yield from self._object()
             else:
-                if text_column(value, column) is None:
-                    cursor.back(written)
-                    yield from _members(cursor, column, limit)
-                else:
-                    yield from _rows(written, value, column)
-        else:
-            written, _ = cursor.value()
-            if top:
+                written, _ = self._whole()
+                if top:
+                    yield written
+            if not top:
+                return
+            if cursor.peek() == ",":
+                cursor.take(",")
+
+    def _whole(self) -> tuple[str | None, Any]:
+        """Passes a value and returns it, as written and parsed. Of one that is too long, only an object's keys are left."""
+        if found := self._cursor.value():
+            return found
+        if self._cursor.peek() != "{":
+            self._cursor.skip()
+            return None, None
+        keys: dict[str | None, None] = {}
+        for key in self._cursor.items():
+            if len(keys) < _MAX_KEYS or self._may_be_column(key):
+                keys[key] = None
+            self._cursor.skip()
+        return None, keys
+
+    def _may_be_column(self, key: str | None) -> bool:
+        return key is not None and (find_column((key,), self._column) is not None or self._is_of_chats(key))
+
+    def _is_of_chats(self, key: str | None) -> bool:
+        return self._column == DEFAULT_COLUMN and key in COLUMNS
+
+    def _elements(self, top: bool, key: str | None = None) -> Iterator[str | None]:
+        """Those of an array inside an object, under `key`, are records only if they have the column."""
+        are_records, skipped = top, list[str | None]()
+        for _ in (items := self._cursor.items()):
+            written, value = self._whole()
+            if not are_records and isinstance(value, dict):
+                if self._is_of_chats(key) and is_message(value):  # Only a chat that is too long comes here.
+                    self._pass(items)
+                    yield None
+                    return
+                are_records = (
+                    text_column(value, self._column) is not None
+                    if written
+                    else any(map(self._may_be_column, value))
+                )
+                if not are_records:
+                    self._note(value)
+                    skipped = skipped or [written]
+                else:  # A record without the column is an error that the parser reports.
+                    yield from skipped
+            if are_records:
                 yield written
-        if not top:
+
+    def _pass(self, items: Iterator[str | None]) -> None:
+        """Passes the values that are left of an array or object."""
+        for _ in items:
+            self._cursor.skip()
+
+    def _note(self, keys: dict[str, Any]) -> None:
+        if len(self.others) < _MAX_KEYS:
+            self.others |= dict.fromkeys(keys)
+
+    def _object(self) -> Iterator[str | None]:
+        """An object is a record, a table by columns as pandas writes it, or holds records."""
+        try:
+            found = self._cursor.value()
+        except EOFError:  # The file was cut short, perhaps after many records.
+            found = None
+        if found is None:
+            yield from self._members()
             return
-        if cursor.peek() == ",":
-            cursor.take(",")
-
-
-def _elements(cursor: _Cursor, column: str, top: bool) -> Iterator[str]:
-    """Yields the elements of an array. Those of an array inside an object are records only if they have the column."""
-    cursor.take("[")
-    are_records, skipped = top, ""
-    while cursor.peek() != "]":  # This allows a comma after the last element.
-        written, value = cursor.value()
-        if not are_records and isinstance(value, dict):
-            are_records = text_column(value, column) is not None
-            if not are_records:
-                cursor.others |= dict.fromkeys(value)
-                skipped = skipped or written
-            elif skipped:  # It is a record without the column, which is an error that the parser reports.
-                yield skipped
-        if are_records:
+        written, value = found
+        name = text_column(value, self._column)
+        if name is not None and (is_chat(value[name]) or not isinstance(value[name], dict | list)):
             yield written
-        if cursor.peek() != "]":
-            cursor.take(",")
-    cursor.take("]")
+            return
+        self._cursor.back(written)
+        if name is None:
+            yield from self._members()
+            return
+        for key in self._cursor.items():
+            if key == name and self._cursor.peek() in ("[", "{"):
+                yield from self._texts()
+            else:
+                self._cursor.skip()
 
+    def _members(self) -> Iterator[str | None]:
+        """For an object without the column, or one so large that its keys are known only as they come."""
+        cursor, keys = self._cursor, dict[str, None]()
+        inner = has_column = is_record = yielded = False
+        for key in cursor.items():
+            key, is_nested = key or "", cursor.peek() in ("[", "{")
+            is_column = key == self._column if has_column else find_column((key,), self._column) is not None
+            if is_column and is_nested and yielded:
+                raise Refused(
+                    f"{cursor.name} has text both in {key!r} and in a column before it, and is too large to tell which is "
+                    "meant. Save it with one record on each line, in pandas by to_json(orient='records', lines=True)."
+                )
+            if is_column and is_nested:
+                has_column = yielded = True
+                yield from self._texts()
+            elif is_column or has_column:
+                cursor.skip()
+                is_record |= not has_column
+                has_column = True
+            else:
+                inner |= is_nested
+                for record in self._elements(False, key) if cursor.peek() == "[" else self.records():
+                    yielded = True
+                    yield record
+                if len(keys) < _MAX_KEYS:
+                    keys[key] = None
+        if is_record:
+            yield None
+        elif not inner and not has_column:
+            self._note(keys)
 
-def _members(cursor: _Cursor, column: str, limit: int) -> Iterator[str]:
-    """Yields the records inside the values of an object."""
-    cursor.take("{")
-    keys, inner = {}, False
-    while cursor.peek() != "}":
-        keys[cursor.value()[1]] = None
-        cursor.take(":")
-        inner |= cursor.peek() in ("[", "{")
-        yield from _records(cursor, column, limit)
-        if cursor.peek() != "}":
-            cursor.take(",")
-    cursor.take("}")
-    if not inner:
-        cursor.others |= keys
-
-
-def _rows(written: str, record: dict[str, Any], column: str) -> Iterator[str]:
-    """Yields the record, or one for each text if the column contains many, as in tables that pandas writes."""
-    name = text_column(record, column)
-    values = record[name] if name is not None else None
-    if isinstance(values, dict):
-        values = list(values.values())
-    if isinstance(values, list) and not is_chat(values):
-        yield from (json.dumps({column: value}) for value in values)
-    else:
-        yield written
+    def _texts(self) -> Iterator[str | None]:
+        """Makes a record of each value in a column."""
+        start = f"{{{json.dumps(self._column)}: "
+        for key in (items := self._cursor.items()):
+            written, value = self._whole()
+            if key is None and isinstance(value, dict) and is_message(value):  # a chat that is too long
+                self._pass(items)
+                yield None
+                return
+            yield written and f"{start}{written}}}"

@@ -20,7 +20,7 @@ from scape_gasloc.text import _json_records, _tables
 from scape_gasloc.text._columns import arrow_texts, parquet_column, parquet_rows, parquet_texts
 from scape_gasloc.text._stored import bytes_before, catch_corruption, cut, opened, skip, suffixes
 from scape_gasloc.text._tree import PARQUET, TABLES, Kind, check_text, head_of, kind_of, names_below
-from scape_gasloc.text._utf8 import open_utf8
+from scape_gasloc.text._utf8 import as_text, open_utf8
 
 Position = tuple[int, int, int]
 """The number of a file or shard, the bytes of text or the records read from it, and the lines read from it."""
@@ -38,7 +38,7 @@ class Block:
     first: int
     """The number of the first line, record or row, from 1."""
     data: Any
-    """The documents, by kind:
+    """The documents, by kind. In a list of records, rows or cells, `TooLong` stands for one that was passed over.
     lines: JSON, one record on a line, as bytes, or a list of records;
     records: text with separators, as bytes;
     rows: a list of texts, with None for an empty cell;
@@ -194,11 +194,11 @@ class Files:
         """Yields records of other JSON, or the column of a table."""
         name, is_json = self.names[index], self.kind(index) == "json"
         with self._open(index) as (file, stored):
-            text = io.TextIOWrapper(file, "utf-8", "surrogateescape", newline="\n")
+            text = as_text(file)
             if is_json:
                 items: Iterator[Any] = _json_records.records(text, name, self.column, self.limit_bytes)
             elif table := self._table(index):
-                items = _tables.cells(text, name, table)
+                items = _tables.cells(text, name, self._with_quotes(index, table), self.limit_bytes)
             else:
                 items = iter(())
                 text.read()  # This raises an error if the file is damaged, not empty.
@@ -212,14 +212,20 @@ class Files:
         head, complete = head_of(self.folder / self.names[index], self.encoding)
         return _tables.table_of(head, complete, self.column, self.names[index]) if head.strip() else None
 
+    def _with_quotes(self, index: int, table: _tables.Table) -> _tables.Table:
+        # Damage is reported when the rows are read.
+        with catch_corruption(), self._open(index) as (file, _):
+            table = _tables.with_quotes_of(as_text(file), self.names[index], table, self.limit_bytes)
+        return table
+
     def _rows(self, index: int, done: int, line: int) -> Iterator[Block]:
         """Yields the column of text of a parquet or Arrow file."""
         path, size = self.folder / self.names[index], self.sizes[index]
         if self.kind(index) == "parquet":
-            texts, total = parquet_texts(path, self.column, done), parquet_rows(path)
+            texts, total = parquet_texts(path, self.column, done, self.limit_bytes), parquet_rows(path)
         else:
             texts, total = (
-                arrow_texts(path, self.column, done),
+                arrow_texts(path, self.column, done, self.limit_bytes),
                 0,
             )  # Only reading the file would tell its rows.
         for rows in packed(texts):

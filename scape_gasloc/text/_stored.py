@@ -18,6 +18,8 @@ from scape_gasloc._here import install
 _PACKED = (".gz", ".zst", ".bz2", ".xz")
 _GZIP, _ZSTD, _BZIP2, _XZ = b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"BZh", b"\xfd7zXZ\0"
 _SKIPPED_BYTES = 2**20
+BESIDE_TEXT = 2**20
+"""How much larger than the limit for a document its row may be, for quotes and other columns."""
 _OTHER_KINDS = {
     b"%PDF": "a PDF",
     b"PK\x03\x04": "a zip archive or an Office document",
@@ -31,6 +33,10 @@ _OTHER_KINDS = {
 
 class Refused(ValueError):
     """Reading a file needs another setting or another file. Damaged files, in contrast, are only left out."""
+
+
+class TooLong(bytes):
+    """Stands for a record, row or cell that was passed over for its size."""
 
 
 def suffixes(name: str) -> tuple[str, str]:

@@ -1,7 +1,7 @@
 """Reads tables of text (CSV, TSV and similar) as people and spreadsheets save them, with the standard library's `csv`.
 
-The first rows determine the separator, the quotes and the row with the names of the columns: the right ones give a column of
-the requested name.
+The first rows determine the separator and the row with the names of the columns: the right ones give a column of the
+requested name. The whole file determines the quotes.
 """
 
 from __future__ import annotations
@@ -10,18 +10,17 @@ import collections
 import csv
 import dataclasses
 import io
-import itertools
 import re
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, TextIO
 
 from scape_gasloc.text._columns import find_column
-from scape_gasloc.text._stored import Refused
+from scape_gasloc.text._quotes import ESCAPED, UNQUOTED, quoting
+from scape_gasloc.text._rows import rows_of
+from scape_gasloc.text._stored import BESIDE_TEXT, Refused, TooLong, suffixes
 
-_MAX_CELL_CHARACTERS = 2**30
 _DELIMITERS = ",;\t|"
-_ESCAPED: dict[str, Any] = {"escapechar": "\\", "doublequote": False}  # MySQL
-_UNQUOTED: dict[str, Any] = {"quoting": csv.QUOTE_NONE}  # PostgreSQL, and tables typed by hand
+_NO_DELIMITER = "\ud800"  # No decoded text has this character.
 _HEAD_ROWS = 60
 _MAX_TITLE_ROWS = 20
 
@@ -50,8 +49,7 @@ def layout(head: str, complete: bool, column: str) -> Table | None:
       column: the name of the column, or its number, from 1, in a table without names.
     """
     # If a table has a single column, separators are part of the text, and one that does not occur reads it best.
-    likely = [delimiter for delimiter in _DELIMITERS if delimiter not in head][:1]
-    likely += [delimiter for delimiter in _DELIMITERS if delimiter in head]
+    likely = [_NO_DELIMITER, *(delimiter for delimiter in _DELIMITERS if delimiter in head)]
     tables = (_table(*_first_rows(head, complete, delimiter), column) for delimiter in likely)
     return max(filter(None, tables), key=lambda table: (table.regular_rows, len(table.names)), default=None)
 
@@ -78,31 +76,32 @@ def _names(head: str) -> str:
     return ", ".join(best[1])
 
 
-def cells(lines: Iterable[str], name: str, table: Table) -> Iterator[tuple[int, bytes | None]]:
-    """Yields the line number and the text of each row. The text is None where the row is broken."""
-    # The whole process shares this limit, so it is never lowered.
-    csv.field_size_limit(max(csv.field_size_limit(), _MAX_CELL_CHARACTERS))
-    reader = csv.reader(lines, strict=True, **table.dialect)
-    for number in itertools.count():
-        line = reader.line_num + 1
-        try:
-            row = next(reader)
-        except StopIteration:
-            return
-        except csv.Error as error:
-            if "unexpected end" in str(error) or "limit" in str(error):
-                raise Refused(
-                    f"each quote that opens a cell must be closed, got one in line {line} of {name} that is not. Close "
-                    "it there."
-                ) from error
-            # A quote that is not closed takes the next rows with it.
-            yield from ((broken, None) for broken in range(line, reader.line_num + 1))
-            continue
-        is_header = len(row) > 1 and tuple(row) == table.names  # Joined tables repeat the names.
-        if number < table.names_row or _blank(row) or is_header:
-            continue
-        fits = _fits(row, len(table.names))
-        yield line, row[table.column].encode("utf-8", "surrogateescape") if fits else None
+def with_quotes_of(file: TextIO, name: str, table: Table, limit: int) -> Table:
+    """Returns the layout with the quotes that fit all rows of the file."""
+    usual = {key: value for key, value in table.dialect.items() if key not in ESCAPED | UNQUOTED}
+    delimiter = usual["delimiter"]
+    is_tsv = delimiter == "\t" or (delimiter == _NO_DELIMITER and suffixes(name)[0] in (".tsv", ".tab"))
+    rows = rows_of(file, usual, limit + BESIDE_TEXT)
+    return dataclasses.replace(table, dialect=usual | quoting(rows, delimiter, len(table.names), is_tsv))
+
+
+def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[int, bytes | None]]:
+    """Yields the line number and the text of each row: None if the row is broken, `TooLong` if it is far above `limit`."""
+    names = list(table.names)
+    for number, (lines, _, row, problem) in enumerate(rows_of(file, table.dialect, limit + BESIDE_TEXT)):
+        if problem == "open":
+            raise Refused(
+                f"each quote that opens a cell must be closed, got one in line {lines[0]} of {name} that is not. Close "
+                "it there."
+            )
+        if problem == "broken":  # A quote that is not closed takes the next rows with it.
+            yield from ((line, None) for line in lines)
+        elif problem:
+            yield lines[0], TooLong()
+        # Joined tables repeat the names.
+        elif number >= table.names_row and not _blank(row) and not (len(row) > 1 and row == names):
+            fits = _fits(row, len(names))
+            yield lines[0], row[table.column].encode("utf-8", "surrogateescape") if fits else None
 
 
 def _first_rows(head: str, complete: bool, delimiter: str) -> tuple[list[list[str]], dict[str, Any]]:
@@ -110,12 +109,12 @@ def _first_rows(head: str, complete: bool, delimiter: str) -> tuple[list[list[st
     dialect: dict[str, Any] = {"delimiter": delimiter}
     rows, quoted, failed = _parsed(head, complete, dialect)
     if failed and '\\"' in head:
-        escaped = _parsed(head, complete, dialect | _ESCAPED)
+        escaped = _parsed(head, complete, dialect | ESCAPED)
         if escaped[2] < failed:
-            dialect |= _ESCAPED
+            dialect |= ESCAPED
             rows, quoted, failed = escaped
     if failed > quoted:
-        dialect = {"delimiter": delimiter, **_UNQUOTED}
+        dialect = {"delimiter": delimiter, **UNQUOTED}
         rows, _, _ = _parsed(head, complete, dialect)
     names = max(rows, key=len, default=[])  # the first of the widest rows
     if len(names) > 1 and all(cell.startswith(" ") for cell in names[1:]):  # id, "a, b"

@@ -7,12 +7,12 @@ import fnmatch
 import os
 import pathlib
 import re
-from collections.abc import Collection, Iterator
-from typing import Literal
+from collections.abc import Callable, Collection, Iterator
+from typing import Literal, TextIO
 
 from scape_gasloc.text import _json_records, _tables
 from scape_gasloc.text._stored import Refused, catch_corruption, opened, other_kind, suffixes
-from scape_gasloc.text._utf8 import open_utf8
+from scape_gasloc.text._utf8 import as_text, open_utf8
 
 Kind = Literal["text", "lines", "json", "table", "parquet", "arrow"]
 """The format of a file. "lines" is JSON with one record on each line, "json" any other JSON."""
@@ -53,7 +53,7 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             if suffix in (PARQUET, _ARROW):
                 groups["parquet"].append(name)
             elif suffix in _JSON_LINES or (
-                suffix == _JSON and (packing or _has_records(folder / name, column))
+                suffix == _JSON and (packing or _has_records(folder / name, column, "latin-1"))
             ):
                 groups["lines"].append(name)
             elif suffix in _PLAIN or suffix in _SOURCE_CODE:
@@ -149,8 +149,10 @@ def kind_of(path: pathlib.Path, column: str, separator: str = "", encoding: str 
         return "text"
     head, complete = head_of(path, encoding)
     if suffix in (*_JSON_LINES, _JSON) or (
-        head.lstrip()[:1] in ("[", "{") and _json_records.has_records(head, column)
+        head.lstrip()[:1] in ("[", "{") and _has_records(path, column, encoding)
     ):
+        if suffix != _JSON and not complete and "\n" not in head.strip():
+            return "lines" if _ask(path, encoding, _json_records.is_long_lines) else "json"
         return "lines" if _json_records.is_lines(head, column, suffix != _JSON) else "json"
     if suffix in TABLES:
         return "table"
@@ -205,8 +207,22 @@ def is_accessory(name: str) -> bool:
     return is_source_code(name) or suffixes(name) == (_JSON, "") or bool(_ACCESSORY.search(name.lower()))
 
 
-def _has_records(path: pathlib.Path, column: str) -> bool:
-    return _json_records.has_records(head_of(path, "latin-1")[0], column)
+def _has_records(path: pathlib.Path, column: str, encoding: str) -> bool:
+    head, complete = head_of(path, encoding)
+    found = _json_records.has_records(head, column)
+    if found is not None or complete:
+        return bool(found)
+    # The first record is long, or other columns come before the text.
+    is_named = _ask(path, encoding, lambda file: _json_records.names_column(file, column))
+    return is_named and _ask(path, encoding, lambda file: _json_records.starts_with_a_record(file, column))
+
+
+def _ask(path: pathlib.Path, encoding: str, question: Callable[[TextIO], bool | None]) -> bool:
+    """Returns the answer to a question about the text of a file. Damage is reported when its documents are read."""
+    answer = None
+    with catch_corruption(), open_utf8(path, path.name, encoding) as (file, _):
+        answer = question(as_text(file))
+    return bool(answer)
 
 
 def _has_column(path: pathlib.Path, column: str, encoding: str) -> bool:

@@ -15,7 +15,7 @@ import re
 import tokenize
 import unicodedata
 from collections.abc import Iterator
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TextIO
 
 from scape_gasloc.text._stored import Refused, opened
 
@@ -69,6 +69,11 @@ def open_utf8(
             raise text.damage or error from None
         if text.damage is not None:
             raise text.damage
+
+
+def as_text(file: io.BufferedReader) -> TextIO:
+    """Decodes what `open_utf8` gives. Broken bytes come back when the text is encoded with surrogateescape."""
+    return io.TextIOWrapper(file, "utf-8", "surrogateescape", newline="\n")
 
 
 class _Utf8(io.RawIOBase):

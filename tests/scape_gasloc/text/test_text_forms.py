@@ -11,7 +11,7 @@ import pytest
 
 from scape_gasloc import prepare
 from scape_gasloc.prepare import Notes, Settings, _documents
-from scape_gasloc.text import _json_records, _sources, _stored, _utf8
+from scape_gasloc.text import _json_cursor, _sources, _stored, _utf8
 
 TEXTS = [
     "The tide came in before noon.", "Bread needs flour, water and time.", "Zoë paid 12,50 € at the café.",
@@ -100,7 +100,7 @@ def test_every_form_gives_the_documents_of_the_clean_file(tmp_path, form, monkey
     assert read(tmp_path, name, data, **settings) == (TEXTS, {})
     # The same in small pieces. Unicode without a mark is told from the first one, so that must have a line end.
     monkeypatch.setattr(_utf8, "_CHUNK_BYTES", 150 if "utf-16-" in form else 5)
-    monkeypatch.setattr(_json_records, "_CHUNK_CHARACTERS", 5)
+    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 5)
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 50)
     assert read(tmp_path, name, data, **settings) == (TEXTS, {})
 

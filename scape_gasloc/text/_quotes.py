@@ -1,0 +1,66 @@
+"""Decides what the quotation marks of a table mean: they enclose cells, or are part of the text, as in dialogue.
+
+All rows vote, because the first quotation mark may come anywhere in a file.
+"""
+
+from __future__ import annotations
+
+import collections
+import csv
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from scape_gasloc.text._rows import Row
+
+ESCAPED: dict[str, Any] = {"escapechar": "\\", "doublequote": False}  # MySQL
+UNQUOTED: dict[str, Any] = {"quoting": csv.QUOTE_NONE}  # PostgreSQL, and tables typed by hand
+_DECISIVE_ROWS = 1000
+_NEARLY_ALL = 0.9
+
+
+def quoting(rows: Iterable[Row], delimiter: str, width: int, is_tsv: bool) -> dict[str, Any]:
+    """Returns the options of `csv` for the quotes of a table.
+
+    Args:
+      rows: its rows, read with the usual quotes.
+      delimiter: the separator of its cells.
+      width: the number of its columns.
+      is_tsv: whether it is of a format that is often written without quotes.
+    """
+    votes = collections.Counter[str]()
+    opening = re.compile(f'(?:^|{re.escape(delimiter)} ?)"')
+    escaping = re.compile(rf'{opening.pattern}[^"]*\\"')
+    for row in rows:
+        text = "".join(row.written)
+        if not ('"' in text and opening.search(text)):
+            vote = "inside" if '"' in text else "none"
+        elif is_tsv and _are_rows(row.written, delimiter, width):
+            vote = "text"
+        elif row.problem in ("broken", "open"):
+            vote = "escaped" if escaping.search(text) else "text"
+        elif '""' in text and any('"' in cell for cell in row.cells):
+            vote = "doubled"
+        else:
+            vote = "needed" if len(row.lines) > 1 or delimiter in "".join(row.cells) else "optional"
+        votes[vote] += 1
+        if vote in ("text", "escaped", "doubled") and votes[vote] >= _DECISIVE_ROWS:
+            break
+    enclosing = votes["doubled"] + votes["escaped"] + votes["needed"]
+    # "Good morning." may be speech, unless the writer of the file quotes every text.
+    if not is_tsv or votes["optional"] > _NEARLY_ALL * (votes.total() - 1):
+        enclosing += votes["optional"]
+    # A writer that quotes cells does so for each one with a quotation mark inside.
+    if votes["text"] > enclosing or (is_tsv and votes["inside"] and not enclosing):
+        return UNQUOTED
+    return ESCAPED if votes["escaped"] > votes["doubled"] else {}
+
+
+def _are_rows(lines: Sequence[str], delimiter: str, width: int) -> bool:
+    """Whether the lines of what was read as one row each look like a row: speech that ends some rows later."""
+    if len(lines) < 2 or width < 2:
+        return False
+    split = [line.split(delimiter) for line in lines if line.strip()]
+    # Lines of source code in a cell begin with tabs.
+    is_regular = all(len(cells) == width and cells[0] for cells in split)
+    return is_regular and len({cells[0].isdecimal() for cells in split}) == 1

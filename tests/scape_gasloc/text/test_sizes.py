@@ -1,0 +1,119 @@
+"""A file is read alike at any size and wherever its odd rows are, and what is too long never fills the memory."""
+
+import csv
+import io
+import json
+import tracemalloc
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from scape_gasloc.text import _columns, _json_cursor, _rows, _sources, _tables
+from tests.scape_gasloc.text.test_text_forms import TEXTS, read
+
+PLAIN = [
+    f"Line {i}: the miller counted nine geese by the pond and went home before the rain" for i in range(900)
+]
+SPEECH = {
+    "speech and speaker": ['"Good morning," said the miller.'],
+    "speech that ends rows later": ['"Good morning.', "It rains.", 'Good night."'],
+    "speech that never ends": ['"Good morning.'],
+    "mostly speech alone": ['"Hello."', '"Hi."', '"Well?" he said.'],
+    "marks inside": ['"Hello."', 'A 5" disk.'],
+}
+
+
+@pytest.mark.parametrize("at", [0, len(PLAIN)])
+@pytest.mark.parametrize("form", SPEECH)
+def test_speech_in_a_table_without_quoting(tmp_path, form, at):
+    texts = [*PLAIN[:at], *SPEECH[form], *PLAIN[at:]]
+    data = "id\ttext\n" + "".join(f"{i}\t{text}\n" for i, text in enumerate(texts))
+    assert read(tmp_path, "a.tsv", data) == (texts, {})
+
+
+@pytest.mark.parametrize(
+    "how", [{}, {"delimiter": "\t"}, {"doublequote": False, "escapechar": "\\"}], ids=["csv", "tsv", "mysql"]
+)
+def test_quoted_cells_that_come_late(tmp_path, how):
+    texts, file = [*PLAIN, 'He said, "hi".', "def f():\n\treturn 1"], io.StringIO()
+    csv.writer(file, **how).writerows([("id", "text"), *enumerate(texts)])
+    assert read(tmp_path, "a.csv", file.getvalue()) == (texts, {})
+
+
+def test_separators_that_come_late_in_a_single_column(tmp_path):
+    texts = [*PLAIN, "a, b; c|d\te"]
+    assert read(tmp_path, "a.csv", "\n".join(["text", *texts])) == (texts, {})
+
+
+def frame(texts):
+    return {"score": {i: i / 7 for i in range(len(texts))}, "text": dict(enumerate(texts)), "last": {0: None}}
+
+
+@pytest.mark.parametrize("chunk", [3, 7, 2**20])
+@pytest.mark.parametrize("value", [frame(TEXTS * 5), {"text": TEXTS * 5}, {"data": frame(TEXTS * 5)}])
+def test_columns_that_are_larger_than_a_document_may_be(tmp_path, monkeypatch, value, chunk):
+    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", chunk)
+    monkeypatch.setattr(_json_cursor, "_MATCHED_CHARACTERS", chunk)
+    assert read(tmp_path, "a.json", json.dumps(value), max_document_mb=2e-4) == (TEXTS * 5, {})
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl", "a.txt"])
+def test_json_is_recognized_though_its_text_comes_late(tmp_path, name):
+    data = json.dumps({"page": dict(enumerate(PLAIN)), "text": dict(enumerate(TEXTS * 9))})
+    assert read(tmp_path, name, data) == (TEXTS * 9, {})
+    (tmp_path / "notes.md").write_text("A few words.")
+    assert name in _sources.local(tmp_path, "text", "", 999).names
+
+
+def test_text_in_two_columns_of_a_large_object_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 50)
+    data = json.dumps({"quoted": {0: {"text": "other"}}} | frame(TEXTS))
+    assert read(tmp_path, "a.json", data) == (TEXTS, {})
+    with pytest.raises(ValueError, match="both in 'text' and in a column before it"):
+        read(tmp_path, "a.json", data, max_document_mb=1e-4)
+
+
+HUGE = ("word " * 200 + '"so", [a] {b} \\\n') * 3000
+RECORDS = [{"text": "a"}, {"text": HUGE, "more": [{"text": "inner"}]}, {"text": "b"}]
+CHAT = {"messages": [{"role": "user", "content": HUGE}]}
+LARGE = {
+    "array": ("a.json", lambda: json.dumps(RECORDS)),
+    "array in an object": ("a.json", lambda: json.dumps({"note": HUGE, "data": [RECORDS[1], *RECORDS[::2]]})),
+    "objects": ("a.json", lambda: "\n".join(json.dumps(x, indent=1) for x in RECORDS)),
+    "chat": ("a.json", lambda: "\n".join(json.dumps(x, indent=1) for x in (RECORDS[0], CHAT, RECORDS[2]))),
+    "texts": ("a.json", lambda: json.dumps(["a", HUGE, "b"])),
+    "columns": ("a.json", lambda: json.dumps(frame(["a", HUGE, "b"]))),
+    "cell of lines": ("a.csv", lambda: 'id,text\n1,a\n2,"{}"\n3,b\n'.format(HUGE.replace('"', '""'))),
+    "cell of a line": ("a.csv", lambda: 'id,text\n1,a\n2,"{}"\n3,b\n'.format('word "" ,' * 400_000)),
+    "cell without quotes": ("a.tsv", lambda: "id\ttext\n1\ta\n2\t{}\n3\tb".format(HUGE.replace("\n", " "))),
+}
+
+
+@pytest.mark.parametrize("form", LARGE)
+def test_a_huge_record_is_left_out_without_being_held(tmp_path, monkeypatch, form):
+    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 10_000)
+    monkeypatch.setattr(_rows, "_PIECE_CHARACTERS", 10_007)
+    monkeypatch.setattr(_tables, "BESIDE_TEXT", 1000)
+    name, data = LARGE[form][0], LARGE[form][1]().encode()
+    tracemalloc.start()
+    try:
+        assert read(tmp_path, name, data, max_document_mb=0.01) == (["a", "b"], {"too long": 1})
+        assert tracemalloc.get_traced_memory()[1] < len(HUGE)
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("form", ["parquet", "parquet by rows", "arrow"])
+def test_a_huge_value_is_not_copied_out_of_its_column(tmp_path, monkeypatch, form):
+    monkeypatch.setattr(_columns, "BESIDE_TEXT", 1000)
+    table, file = pa.table({"text": ["a", HUGE, "b"]}), io.BytesIO()
+    if form == "arrow":
+        with pa.ipc.new_file(file, table.schema) as writer:
+            writer.write_table(table)
+    else:
+        pq.write_table(table, file, row_group_size=1 if "rows" in form else 3)
+    name = f"a.{form.split()[0]}"
+    assert read(tmp_path, name, file.getvalue(), max_document_mb=0.01) == (["a", "b"], {"too long": 1})
+    blocks = _sources.local(tmp_path / name, "text", "", 10_000).blocks()
+    assert [len(text) for block in blocks for text in block.data] == [1, 0, 1]
