@@ -9,6 +9,7 @@ from typing import Any
 import tyro
 
 from scape_gasloc import config as settings
+from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._tuned import tuned
 from scape_gasloc.config.presets import _UNTUNED
 
@@ -32,7 +33,7 @@ def with_flags(base: settings.Config, arguments: Sequence[str], **for_help: Any)
         return tyro.cli(
             settings.Config,
             default=base,
-            args=arguments,
+            args=respelled(settings.Config, arguments),
             config=(tyro.conf.FlagConversionOff,),  # flags are spelled --model.remat True or False
             use_underscores=True,
             **for_help,

@@ -34,10 +34,13 @@ from scape_gasloc import models
 from scape_gasloc._here import here
 from scape_gasloc.commands import _plan_memory, _settings
 from scape_gasloc.commands._command import print_anywhere, program, with_paths
+from scape_gasloc.commands._spelling import respelled
+from scape_gasloc.config._words import idle_words
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.launch._bandwidth import parse_latency
 from scape_gasloc.models._presets import of_size
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import quantity
 from scape_gasloc.simulate import Network, compare
 from scape_gasloc.simulate import _paper as paper
@@ -85,7 +88,7 @@ class Settings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints the plan; returns the exit code."""
     print_anywhere()
-    arguments, console = sys.argv[1:] if arguments is None else list(arguments), Console(emoji=False)
+    arguments, console = sys.argv[1:] if arguments is None else list(arguments), console_on()
     try:
         options, config = parse(arguments)
         if options.measured is not None:
@@ -100,6 +103,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
+    for warning in idle_words(config):
+        console.print(f"WARNING: {warning}", highlight=False, soft_wrap=True)
     chosen, reason = planning.advice(alternatives)
     parameters = models.num_params(config.model.build())
     text = (
@@ -137,7 +142,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )  # fmt: skip
         console.print(
             f"scaling.md, scaling.json, scaling.png: {options.out}",
-            markup=False,
             highlight=False,
             soft_wrap=True,
         )
@@ -151,7 +155,7 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
     named, rest = first.parse_known_args(arguments)
     base = _settings.base_of(named.config, rest)
     options, rest = tyro.cli(
-        Settings, args=rest, prog=program(), return_unknown_args=True,
+        Settings, args=respelled(Settings, rest), prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}.",
     )  # fmt: skip
     config = _settings.finished(named.config, _settings.with_flags(base, rest, prog=program()), rest, {})

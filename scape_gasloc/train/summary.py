@@ -12,6 +12,7 @@ from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
+from scape_gasloc.config._words import idle_words
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
 from scape_gasloc.report.progress import amount
@@ -60,6 +61,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
     if warning := config.optimizer.decay_warning():
         rows.append(("WARNING", warning))
+    rows += [("WARNING", warning) for warning in idle_words(config)]
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
         rows.append(
             ("WARNING", f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
