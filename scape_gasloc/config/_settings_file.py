@@ -13,6 +13,7 @@ import yaml
 from scape_gasloc._files import ABOUT, Place, place
 
 _YAML, _JSON = (".yaml", ".yml"), (".json", ".jsonc", ".json5")
+_MAX_GROWTH, _FREE_SIZE = 10, 10_000  # of a file by its aliases
 _INDENT = re.compile(r"^[ \t]+(?=[^\s#])", re.MULTILINE)
 _JSON5_ERROR = re.compile(r"<string>:(\d+) Unexpected (.*) at column (\d+)")
 _INVALID = "\ufffd"  # what bytes of another encoding become
@@ -80,16 +81,36 @@ def _parse_yaml(text: str) -> Any:
     text = _NO_BREAK.sub(lambda match: match[0].replace("\u00a0", " "), text)
     try:
         try:
-            _check_unique(yaml.compose(text))
+            root = yaml.compose(text)
         except yaml.YAMLError:
             if "\t" not in text:
                 raise
             text = _without_tabs(text)
-            _check_unique(yaml.compose(text))
+            root = yaml.compose(text)
+        if root is not None:
+            _expanded_size(root, _MAX_GROWTH * len(text) + _FREE_SIZE, {})
+        _check_unique(root)
         return yaml.safe_load(text)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         raise ValueError(str(error) if mark is None else f"{error.problem} in line {mark.line + 1}") from None
+
+
+def _expanded_size(node: Any, limit: int, sizes: dict[int, int]) -> int:
+    """Counts values and characters as if each alias were written out, and refuses more than `limit` before that is done."""
+    if id(node) not in sizes:
+        sizes[id(node)] = limit  # what a value counts inside itself
+        if node.id == "scalar":
+            size = len(node.value)
+        else:
+            inner = node.value if node.id == "sequence" else [x for pair in node.value for x in pair]
+            size = sum(_expanded_size(x, limit, sizes) for x in inner)
+        if size >= limit:
+            raise ValueError(
+                f"aliases (*) that repeat far more than settings need in line {node.start_mark.line + 1}"
+            )
+        sizes[id(node)] = 1 + size
+    return sizes[id(node)]
 
 
 def _check_unique(node: Any) -> None:
