@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import functools
 import os
 import re
@@ -12,12 +13,26 @@ from scape_gasloc._here import install
 
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
+_SLIP = 0.75  # the similarity of "data" and "dtaa"
 
 
 def is_hub_name(text: str) -> bool:
-    """Whether a name means a model on the hub. One that begins with a folder on this machine is a path."""
-    owner = text.partition("/")[0]
-    return bool(_NAME.fullmatch(text)) and owner not in _OUR_FOLDERS and not os.path.lexists(owner)
+    """Whether a name means a model on the hub. A mistyped path is not sent there.
+
+    A path begins with a folder on this machine, names a file of JSON, or is there but for a slip in its folder's name.
+    """
+    owner, _, rest = text.partition("/")
+    if not _NAME.fullmatch(text) or owner in _OUR_FOLDERS or os.path.lexists(owner) or text.endswith(".json"):
+        return False
+    return not rest or not any(os.path.lexists(Path(folder, rest)) for folder in similar_here(owner))
+
+
+def similar_here(name: str) -> list[str]:
+    """The files and folders in the working folder that a slip of the finger may have turned into `name`."""
+    try:
+        return difflib.get_close_matches(name, os.listdir(), cutoff=_SLIP)
+    except OSError:
+        return []
 
 
 @functools.cache

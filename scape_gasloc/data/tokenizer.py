@@ -7,7 +7,6 @@ import dataclasses
 import json
 import os
 import pathlib
-import re
 from typing import Protocol, runtime_checkable
 
 import numpy as np
@@ -19,6 +18,7 @@ from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data._byte_level import byte_characters
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer, tokens_here
 from scape_gasloc.data._fast_tokenizer import CONFIG, FILE, config_of, replace_surrogates
+from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.data.token_file import one_sequence, open_tokens
 
 KEPT_FOLDER = "tokenizer"
@@ -150,11 +150,11 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         path = path / KEPT_FOLDER
     if path.exists():
         return ByteTokenizer() if _is_byte(path) else _fast_tokenizer.load(path)
-    if spec == "gpt2" or re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", spec, re.ASCII):
+    if is_hub_name(spec):
         return _fast_tokenizer.from_hub(spec)
     raise ValueError(
         "tokenizer must be one of 'byte', 'gpt2', OWNER/NAME on the hub, or an existing folder or tokenizer.json, "
-        f"got {spec!r}. Use 'byte', which needs no file."
+        f"got {spec!r}. Check the path, or use 'byte', which needs no file."
     )
 
 

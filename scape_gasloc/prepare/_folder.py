@@ -55,7 +55,8 @@ def earlier_call(out: pathlib.Path) -> dict[str, Any] | None:
     """Returns the settings and the source of an earlier call with the same folder, or None if there was none."""
     for path in (out / MANIFEST, out / WORK / ASKED):
         if path.exists():
-            return json.loads(path.read_bytes())
+            # Earlier versions wrote a bare Infinity.
+            return json.loads(path.read_bytes(), parse_constant=lambda word: str(float(word)))
     files = [name for name in _DATA_FILES if (out / name).exists()]
     if files:
         raise ValueError(

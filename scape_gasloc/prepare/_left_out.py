@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
+import pathlib
 import re
 from typing import Any
 
+from scape_gasloc._here import quoted
 from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Files, Source
-from scape_gasloc.text._tree import head_of
+from scape_gasloc.text._tree import head_of, matching
 
 _FAULTS = (
     _documents.NO_JSON,
@@ -50,6 +54,33 @@ def lost_text(manifest: dict[str, Any]) -> str:
     return (
         f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / whole:.2f} %), which became the unknown "
         f"token or were dropped.{advice}"
+    )
+
+
+def idle_settings(settings: Settings, source: Source, documents: int) -> tuple[str, ...]:
+    """Returns a sentence for each name or pattern of the user's that had nothing to match."""
+    idle = {}
+    if isinstance(source, Files):
+        # After a resume, this opens files again, which only these two settings are worth.
+        is_asked = settings.separator or settings.column != Settings.column
+        kinds = [source.kind(index) for index in range(len(source.names) if is_asked else 0)]
+        idle = dict.fromkeys(("subset", "split", "revision"), "it is for data sets on the hub")
+        if not pathlib.Path(settings.source).is_dir() and not matching([*source.names], settings.files):
+            idle["files"] = "the source is no folder"
+        if {*kinds} == {"text"}:
+            idle["column"] = "the source was read as plain text"
+        if "text" not in kinds:
+            idle["separator"] = "it cuts only plain text"
+        elif {*kinds} == {"text"} and documents <= len(kinds) and settings.max_text_mb == math.inf:
+            idle["separator"] = "there are no more documents than files"
+    elif isinstance(source, HubSource):
+        idle = dict.fromkeys(("files", "separator", "encoding"), "it is for files on this machine")
+        if settings.source in PRESETS:
+            idle |= dict.fromkeys(("subset", "split"), f"{settings.source} has its own")
+    return tuple(
+        f"--{name} {quoted(value)} had no effect: {why}."
+        for name, why in idle.items()
+        if (value := getattr(settings, name)) != getattr(Settings, name)
     )
 
 

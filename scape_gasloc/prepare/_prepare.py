@@ -96,6 +96,8 @@ def prepare(
             raise problem
         if isinstance(source, TokenFiles):
             remarks += source.remarks(tokenizer, sum(state.tokens.values()))
+        read = sum(state.documents.values()) + sum(state.notes.counts.values())
+        remarks += _left_out.idle_settings(settings, source, read)
         manifest = request | _finish(tokenizer, state, writers, work)
         write_json(work / MANIFEST, manifest | ({"remarks": remarks} if remarks else {}))
         state.written = True

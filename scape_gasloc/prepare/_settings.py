@@ -110,4 +110,6 @@ class Settings:
         for name in ("encoding", "first_token"):  # Manifests of earlier versions do not have them.
             if not values[name]:
                 del values[name]
+        if math.isinf(self.train_text_mb):
+            values["train_text_mb"] = "inf"
         return values | {"max_text_mb": None if math.isinf(self.max_text_mb) else self.max_text_mb}

@@ -5,9 +5,11 @@ from __future__ import annotations
 import difflib
 import os
 import pathlib
+import re
 from typing import Any
 
 from scape_gasloc._files import on_disk
+from scape_gasloc.data._hub import is_hub_name, similar_here
 from scape_gasloc.prepare._bin_choice import choose
 from scape_gasloc.prepare._bin_files import BIN, IDX
 from scape_gasloc.prepare._bin_source import TokenFiles
@@ -16,6 +18,8 @@ from scape_gasloc.text import _sources
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Source
 from scape_gasloc.text._tree import is_text_name, passed_over
+
+_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
 
 def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Source, tuple[str, ...]]:
@@ -42,9 +46,11 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
         return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
     if _is_path(settings.source):
         raise not_found(path)
+    if not (before or settings.source in PRESETS or _is_of_hub(settings)):
+        raise ValueError(f"{not_found(path)} For a data set of this name on the hub, add --revision main.")
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
     revision = before["source"]["revision"] if before else settings.revision
-    return HubSource(name, subset, split, settings.column, revision)
+    return HubSource(name, subset, split, settings.column, revision, settings.limit_bytes)
 
 
 def not_found(path: pathlib.Path) -> ValueError:
@@ -59,5 +65,18 @@ def not_found(path: pathlib.Path) -> ValueError:
 
 def _is_path(source: str) -> bool:
     """Returns whether a name can only mean a file or folder. Data sets on the hub are called NAME or OWNER/NAME."""
-    is_name = (is_text_name(source) or source.endswith((BIN, IDX))) and pathlib.Path(source).parent.is_dir()
-    return is_name or source.startswith(("/", ".", "~")) or source.count("/") > 1
+    return not _NAME.fullmatch(source) or (_is_file_name(source) and pathlib.Path(source).parent.is_dir())
+
+
+def _is_file_name(source: str) -> bool:
+    return is_text_name(source) or source.endswith((BIN, IDX))
+
+
+def _is_of_hub(settings: Settings) -> bool:
+    """Returns whether a name that could be a mistyped path is meant for the hub."""
+    source = settings.source
+    if settings.subset or settings.revision:
+        return True
+    if "/" in source:
+        return is_hub_name(source) and not _is_file_name(source)
+    return not {*similar_here(source)} - {*settings.out.parts[:1]}  # --out is there already.

@@ -1,0 +1,118 @@
+"""What users type is understood, or named: values of flags, words that match nothing, aliases, and mistyped paths."""
+
+import json
+import sys
+
+import pytest
+
+from scape_gasloc import config as settings
+from scape_gasloc import prepare
+from scape_gasloc.commands import _command, generate, plan, pretrain
+from scape_gasloc.config._words import idle_words
+from scape_gasloc.data import _fast_tokenizer
+from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.prepare import _source
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_flags_take_what_a_file_takes(tmp_path):
+    values = {
+        "checkpoint.every": "1e3", "run.steps": "20.0", "run.seed": "0x10", "model.remat": "yes", "log.telemetry": "off",
+        "mesh.together": "null", "model.dtype": "~", "optimizer.offload": "false", "optimizer.no_decay": "[norm, embed]",
+        "optimizer.dense": "[]", "model.width": "6.4e1", "run.name": "1e3",
+    }  # fmt: skip
+    (tmp_path / "a.yaml").write_text("".join(f"{key}: {value}\n" for key, value in values.items()))
+    wanted, _ = pretrain.parse(["--config", "tiny", "--config-file", "a.yaml"])
+    for words in (
+        [f"--{k}={v}" for k, v in values.items()],
+        [x for k, v in values.items() for x in (f"--{k}", *v.split())],
+    ):
+        assert pretrain.parse(["--config", "tiny", *words])[0] == wanted
+    with pytest.raises(SystemExit):
+        pretrain.parse(["--config", "tiny", "--run.steps", "1.5"])
+
+
+def test_other_commands_take_them_too(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["generate", "--tokens", "1e3", "--prompt", "null", "--chat", "1"])
+    found = _command.run(lambda found: found, generate.Settings, None)
+    assert (found.tokens, found.prompt, found.chat, str(found.folder)) == (1000, "null", True, "1")
+    options, _ = plan.parse(["--config", "tiny", "--workers", "1e2", "--curve-workers", "4", "1e3"])
+    assert (options.workers, options.curve_workers) == (100, (4, 1000))
+
+
+@pytest.mark.parametrize(
+    ("key", "words", "said"),
+    [
+        (
+            "no_decay",
+            ["norm,bias"],
+            "'norm,bias', which matches no parameter. Did you mean --optimizer.no_decay norm?",
+        ),
+        ("dense", ["norm", "Embed*"], "Did you mean --optimizer.dense norm embed?"),
+        ("dense", ["nrom"], "The paths of this model consist of attention"),
+        ("no_decay", [""], "matches every parameter"),
+        ("no_decay", ["norm", "bias", "scale", "embed"], None),
+    ],
+)
+def test_words_that_match_no_parameter(key, words, said):
+    found = idle_words(settings.update(settings.preset("tiny"), {f"optimizer.{key}": words}))
+    assert [said in warning for warning in found] == ([True] if said else [])
+
+
+def test_settings_of_prepare_that_match_nothing(tmp_path):
+    (tmp_path / "notes").mkdir()
+    for i in range(9):
+        (tmp_path / f"notes/{i}.txt").write_text(f"Note {i}.")
+    asked = {"column": "body", "separator": "<end>", "split": "test", "train_text_mb": float("inf")}
+    asked = prepare.Settings(
+        source="notes", out=tmp_path / "out", workers=1, validation_fraction=0.5, **asked
+    )
+    named = [remark.partition(" had no effect")[0] for remark in prepare.prepare(asked)["remarks"]]
+    assert named == ["--split test", "--column body", "--separator '<end>'"]
+    manifest = tmp_path / "out/manifest.json"
+    json.loads(manifest.read_text(), parse_constant=pytest.fail)
+    manifest.write_text(manifest.read_text().replace('"inf"', "Infinity"))  # as an earlier version wrote it
+    assert prepare.prepare(asked)
+
+
+@pytest.mark.parametrize(
+    "repeat", ["[{0}, {0}, {0}]", "{{x: {0}, y: {0}, z: {0}}}", "{{<<: [{0}, {0}, {0}]}}"]
+)
+def test_aliases_that_multiply_are_refused(tmp_path, repeat):
+    lines = ["a0: &a0 {b: c}", *(f"a{i + 1}: &a{i + 1} {repeat.format(f'*a{i}')}" for i in range(11))]
+    for text in ("\n".join(lines), "run: &a {name: *a}"):
+        (tmp_path / "a.yaml").write_text(text)
+        with pytest.raises(
+            ValueError, match=r"aliases \(\*\) that repeat far more than settings need in line"
+        ):
+            settings.read_values("a.yaml")
+    (tmp_path / "a.yaml").write_text("optimizer: {dense: &words [norm], no_decay: *words}")
+    assert settings.read_values("a.yaml") == {"optimizer": {"dense": ["norm"], "no_decay": ["norm"]}}
+
+
+def test_a_mistyped_path_is_not_sent_to_the_hub(tmp_path, monkeypatch):
+    asked = []
+    monkeypatch.setattr(_fast_tokenizer, "from_hub", asked.append)
+    monkeypatch.setattr(_source, "HubSource", lambda name, *unused: asked.append(name))
+    (tmp_path / "corpus/notes").mkdir(parents=True)
+    for name in (
+        "corpus/ntoes",
+        "corpsu/notes",
+        "data/notes",
+        "elsewhere/tokenizer.json",
+        "corpsu",
+        "my notes",
+    ):
+        with pytest.raises(ValueError, match="Check the path"):
+            get_tokenizer(name)
+        with pytest.raises(ValueError, match="there is no file or folder"):
+            _source.open_source(prepare.Settings(source=name, out=tmp_path / "out"), None)
+    assert not asked
+    get_tokenizer("owner/model")
+    for name, revision in (("owner/set", ""), ("wikitext", ""), ("corpus/other", "main")):
+        _source.open_source(prepare.Settings(source=name, out=tmp_path / "out", revision=revision), None)
+    assert asked == ["owner/model", "owner/set", "wikitext", "corpus/other"]
