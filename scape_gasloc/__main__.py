@@ -7,6 +7,7 @@ import sys
 
 import scape_gasloc
 from scape_gasloc import commands
+from scape_gasloc._pipes import until_closed
 
 _DOES = {
     "train": "trains a language model, or resumes a run",
@@ -22,6 +23,7 @@ _DOES = {
 }
 
 
+@until_closed()
 def main() -> None:
     """Runs the command that the first argument names."""
     name = sys.argv[1] if len(sys.argv) > 1 else "--help"

@@ -5,6 +5,7 @@ Each module parses its flags and leaves the work to the folders below it (docs/a
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
@@ -13,6 +14,7 @@ import sys
 from typing import NoReturn
 
 from scape_gasloc._here import NAMES
+from scape_gasloc._pipes import until_closed
 
 _MODULES = {name: f"{__name__}.{file}" for file, name in NAMES.items()}
 
@@ -31,7 +33,8 @@ def run(name: str) -> NoReturn:
     if name != "train":  # which sets its own signals for the training loop
         signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        sys.exit(command())
+        with until_closed():
+            sys.exit(command())
     except KeyboardInterrupt:
         print("\nstopped", file=sys.stderr)
         sys.exit(130)
@@ -46,7 +49,8 @@ def as_script(module: str, name: str) -> None:
 
 def _end_at_once(number: int, frame: object) -> None:
     """Ends this process and those that train with it: outside the training loop there is nothing to save."""
-    print("\nstopped; nothing more was saved", file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError):  # Ctrl-C also ends the reader of a pipe
+        print("\nstopped; nothing more was saved", file=sys.stderr, flush=True)
     find_peers = getattr(sys.modules.get("scape_gasloc.distributed"), "peers", None)  # may be half imported
     others = None if find_peers is None else find_peers()
     if others is not None:

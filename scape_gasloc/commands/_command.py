@@ -13,18 +13,22 @@ import tyro
 
 from scape_gasloc._files import on_disk, place
 from scape_gasloc._here import here
+from scape_gasloc._pipes import until_closed
+from scape_gasloc.commands._spelling import respelled
 
 
 def run(main: Callable[[Any], Any], settings: type, description: str | None) -> Any:
     """Calls `main` with the settings of the command line, and returns its result.
 
-    Exits with 2 after a ValueError or OSError, and with 130 after Ctrl-C.
+    Exits with 2 after a ValueError or OSError, with 130 after Ctrl-C, and with 141 if the output is a closed pipe.
     """
     print_anywhere()
+    arguments, description = respelled(settings, sys.argv[1:]), description and here(description)
     try:
-        return main(
-            with_paths(tyro.cli(settings, prog=program(), description=description and here(description)))
-        )
+        with until_closed():
+            return main(
+                with_paths(tyro.cli(settings, args=arguments, prog=program(), description=description))
+            )
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from scape_gasloc._files import place
+from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, to_dict, update
@@ -84,6 +84,12 @@ def with_devices(config: Config, chosen: Collection[str] | None) -> Config:
     return config
 
 
+def resumed(config: Config, folder: Place) -> Config:
+    """Finds the tokens of a run that is resumed with the text that it began with, however that was given."""
+    is_stored = config.data.sources == runs.load_config(folder).data.sources
+    return config if is_stored or not config.checkpoint.parameters_from else with_tokens(config, str(folder))
+
+
 def with_tokens(config: Config, model: str, *, must_exist: bool = False) -> Config:
     """Prepares the sources that are text with the tokenizer of a model or a run."""
     # Only now, since most runs do without the readers of text.
@@ -108,7 +114,7 @@ def with_tokens(config: Config, model: str, *, must_exist: bool = False) -> Conf
         console.quiet = not is_first()
         with ProgressLine(console) as show:
             folder, manifest = prepared(source, str(found), config.data.cache, show, model)
-        console.print(f"{source} is prepared in {folder}", soft_wrap=True, markup=False)
+        console.print(f"{source} is prepared in {folder}", soft_wrap=True)
         show_result(manifest, console)
         sources.append(str(folder))
     return update(config, {"data.source": sources[0] if isinstance(config.data.source, str) else sources})

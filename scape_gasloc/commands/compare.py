@@ -12,7 +12,6 @@ import sys
 from collections.abc import Sequence
 
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc._files import on_disk
@@ -20,6 +19,7 @@ from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
 from scape_gasloc.commands._command import print_anywhere
 from scape_gasloc.report import compare, read_run
+from scape_gasloc.report._terminal import console_on
 
 __getattr__ = elsewhere(__name__)
 
@@ -62,7 +62,7 @@ def main(arguments: list[str] | None = None) -> int:
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    Console(markup=False, emoji=False).print(console_table(compare.table(runs), f"{len(runs)} runs"))
+    console_on().print(console_table(compare.table(runs), f"{len(runs)} runs"))
     print(f"picture: {picture}\npage: {page}")
     return 0
 

@@ -18,7 +18,6 @@ Questions are spread over all devices. Needs: pip install -c constraints.txt -e 
 from __future__ import annotations
 
 import dataclasses
-import json
 import logging
 import tempfile
 import time
@@ -28,14 +27,15 @@ from typing import Annotated, Any, ClassVar, Literal
 import jax
 import tyro
 from jax.sharding import NamedSharding, PartitionSpec
-from rich.console import Console
 from rich.table import Table
 
+from scape_gasloc import _json
 from scape_gasloc._files import place, replace_atomically
 from scape_gasloc._here import install
 from scape_gasloc.commands._command import run
 from scape_gasloc.evaluate import trained
 from scape_gasloc.evaluate.held_out import score_tokens
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train.mesh import make_mesh
 
 SCAPE16 = (
@@ -86,6 +86,10 @@ class Settings:
             raise ValueError(
                 "--tasks or --tokens must say what to score, got neither. --tasks stdlib needs no network."
             )
+        if self.include is not None and not self.include.is_dir():
+            raise ValueError(
+                f"--include must be a folder of tasks, got {self.include}, which is none. Check its name."
+            )
         if self.out is not None and self.out.is_dir():
             raise ValueError(f"--out must be a file, got {self.out}, which is a folder. Name one in it.")
         if (
@@ -103,7 +107,7 @@ class Settings:
 def main(settings: Settings) -> dict[str, Any]:
     """Returns what is written to --out: the source of each model's parameters, and its scores by task."""
     settings.check()
-    mesh, results, console = make_mesh(jax.device_count()), {}, Console(markup=False, emoji=False)
+    mesh, results, console = make_mesh(jax.device_count()), {}, console_on()
     replicated = NamedSharding(mesh, PartitionSpec())
     with tempfile.TemporaryDirectory() as folder_of_tasks:
         tasks = _Tasks(settings, Path(folder_of_tasks)) if settings.tasks else None
@@ -128,7 +132,7 @@ def main(settings: Settings) -> dict[str, Any]:
                 f"{model.told}: {time.perf_counter() - began:.0f} s", highlight=False, soft_wrap=True
             )
     if settings.out is not None:
-        text = json.dumps(
+        text = _json.dumps(
             {"models": results, "examples": settings.examples, "limit": settings.limit}, indent=1
         )
         with replace_atomically(settings.out) as file:
@@ -200,7 +204,7 @@ def main_metric(scores: dict[str, float]) -> str:
 def table(results: dict[str, Any]) -> Table:
     """Shows tasks in rows and models in columns, with the mean over tasks that count right answers."""
     scores_table = Table(title="Scores")
-    scores_table.add_column("task")
+    scores_table.add_column("task", overflow="fold")
     scores_table.add_column("metric")
     for folder in results:
         scores_table.add_column(folder, justify="right", overflow="fold")

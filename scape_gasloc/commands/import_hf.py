@@ -18,7 +18,6 @@ from typing import Annotated, ClassVar
 import jax
 import numpy as np
 import tyro
-from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc import models
@@ -27,6 +26,7 @@ from scape_gasloc._here import here, quoted
 from scape_gasloc.commands._command import run
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
+from scape_gasloc.report._terminal import console_on
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -52,6 +52,7 @@ def main(settings: Settings) -> None:
             f"all numbers of {folder} must be finite, got others in {', '.join(broken[:4])}. Save it again."
         )
     table = Table("", "", title=str(folder), show_header=False)
+    table.columns[1].overflow = "fold"
     table.add_row("parameters", f"{models.num_params(config):,}")
     for name, value in config.to_dict().items():
         if name not in ("attention", "remat", "scan_unroll", "loss_chunk", "init_std"):
@@ -62,7 +63,7 @@ def main(settings: Settings) -> None:
         table.add_row("chat template", "yes" if getattr(tokenizer, "template", None) else "none")
     except (ValueError, OSError) as error:
         table.add_row("tokenizer", f"cannot be read: {error}")
-    console = Console(markup=False, emoji=False)
+    console = console_on()
     console.print(table)
     console.print("To continue its training, on a file or folder of text or chats:")
     train = f"scape-gasloc train --config finetune {trained.FLAG} {quoted(folder)} --data.source TEXT"

@@ -94,7 +94,7 @@ class ProgressLine:
 def show_result(manifest: dict[str, Any], console: Console) -> None:
     """Prints what the token files hold, and what they lack."""
     for remark in manifest.get("remarks", ()):
-        console.print(remark, soft_wrap=True, markup=False, emoji=False)
+        console.print(remark, soft_wrap=True)
     for split, part in manifest["parts"].items():
         answers = part.get("answer_tokens")
         console.print(
@@ -108,7 +108,7 @@ def show_result(manifest: dict[str, Any], console: Console) -> None:
             soft_wrap=True,
         )
     if manifest["notes"]:
-        console.print(f"Left out or repaired: {told(manifest['notes'])}", soft_wrap=True, markup=False)
+        console.print(f"Left out or repaired: {told(manifest['notes'])}", soft_wrap=True)
         if TOO_LONG in manifest["notes"]:
             console.print(
                 "What is too long can be cut by --separator, or taken with a larger --max-document-mb."
@@ -141,11 +141,11 @@ def main(settings: Settings) -> int:
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
     source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]
     train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
-    console.print(here(train), soft_wrap=True, markup=False)
+    console.print(here(train), soft_wrap=True)
     if is_hub_name(settings.tokenizer) or Path(settings.tokenizer or "byte", "config.json").is_file():
         start = f"--checkpoint.parameters_from {quoted(settings.tokenizer)} --data.source {source}"
         console.print("Or continue the model that the tokenizer belongs to:")
-        console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True, markup=False)
+        console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True)
     return 0
 
 

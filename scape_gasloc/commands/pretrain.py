@@ -18,9 +18,9 @@ the processes find each other. Otherwise add --coordinator HOST:PORT --processes
 JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID. They wait for each other for --start-timeout SECS, 300 by
 default. With --processes 1 each process trains on its own.
 
-The exit code is 0 when the run is done, 1 if too many steps were skipped, 2 for wrong settings or missing memory or data, 74
-if the run's folder cannot be written, 75 if a process was lost or hung (resume the run), 130 after Ctrl-C and 143 after
-SIGTERM.
+The exit code is 0 when the run is done, 1 if too many steps were skipped or the final loss is not finite, 2 for wrong
+settings or missing memory or data, 74 if the run's folder cannot be written, 75 if a process was lost or hung (resume the
+run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from scape_gasloc import config as settings
 from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc._old_names import elsewhere
+from scape_gasloc._pipes import exit_if_closed
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _continuing, _settings
 from scape_gasloc.commands._command import print_anywhere, program
@@ -73,6 +74,7 @@ def main(arguments: list[str] | None = None) -> int:
         try:
             config, resumed, chosen = _parse(rest)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
+            exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
                 raise
             _print_error(f"error: {error}")
@@ -82,8 +84,8 @@ def main(arguments: list[str] | None = None) -> int:
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if not resumed:
             config = _continuing.before_devices(config, chosen, processes)
-        elif config.checkpoint.parameters_from and "--data.source" in rest:  # the text that it began with
-            config = _continuing.with_tokens(config, str(resumed))
+        else:
+            config = _continuing.resumed(config, resumed)
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _keep_output_to_python()
@@ -107,6 +109,7 @@ def main(arguments: list[str] | None = None) -> int:
         folder = resumed or place(from_first(lambda: str(runs.new_folder(config))))
         outcome = train(setup, folder, resume=resumed is not None)
     except (ValueError, OSError) as error:
+        exit_if_closed(error)
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
             raise
         _print_error(f"error: {error}")
@@ -117,7 +120,7 @@ def main(arguments: list[str] | None = None) -> int:
         _print_error(f"error: {outcome.failure}")
     if outcome.summary is not None:
         show_summary(outcome, console_on())
-        if warning := worse_warning(outcome.summary, config):
+        if not outcome.failure and (warning := worse_warning(outcome.summary, config)):
             print(warning, flush=True)
     return outcome.exit_code
 
@@ -184,7 +187,7 @@ def show_summary(outcome: Outcome, console: Console) -> None:
     for row in summary_rows(outcome.summary):
         table.add_row(*row)
     console.print(table)
-    console.print(f"report: {outcome.folder / REPORT_FILE}", soft_wrap=True, highlight=False, markup=False)
+    console.print(f"report: {outcome.folder / REPORT_FILE}", soft_wrap=True, highlight=False)
 
 
 def _print_error(text: str) -> None:

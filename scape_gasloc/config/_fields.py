@@ -15,12 +15,14 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Literal, TypeVar, Union
 
+from scape_gasloc import _json
 from scape_gasloc._files import expand
 from scape_gasloc.config._problems import did_you_mean, gathered, note, require
 
 T = TypeVar("T")
 
 _NEAR = 0.5  # similarity from which a name is offered: "sparisty" has 0.53 to "density"
+_SHOWN_CHARACTERS = 200
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 
 
@@ -46,36 +48,44 @@ def coerce(value: Any, annotation: Any, name: str) -> Any:
         if value in allowed:
             return value
         hint = did_you_mean(value, allowed) or " Use one of these."
-        raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {value!r}.{hint}")
+        raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {_shown(value)}.{hint}")
     if origin is tuple:
         item_type = typing.get_args(annotation)[0]
         if isinstance(value, str) or not isinstance(value, Sequence):
             raise ValueError(
-                f"{name} must be a list of {item_type.__name__}, got {value!r}. Write it as [a, b]."
+                f"{name} must be a list of {item_type.__name__}, got {_shown(value)}. Write it as [a, b]."
             )
         return tuple(coerce(item, item_type, f"{name}[{i}]") for i, item in enumerate(value))
     if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
         if isinstance(value, annotation):
             return value
-        raise ValueError(f"{name} must be a section of settings, got {value!r}. Write its keys under it.")
+        raise ValueError(
+            f"{name} must be a section of settings, got {_shown(value)}. Write its keys under it."
+        )
     if annotation is bool:
         return _coerce_bool(value, name)
     if annotation is int:
         return _coerce_int(value, name)
     if annotation is float:
         if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-            raise ValueError(f"{name} must be a number, got {value!r}. Write one such as 3e-4.")
+            raise ValueError(f"{name} must be a number, got {_shown(value)}. Write one such as 3e-4.")
         try:
             return float(value)
         except (ValueError, OverflowError):
             raise ValueError(
-                f"{name} must be a number such as 3e-4, got the text {value!r}. Write digits."
+                f"{name} must be a number such as 3e-4, got the text {_shown(value)}. Write digits."
             ) from None
     if annotation is str:
         if isinstance(value, str):
             return value
-        raise ValueError(f"{name} must be text, got {value!r}. Put it in quotes.")
+        raise ValueError(f"{name} must be text, got {_shown(value)}. Put it in quotes.")
     raise TypeError(f"{name} is annotated {annotation}, which settings do not support.")
+
+
+def _shown(value: Any) -> str:
+    """A wrong value for an error, which a long list would bury."""
+    text = repr(value)
+    return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."
 
 
 def _coerce_bool(value: Any, name: str) -> bool:
@@ -84,7 +94,7 @@ def _coerce_bool(value: Any, name: str) -> bool:
     text = str(value).lower() if isinstance(value, (str, int)) else ""
     if text in _TRUE or text in _FALSE:
         return text in _TRUE
-    raise ValueError(f"{name} must be True or False, got {value!r}. Write one of the two.")
+    raise ValueError(f"{name} must be True or False, got {_shown(value)}. Write one of the two.")
 
 
 def _coerce_int(value: Any, name: str) -> int:
@@ -96,10 +106,10 @@ def _coerce_int(value: Any, name: str) -> int:
                 value = float(value)
             except ValueError:
                 raise ValueError(
-                    f"{name} must be a whole number, got the text {value!r}. Write digits."
+                    f"{name} must be a whole number, got the text {_shown(value)}. Write digits."
                 ) from None
     if isinstance(value, bool) or not isinstance(value, (int, float)) or value % 1 != 0:  # inf % 1 is NaN
-        raise ValueError(f"{name} must be a whole number, got {value!r}. Write one without a fraction.")
+        raise ValueError(f"{name} must be a whole number, got {_shown(value)}. Write one without a fraction.")
     return int(value)
 
 
@@ -172,8 +182,8 @@ class Settings:
 
 
 def to_dict(settings: Settings) -> dict[str, Any]:
-    """Plain nested dicts and lists, ready for JSON."""
-    return json.loads(json.dumps(dataclasses.asdict(settings)))
+    """Plain nested dicts and lists, ready for strict JSON: an infinite number is a text, which `update` takes."""
+    return json.loads(_json.dumps(dataclasses.asdict(settings)))
 
 
 def dotted(settings: Settings, prefix: str = "") -> dict[str, Any]:
@@ -197,7 +207,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
     known = known or tuple(dotted(settings))  # type: ignore[arg-type]
     if not isinstance(values, Mapping):
         raise ValueError(
-            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {values!r}. Write key: value."
+            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {_shown(values)}. Write key: value."
         )
     names = {field.name for field in dataclasses.fields(settings)}  # type: ignore[arg-type]
     sections: dict[str, dict[str, Any]] = {}
@@ -214,7 +224,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
                 if isinstance(entries, Mapping):
                     sections.setdefault(head, {}).update(entries)
                 else:
-                    note(f"{prefix}{head} is a section, got {entries!r}. Write its keys under it.")
+                    note(f"{prefix}{head} is a section, got {_shown(entries)}. Write its keys under it.")
             elif tail:
                 full = f"{prefix}{head}"
                 note(

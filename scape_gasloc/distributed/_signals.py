@@ -33,24 +33,29 @@ class StopSignals:
         self.received: int | None = None
         self._on_first, self._on_second = on_first, on_second
         self._previous: dict[int, Any] = {}
+        self._first_time = 0.0
 
     @property
     def exit_code(self) -> int:
         """What a shell shows for a process that a signal ended: 130 for Ctrl-C, 143 for SIGTERM; 0 without a signal."""
         return 0 if self.received is None else 128 + self.received
 
+    def request(self, number: int) -> None:
+        """Does what a first signal does, unless there was one."""
+        if self.received is None:
+            self.received, self._first_time = number, time.monotonic()
+            if self._on_first is not None:
+                # In another thread, since it may wait for ever, and a second signal must still work.
+                threading.Thread(target=self._on_first, args=(number,), daemon=True).start()
+
     def _watch(self, reader: socket.socket) -> None:
-        first_time = 0.0
         while data := reader.recv(1):
             number = data[0]
             if number not in _CAUGHT:
                 continue
             if self.received is None:
-                self.received, first_time = number, time.monotonic()
-                if self._on_first is not None:
-                    # In another thread, since it may wait for ever, and a second signal must still work.
-                    threading.Thread(target=self._on_first, args=(number,), daemon=True).start()
-            elif time.monotonic() - first_time > _SAME_SECS:
+                self.request(number)
+            elif time.monotonic() - self._first_time > _SAME_SECS:
                 if self._on_second is not None:
                     self._on_second()
                 os._exit(128 + number)

@@ -8,6 +8,7 @@ Requests are sorted by length and padded on the right to one of a few lengths, s
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -17,11 +18,11 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from lm_eval import utils
 from lm_eval.api.model import TemplateLM
 from lm_eval.models.utils import normalize_gen_kwargs, postprocess_generated_text
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from scape_gasloc import models
 from scape_gasloc.evaluate.trained import Trained
+from scape_gasloc.report._terminal import console_on
 
 _MIN_LENGTH = 32
 _CHECK_EVERY = 8
@@ -192,7 +193,7 @@ class Harness(TemplateLM):
         """Yields the indices of the requests in each batch, and their padded length. Long ones come first."""
         order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
         columns = TextColumn(name), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-        with Progress(*columns, console=Console(stderr=True), disable=silent or self.quiet) as progress:
+        with Progress(*columns, console=console_on(sys.stderr), disable=silent or self.quiet) as progress:
             task = progress.add_task(name, total=len(order))
             while order:
                 length = padded_length(lengths[order[0]], self.max_length)

@@ -2,8 +2,10 @@
 
 import sys
 
+from scape_gasloc._pipes import until_closed
 from scape_gasloc.report import write_report
 
 if len(sys.argv) != 2:
     sys.exit("usage: python -m scape_gasloc.report RUN_FOLDER")
-print(write_report(sys.argv[1]))
+with until_closed():
+    print(write_report(sys.argv[1]))

@@ -11,7 +11,7 @@ class Panel:
 
     A panel `by_worker` has one key, whose values are lists with a number for each worker. If these differ, the plot is a
     picture. A run without the key `needs`, or with the key `unless`, has no such panel. `over` is the key of the horizontal
-    axis.
+    axis, and `unit` labels the vertical one.
     """
 
     title: str
@@ -21,6 +21,7 @@ class Panel:
     needs: str = ""
     unless: str = ""
     over: str = "step"
+    unit: str = ""
 
 
 PANELS = (
@@ -29,6 +30,7 @@ PANELS = (
         (("loss_mean", "training"), ("validation_loss", "validation")),
         "Mean training loss since the previous point, and loss on held-out text. Good: both fall. Validation that "
         "rises while training falls means overfitting.",
+        unit="nats per token",
     ),
     Panel(
         "loss over simulated time",
@@ -37,21 +39,25 @@ PANELS = (
         "evaluations and checkpoints. Good: below the curves of other methods.",
         needs="simulated_secs",
         over="simulated_secs",
+        unit="nats per token",
     ),
     Panel(
         "time",
         (("secs", "seconds"),),
         "Seconds since the start, with compilation, evaluations and checkpoints. Good: a straight line.",
+        unit="seconds",
     ),
     Panel(
         "memory in use",
         (("memory_bytes", "memory"),),
         "Most bytes that a device has held so far; on CPUs the process. Good: level after the first steps.",
+        unit="bytes",
     ),
     Panel(
         "share of the peak operations",
         (("flops_utilisation", "utilisation"),),
         "The model's own operations, without what is computed again, over the devices' peak. Good: 0.3 or more on GPUs.",
+        unit="fraction of the peak",
     ),
     Panel(
         "loss of single workers",
@@ -63,18 +69,21 @@ PANELS = (
             ("validation_loss", "validation of the mean"),
         ),
         "How much the workers differ. Good: a narrow band, and the mean of their parameters below all of them.",
+        unit="nats per token",
     ),
     Panel(
         "consensus distance",
         (("consensus_distance", "distance"),),
         "Root mean square distance of the workers' parameters from their mean. Good: level or falling. If it grows, they "
         "exchange too rarely for the outer learning rate and momentum.",
+        unit="root mean square per parameter",
     ),
     Panel(
         "local steps of each worker",
         (("local_steps", "steps"),),
         "Steps between two exchanges. With outer.adapt a slower worker takes fewer. Good: the number settles.",
         by_worker=True,
+        unit="steps",
     ),
     Panel(
         "seconds of each worker's local steps",
@@ -82,6 +91,7 @@ PANELS = (
         "Time from one exchange to the next. Good: the same for all at a step, since they then reach the exchange "
         "together. Workers of one process share a clock.",
         by_worker=True,
+        unit="seconds",
     ),
     Panel(
         "seconds of each worker's exchange",
@@ -89,40 +99,47 @@ PANELS = (
         "Time in the exchange, including the wait for the other workers. Good: far below the time of the local steps. If "
         "a worker waits long, slower ones should take fewer steps.",
         by_worker=True,
+        unit="seconds",
     ),
     Panel(
         "members of the swarm",
         (("swarm_size", "members"),),
         "The runs that trained together, this one included.",
+        unit="members",
     ),
     Panel(
         "proposals of peers",
         (("proposals_on_time", "on time"), ("proposals_late", "late"), ("proposals_missed", "missed")),
         "Sums so far. Good: few are missed. If most are late or missed, rounds are too short for the link: send int8, or "
         "take more local steps.",
+        unit="proposals",
     ),
     Panel(
         "bytes sent per worker",
         (("bytes_sent_total", "sent"), ("dense_bytes_total", "dense all-reduce")),
         "What a worker has sent so far, and what a dense exchange would have sent. Good: far below it.",
+        unit="bytes",
     ),
     Panel(
         "density of the mask",
         (("density", "density"),),
         "Fraction of the entries sent in a step. Falls from 1 during the warm-up to a little above optimizer.density, "
         "since some leaves are sent whole.",
+        unit="fraction of the entries",
     ),
     Panel(
         "overlap of adjacent masks",
         (("mask_overlap", "overlap"),),
         "Part of a mask that was also in the previous one. Good: between 1, where the same entries are sent every time, "
         "and the density, where the choice is random.",
+        unit="fraction of the mask",
     ),
     Panel(
         "norms",
         (("residual_norm", "residual"), ("kept_norm", "kept part"), ("grad_norm", "averaged gradient")),
         "The residual is what waits to be sent. Good: a level line. If it keeps growing, too little is sent.",
         needs="residual_norm",
+        unit="Euclidean norm",
     ),
     Panel(
         "norm of the gradient",
@@ -130,10 +147,12 @@ PANELS = (
         "Before clipping; in rounds the mean over steps and workers. Good: level or falling. Jumps mean that the "
         "learning rate is too high, or that the data change.",
         unless="residual_norm",
+        unit="Euclidean norm",
     ),
     Panel(
         "learning rate",
         (("lr", "learning rate"),),
         "What each step applied. Good: the schedule as you set it. It stands still in a skipped step.",
+        unit="factor of the update",
     ),
 )

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from scape_gasloc import _json
 from scape_gasloc._files import ABOUT, Place, on_disk, place
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report import members, metrics
@@ -76,7 +77,7 @@ def read_run(folder: str | Place) -> RunResults:
         folder=folder,
         config=json.loads(config.read_bytes()),
         records=metrics.read(folder),
-        summary=json.loads(summary.read_bytes()) if summary.is_file() else {},
+        summary=_json.loads(summary.read_bytes()) if summary.is_file() else {},
     )
 
 
@@ -89,7 +90,7 @@ def write_report(folder: str | Path) -> Path:
     body = (
         f"{_table(summary_rows(run.summary))}{_members(run)}{svg(run_figure(run))}"
         f"<h2>Made by</h2>{_table([(key, _text(value)) for key, value in made_by.items()])}"
-        f"<h2>Settings</h2><pre>{html.escape(json.dumps(settings, indent=1))}</pre>"
+        f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )
     path = folder / REPORT_FILE
     write_page(path, html_page(run.label, _STYLE, body))
@@ -201,7 +202,7 @@ def run_figure(run: RunResults) -> Figure:
         if panel.by_worker:
             (label, steps, lists) = series[0]
             if any(len(set(values)) > 1 for values in lists):
-                _picture(axes, label, steps, lists)
+                _picture(axes, panel.unit, steps, lists)
                 series, meaning = [], f"One row for each worker. {meaning}"
             else:
                 series = [(label, steps, [values[0] for values in lists])]
@@ -210,7 +211,7 @@ def run_figure(run: RunResults) -> Figure:
             axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
             largest = max([largest, *(value for value in values if math.isfinite(value))])
         if series:
-            _scale(axes, panel.title, largest)
+            _scale(axes, panel, largest)
         axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
         axes.xaxis.label.set_fontsize("small")
         axes.grid(alpha=0.3)
@@ -246,10 +247,12 @@ def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]])
     axes.figure.colorbar(drawn, ax=axes, label=label)
 
 
-def _scale(axes: Axes, title: str, largest: float) -> None:
-    """Sets limits with room above the largest value, and ticks that do not overlap."""
+def _scale(axes: Axes, panel: Panel, largest: float) -> None:
+    """Sets the unit, limits with room above the largest value, and ticks that do not overlap."""
     from matplotlib.ticker import EngFormatter, StrMethodFormatter
 
+    title = panel.title
+    axes.set_ylabel(panel.unit)
     if title == "norms" and largest > 0:
         axes.set_yscale("log")
         axes.set_ylim(top=4 * largest)  # room for the legend
@@ -258,7 +261,7 @@ def _scale(axes: Axes, title: str, largest: float) -> None:
         axes.set_ylim(0, 1.05)
     elif not title.startswith("loss"):
         axes.set_ylim(0, 1.08 * largest or 1)
-    if title == "bytes sent per worker":
+    if panel.unit == "bytes":
         axes.yaxis.set_major_formatter(EngFormatter(unit="B"))
 
 

@@ -1,18 +1,33 @@
-"""Tells a terminal that somebody looks at from one that a launcher has put before its log."""
+"""The console of all commands: it prints text as it is, and tells a user's terminal from that of a launcher."""
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from typing import Any, TextIO
 
 from rich.console import Console
 
+from scape_gasloc import _pipes
 
-def console_on(file: TextIO | None = None, **options: Any) -> Console:
+
+class PlainConsole(Console):
+    """Ends the command at a closed pipe, unless `at_closed_pipe` is replaced."""
+
+    at_closed_pipe: Callable[[], Any] = staticmethod(lambda: sys.exit(_pipes.EXIT_CODE))
+
+    def on_broken_pipe(self) -> None:
+        self.quiet = True
+        _pipes.discard_closed()
+        self.at_closed_pipe()
+
+
+def console_on(file: TextIO | None = None, **options: Any) -> PlainConsole:
     """A console on `file` or the standard output, which writes plain lines to a launcher's pseudo-terminal."""
-    return Console(
-        emoji=False,  # a path may hold :smile:
+    return PlainConsole(
+        markup=False,  # a path may hold [/x] or :smile:
+        emoji=False,
         file=file,
         force_terminal=False if _is_of_launcher(file or sys.stdout) else None,
         **options,

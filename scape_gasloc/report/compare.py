@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import math
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
@@ -34,7 +35,9 @@ svg { width: 100%; height: auto }
 
 def table(runs: Sequence[RunResults]) -> list[tuple[str, ...]]:
     """A row for each run under COLUMNS, best validation loss first. Unfinished runs show what they have."""
-    return [_row(run) for run in sorted(runs, key=_validation_loss)]
+    # NaN is neither above nor below a number, and would leave the order to chance.
+    ranked = sorted(runs, key=lambda run: (math.isnan(loss := _validation_loss(run)), loss))
+    return [_row(run) for run in ranked]
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -68,7 +71,7 @@ def _unfinished(run: RunResults) -> tuple[str, ...]:
         run.label,
         f"{steps[-1] if steps else 0} of {run.config['run']['steps']}",
         f"{losses[-1]:.4f}" if losses else "-",
-        f"{validation:.4f}" if validation < float("inf") else "-",
+        f"{validation:.4f}" if validation != math.inf else "-",
         quantity(last.get("tokens_per_sec", 0)),
         amount(last.get("wire_bytes", 0)),
         "-",
@@ -98,7 +101,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
             values, losses = ([r[key] for r in points] for key in (over, "validation_loss"))
             axes.plot(values, losses, color=color, marker="o", markersize=3)
             anything_sent |= axes is by_bytes and bool(points)
-    by_step.set(title="training loss", xlabel="step", ylabel="nats per token")
+    by_step.set(title="training loss", xlabel="step")
     validation.set(title="validation loss", xlabel="step")
     by_bytes.set(title="validation loss for bytes sent per worker", xlabel="bytes")
     if anything_sent:
@@ -107,6 +110,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     for axes, key in zip(by_time, clocks, strict=True):
         axes.set(title=f"validation loss over {_CLOCKS[key]}", xlabel="seconds")
     for axes in (by_step, validation, by_bytes, *by_time):
+        axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
     # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
     names = [run.label.encode(errors="replace").decode() for run in runs]

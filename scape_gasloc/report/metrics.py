@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from scape_gasloc import _json
 from scape_gasloc._files import Place, place
 from scape_gasloc.report.trackers import TensorBoard, Tracker
 
@@ -48,7 +48,7 @@ class MetricsWriter:
         """Writes one record, which must have an integer "step"."""
         step = int(record["step"])
         record = {**record, "secs": round(time.perf_counter() - self._began, 3)}
-        self._file.write(json.dumps({key: _plain(value) for key, value in record.items()}) + "\n")
+        self._file.write(_json.dumps(record) + "\n")
         self._file.flush()  # survives whatever ends the process
         # Lists with a number for each worker have no curve, and trackers have clocks of their own.
         figures = {
@@ -78,15 +78,6 @@ class NoWriter:
 
     def write(self, record: Mapping[str, Any]) -> None:
         pass
-
-
-def _plain(value: Any) -> Any:
-    """Returns a Python number, or the text of NaN and infinity, which JSON lacks; `read` turns it back."""
-    if hasattr(value, "item"):
-        value = value.item()
-    if isinstance(value, float) and not math.isfinite(value):
-        return str(value)
-    return value
 
 
 def read(folder: str | Place) -> list[dict[str, Any]]:
@@ -123,13 +114,9 @@ def _records(path: Place) -> Iterator[tuple[dict[str, Any], int]]:
         if not line.endswith(b"\n"):
             return
         try:
-            record = json.loads(line)
+            record = _json.loads(line)
         except json.JSONDecodeError as error:
             raise ValueError(
                 f"{path} line {number} is not valid JSON ({error}). Remove the line to continue."
             ) from None
-        yield {key: _number(value) for key, value in record.items()}, offset
-
-
-def _number(value: Any) -> Any:
-    return float(value) if value in ("nan", "inf", "-inf") else value
+        yield record, offset

@@ -44,7 +44,7 @@ class Progress:
 
     def note(self, text: str) -> None:
         """Prints a separate line. In a terminal it appears above the live line."""
-        self.console.print(text, markup=False, soft_wrap=True)
+        self.console.print(text, soft_wrap=True)
 
     def update(self, record: Mapping[str, Any]) -> None:
         """Shows one record of metrics.jsonl."""

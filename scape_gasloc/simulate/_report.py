@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
-import json
 import platform
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import jax
 
+from scape_gasloc import _json
 from scape_gasloc.report.progress import amount
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate._picture import scaling_figure
@@ -110,7 +110,7 @@ def write_scaling(
         paragraphs += [PAPER, "\n".join(markdown(PAPER_COLUMNS, paper_rows())), paper.explanation()]
         result["paper"] = [dataclasses.asdict(f) | {"error": f.error} for f in paper.figures()]
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n")
-    (folder / "scaling.json").write_text(json.dumps(result, indent=1) + "\n")
+    (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8", errors="replace")
+    (folder / "scaling.json").write_text(_json.dumps(result, indent=1) + "\n")
     title = f"{plan.config.model.preset}, {links} links (predicted)"
     scaling_figure(strong, weak, all_tokens, worker_tokens, title).savefig(folder / "scaling.png", dpi=110)

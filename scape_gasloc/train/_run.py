@@ -8,6 +8,7 @@ import os
 from typing import Any, TextIO
 
 from scape_gasloc._files import Place
+from scape_gasloc._pipes import SIGPIPE
 from scape_gasloc.checkpoint._holding import Held
 from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._signals import StopSignals
@@ -64,6 +65,7 @@ def begin_run(
     signals = StopSignals(on_signal, lambda: progress.console.show_cursor(True))
     stop = CommonStop(signals, others, leave)
     stop.nothing_to_save(True)
+    progress.console.at_closed_pipe = lambda: signals.request(SIGPIPE)  # so that the run is saved
     hang = Hang(others, lambda: stop.passed)
     watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)

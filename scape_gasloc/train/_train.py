@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
+import math
 import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
-from scape_gasloc import report
+from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
 from scape_gasloc.checkpoint._sight import require_shared
@@ -44,7 +44,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
     train together all call this function with the same folder, shared or in a bucket: the first process writes and prints,
     and a signal to any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the
     folder cannot be written, the run ends with exit code 74 and keeps the checkpoints that are whole. A run in which nothing
-    was finite ends with exit code 1.
+    was finite, or whose final validation loss is not, ends with exit code 1.
 
     After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead goes
     back to the last checkpoint before them, and on with the data after them.
@@ -72,7 +72,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
 def _conclude(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
     """Writes the report, and the summary if all steps were taken."""
     files = run.held.files
-    outcome = result if isinstance(result, Outcome) else Outcome(run.folder, result[0].step, None, 0)
+    outcome = result if isinstance(result, Outcome) else _finished(run.folder, result[0].step, result[1].loss)
     if not is_first():
         return outcome
     try:
@@ -80,12 +80,20 @@ def _conclude(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
             _live_report.write(files)
         else:
             outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
-            write_whole(files / report.SUMMARY_FILE, (json.dumps(outcome.summary, indent=2) + "\n").encode())
+            write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
         run.held.publish()
     except OSError as error:
         return _unwritable(run.folder, [outcome.step], error)
     return outcome
+
+
+def _finished(folder: Place, step: int, loss: float, summary: dict[str, Any] | None = None) -> Outcome:
+    """The outcome of a run that took all its steps."""
+    if math.isfinite(loss):
+        return Outcome(folder, step, summary, 0)
+    failure = f"the run diverged: its validation loss is {loss}. Start again with a smaller --schedule.learning_rate."
+    return Outcome(folder, step, summary, 1, failure)
 
 
 def _unwritable(folder: Place, steps: Sequence[int], error: OSError) -> Outcome:
@@ -116,7 +124,8 @@ def _attempt(
         saved_summary = from_first(lambda: _text(files / report.SUMMARY_FILE)) if state.step == total else ""
         if saved_summary:
             note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
-            return Outcome(folder, total, json.loads(saved_summary) if is_first() else None, 0)
+            summary = _json.loads(saved_summary)
+            return _finished(folder, total, summary["validation_loss"], summary if is_first() else None)
         stack.callback(state.method.leave)
         try:
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)

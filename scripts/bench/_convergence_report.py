@@ -1,7 +1,6 @@
 """Table and picture of convergence.py."""
 
 import dataclasses
-import json
 import pathlib
 import platform
 import re
@@ -14,6 +13,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
+from scape_gasloc import _json
 from scape_gasloc.report import log_ticks
 
 BASE = "adams"
@@ -130,7 +130,7 @@ def write(
     (out / "convergence.md").write_text("# Convergence\n\n" + text)
     plain = {k: str(v) if isinstance(v, pathlib.Path) else v for k, v in dataclasses.asdict(settings).items()}
     (out / "convergence.json").write_text(
-        json.dumps({"settings": plain, "methods": methods}, indent=1) + "\n"
+        _json.dumps({"settings": plain, "methods": methods}, indent=1) + "\n"
     )
     picture(methods, settings.step_secs, bits_per_sec, tokens).savefig(out / "convergence.png", dpi=110)
     return text

@@ -19,13 +19,13 @@ import time
 from typing import Any
 
 import jax
-from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc import config as configs
 from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.commands import _command
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train import State, build, save, start
 from scape_gasloc.train.mesh import prepare_devices
@@ -157,7 +157,7 @@ def main(settings: Settings) -> dict[str, Any]:
         ),
     ):
         table.add_row(name, value)
-    Console().print(table)
+    console_on().print(table)
     if settings.out:
         save_result(settings.out, result, indent=1)
     return result

@@ -17,11 +17,10 @@ import statistics
 import time
 from typing import Any
 
-from rich.console import Console
-
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
+from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
 from scripts.bench._links import comm_report as report
 from scripts.bench._links.comm_worker import Task
@@ -97,7 +96,7 @@ def main(settings: Settings) -> dict[str, Any]:
             f"{unknown or 'known methods'}, {settings.workers} and {settings.speeds}."
         )
     settings.out.mkdir(parents=True, exist_ok=True)
-    path, console = settings.out / "comm.json", Console()
+    path, console = settings.out / "comm.json", console_on()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
     del task["cache"]
     result = bench.kept(path, task | {"workers": settings.workers}, "cells")

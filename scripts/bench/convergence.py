@@ -13,7 +13,6 @@ interrupted bench continues where it was, and the table shows all runs in the fo
 import dataclasses
 import functools
 import itertools
-import json
 import pathlib
 import time
 from collections.abc import Iterator
@@ -24,11 +23,12 @@ import numpy as np
 from rich.console import Console
 
 import scape_jax
-from scape_gasloc import models
+from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import Config, OptimizerConfig, preset, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.launch import parse_bandwidth
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import prepare_for
 from scape_gasloc.train._setup import mesh_of
 from scape_gasloc.train.optimizers import make_optimizer
@@ -199,7 +199,7 @@ def common_settings(settings: Settings) -> dict[str, Any]:
 def stored(out: pathlib.Path) -> list[dict[str, Any]]:
     """The runs in a folder. The releases wrote a file for each."""
     return [
-        *(json.loads(path.read_text()) for path in out.glob("runs/*.json")),
+        *(_json.loads(path.read_text()) for path in out.glob("runs/*.json")),
         *journal.read(out / "runs.jsonl"),
     ]
 
@@ -238,7 +238,7 @@ def main(settings: Settings) -> None:
             f"global_batch must be a multiple of the workers, got {settings.global_batch} and {settings.workers}."
         )
     bits_per_sec = parse_bandwidth(settings.bandwidth)
-    console = Console()
+    console = console_on()
     run_all(settings, console)
     best = {method: report.best(runs) for method, runs in all_runs(settings).items()}
     console.print(

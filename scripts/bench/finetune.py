@@ -11,7 +11,6 @@ finetune`, at two learning rates. A command resumes where it was stopped, and se
 
 import dataclasses
 import functools
-import json
 import pathlib
 import shutil
 import subprocess
@@ -19,6 +18,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from scape_gasloc import _json
 from scape_gasloc.commands import _command
 from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
@@ -114,7 +114,7 @@ def train(text: pathlib.Path, work: pathlib.Path, run: Run) -> dict[str, Any]:
             ),
             *("--eval.final_batches", _EVALUATED // (_ROWS * _LENGTH), *METHODS[run.method][0].split()),
         )
-    summary = json.loads((folder / "summary.json").read_text())
+    summary = _json.loads((folder / "summary.json").read_text())
     result = {
         "before": summary["validation_loss_before"],
         "loss": summary["validation_loss"],
@@ -128,7 +128,7 @@ def train(text: pathlib.Path, work: pathlib.Path, run: Run) -> dict[str, Any]:
 def _loss(model: str | pathlib.Path, tokens: pathlib.Path, out: pathlib.Path) -> float:
     one_window = "--most-tokens", 2049, "--batch-tokens", 1
     _call("evaluate", model, "--tokens", tokens / "validation.tokens", *one_window, "--out", out)
-    ((scores,),) = (x["scores"].values() for x in json.loads(out.read_text())["models"].values())
+    ((scores,),) = (x["scores"].values() for x in _json.loads(out.read_text())["models"].values())
     return scores["loss"]
 
 

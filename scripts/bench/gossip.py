@@ -10,7 +10,6 @@ bench continues where it was, and more points or repeats can be added.
 """
 
 import dataclasses
-import json
 import pathlib
 import platform
 import sys
@@ -24,10 +23,9 @@ import optax
 from jax import lax
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
-from rich.console import Console
 
 import gasloc_jax
-from scape_gasloc import models
+from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
 from scape_gasloc.config import ScheduleConfig
 from scape_gasloc.data import eval_batches
@@ -35,6 +33,7 @@ from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.evaluate import evaluate
 from scape_gasloc.report import log_ticks
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.schedules import make_schedule
@@ -218,7 +217,7 @@ def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
     """The results in a folder by point and seed, which must have the same settings."""
     runs = journal.read(out / "runs.jsonl")
     if (out / "gossip.json").exists():  # the releases wrote no journal
-        result = json.loads((out / "gossip.json").read_text())
+        result = _json.loads((out / "gossip.json").read_text())
         runs += [
             {"settings": result["settings"], "point": point, "seed": seed, "result": found}
             for point, seeds in result["points"].items()
@@ -304,7 +303,7 @@ def main(settings: Settings) -> None:
             "meets nobody."
         )
     mesh_for({"worker": settings.workers})  # the devices of all points
-    console = Console()
+    console = console_on()
     excluded = ("out", "points", "repeats")
     task_settings = {k: v for k, v in dataclasses.asdict(settings).items() if k not in excluded}
     points = finished(settings.out, task_settings)
@@ -327,7 +326,7 @@ def main(settings: Settings) -> None:
     text = table(settings, points)
     (settings.out / "gossip.md").write_text(f"# Gossip\n\n{text}")
     picture(points).savefig(settings.out / "gossip.png", dpi=110)
-    console.print(text, markup=False, soft_wrap=True)
+    console.print(text, soft_wrap=True)
 
 
 if __name__ == "__main__":

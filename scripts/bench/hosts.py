@@ -12,7 +12,6 @@ need a --checkpoint.every well below --run.steps. Writes hosts.json.
 from __future__ import annotations
 
 import dataclasses
-import json
 import pathlib
 import re
 import resource
@@ -23,6 +22,7 @@ from typing import Annotated, Any
 
 import tyro
 
+from scape_gasloc import _json
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, names_below, place
 from scape_gasloc.checkpoint import finished
@@ -84,7 +84,7 @@ def main(settings: Settings) -> dict[str, Any]:
     }
     save(settings.out / "hosts.json", result, indent=1)
     shutil.rmtree(work)
-    print(json.dumps(result, indent=1))
+    print(_json.dumps(result, indent=1))
     return result
 
 
@@ -134,7 +134,7 @@ def _logged(group: Group) -> int:
 
 
 def _summary(run: Place) -> dict[str, Any]:
-    return json.loads((run / SUMMARY_FILE).read_bytes())
+    return _json.loads((run / SUMMARY_FILE).read_bytes())
 
 
 if __name__ == "__main__":

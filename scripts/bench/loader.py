@@ -14,11 +14,11 @@ import statistics
 import time
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 
 from scape_gasloc import config as configs
 from scape_gasloc.commands import _command
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import Setup, build, start
 from scape_gasloc.train.mesh import prepare_devices
 from scripts.bench._lib.common import provenance, save
@@ -81,7 +81,7 @@ def main(settings: Settings) -> dict[str, Any]:
     table.add_row("one step", f"{tokens / step:,.0f}", "1")
     for way, secs in read.items():
         table.add_row(way, f"{tokens / secs:,.0f}", f"{step / secs:,.1f}")
-    Console().print(table)
+    console_on().print(table)
     result = {
         **provenance("bench/loader"),
         "config": settings.config,

@@ -14,11 +14,11 @@ import statistics
 from typing import Any
 
 from matplotlib.figure import Figure
-from rich.console import Console
 
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import stopped_by_hand
+from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
 from scripts.bench._links.comm_worker import Task
 
@@ -85,7 +85,7 @@ def picture(traces: dict[str, dict[str, list[tuple[float, float]]]], mbit: float
 def main(settings: Settings) -> dict[str, Any]:
     settings.out.mkdir(parents=True, exist_ok=True)
     prepare_stdlib()
-    console = Console()
+    console = console_on()
     secs: dict[str, list[float]] = {method: [] for method in METHODS}
     traces: dict[str, dict[str, list[tuple[float, float]]]] = {}
     with bench.start(settings.workers, "bench._links.comm_worker", settings, Task, console) as workers:

@@ -20,12 +20,12 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
-from rich.console import Console
 from rich.table import Table
 
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.commands import _command
+from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib.common import provenance, save
 
 OPTIMIZERS: dict[str, Callable[[], Any]] = {
@@ -176,7 +176,7 @@ def main(settings: Settings) -> dict[str, Any]:
             f"{row['sent_bytes']:,}",
             f"{row['last_loss']:.4f}",
         )
-    Console().print(table)
+    console_on().print(table)
     result = {**provenance("bench/own_step"), "parameters": models.num_params(config), "rows": rows}
     if settings.out:
         save(settings.out, result, indent=1)

@@ -30,7 +30,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from pallas_kernels.workers.trees import named_leaves
-from scape_gasloc import models
+from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import ROOT
@@ -223,14 +223,15 @@ def peers_table(cases: dict[str, Any]) -> str:
 def main(settings: Settings) -> dict[str, Any]:
     names = [(part, name) for part in settings.parts for name in CASES[part]]
     chosen = [(part, name) for part, name in names if any(word in name for word in settings.cases or [""])]
-    if not chosen:
-        raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {list(settings.cases)}.")
+    idle = [word for word in settings.cases if all(word not in name for _, name in names)]
+    if idle or not chosen:
+        raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {idle}.")
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
     packages = ["jax", *{"torch" for part, _ in chosen if part in ("step", "exchange")}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
-    result = json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
+    result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
     result |= provenance("bench/peers") | {name: importlib.metadata.version(name) for name in packages}
     for part, name in chosen:
         print(f"{part}: {name} ...", flush=True)

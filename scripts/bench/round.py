@@ -18,7 +18,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from rich.console import Console
 from rich.table import Table
 
 import gasloc_jax
@@ -26,6 +25,7 @@ from pallas_kernels.workers.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.models._presets import of_size as model
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train.mesh import prepare_devices
 from scripts.bench._lib.common import save
 
@@ -149,7 +149,7 @@ def main(settings: Settings) -> dict[str, Any]:
                 f"{figures[f'{part}_ratio']:.2f} ({lowest:.2f} .. {highest:.2f})",
             ]
         table.add_row(*cells, f"{figures['wire_bytes'] / 1e6:.1f}")
-    Console(width=120).print(table)
+    console_on(width=120).print(table)
     if settings.out:
         save(settings.out, result, indent=2)
     return result

@@ -22,11 +22,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from rich.console import Console
 from rich.table import Table
 
 import scape_jax
 from scape_gasloc.commands import _command
+from scape_gasloc.report._terminal import console_on
 from scape_jax._core import collectives
 from scripts.bench._lib.common import save
 
@@ -238,7 +238,7 @@ def main(settings: Settings) -> dict[str, Any]:
             str(moved),
             f"{floor_ms:.1f}",
         )
-    console = Console()
+    console = console_on()
     console.print(table)
     console.print(f"copy bandwidth {bandwidth / 1e9:.1f} GB/s (x + 1 in place, median)")
     if settings.out:

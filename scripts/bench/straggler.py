@@ -17,11 +17,10 @@ import statistics
 import tempfile
 from typing import Any
 
-from rich.console import Console
-
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
+from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
 from scripts.bench._links import straggler_report as report
 from scripts.bench._links.straggler_worker import METHODS, Task, model
@@ -105,7 +104,7 @@ def main(settings: Settings) -> dict[str, Any]:
     if not all(0 < share <= 1 for share in settings.shares):
         raise SystemExit(f"--shares must be in (0, 1], got {settings.shares}.")
     settings.out.mkdir(parents=True, exist_ok=True)
-    path, console = settings.out / "straggler.json", Console()
+    path, console = settings.out / "straggler.json", console_on()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
     result = bench.kept(path, task | {"mbit": settings.mbit, "rounds": settings.rounds}, "runs")
     done = {(r["method"], r["share"]) for r in result["runs"]}

@@ -21,10 +21,10 @@ from typing import Any, Literal
 import numpy as np
 import optax
 from matplotlib.figure import Figure
-from rich.console import Console
 
 import gasloc_jax
 from scape_gasloc.commands import _command
+from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
 from scripts.bench._lib import journal
 from scripts.bench.gossip import Task, train_point
@@ -175,7 +175,7 @@ def main(settings: Settings) -> None:
     """Trains the points that the folder lacks, and writes table and picture."""
     settings.check()
     mesh_for({"worker": max(settings.workers)})  # the devices of all points
-    path, console = settings.out / "sweep.jsonl", Console()
+    path, console = settings.out / "sweep.jsonl", console_on()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
     done = {Point(**run["point"]): run for run in journal.read(path) if run["task"] == task}
     grid = settings.grid()
@@ -195,7 +195,7 @@ def main(settings: Settings) -> None:
     picture(results, settings.rows, settings.columns, settings.panels).savefig(
         settings.out / "sweep.png", dpi=110
     )
-    console.print(text, markup=False, soft_wrap=True)
+    console.print(text, soft_wrap=True)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ table differs from docs/results.
 
 import argparse
 import functools
-import json
 import pathlib
 import re
 import sys
@@ -19,6 +18,8 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
+from scape_gasloc import _json
+from scape_gasloc._pipes import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Row, markdown
@@ -65,7 +66,7 @@ WORDS = {
 
 @functools.cache
 def read(file: str) -> Any:
-    return json.loads((RESULTS / file).read_text())
+    return _json.loads((RESULTS / file).read_text())
 
 
 @functools.cache
@@ -283,4 +284,5 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with until_closed():
+        sys.exit(main())

@@ -26,7 +26,6 @@ is written after each operation. Exit codes:
 import dataclasses
 import datetime
 import importlib.metadata
-import json
 import math
 import multiprocessing
 import os
@@ -41,6 +40,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
+from scape_gasloc import _json  # noqa: E402
+from scape_gasloc._pipes import until_closed  # noqa: E402
 from scripts.gpu import _report, _tasks  # noqa: E402
 from scripts.gpu._calls import OPS  # noqa: E402
 from scripts.gpu._run import Limits, Row  # noqa: E402
@@ -183,7 +184,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         result["goals"] = _report.goals(result)
         try:
             settings.out.parent.mkdir(parents=True, exist_ok=True)
-            settings.out.write_text(json.dumps(result, indent=2) + "\n")
+            settings.out.write_text(_json.dumps(result, indent=2) + "\n")
         except OSError as error:  # a later write may succeed, and the tables are printed anyway
             return error
         return None
@@ -254,7 +255,8 @@ if __name__ == "__main__":
     if settings.quick:
         os.environ["JAX_PLATFORMS"] = "cpu"
     try:
-        sys.exit(main(settings)[0])
+        with until_closed():
+            sys.exit(main(settings)[0])
     except KeyboardInterrupt:  # before the first task, or a second one while the tables are printed
         print("Interrupted.", file=sys.stderr)
         sys.exit(INTERRUPTED)

@@ -30,6 +30,7 @@ from typing import Any
 import jax
 
 from pallas_kernels._dispatch import MIN_CAPABILITY
+from scape_gasloc import _json
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _command
 from scape_gasloc.distributed import gpu_models
@@ -124,7 +125,7 @@ def check_kernels(device: dict[str, Any], work: Path, secs: float, until: float)
     code = run_until(["-m", "scripts.gpu.check", *flags, "--out", out.name], log, until)
     if code is None:
         return None
-    found = json.loads(out.read_text()) if out.exists() else {"checks": []}
+    found = _json.loads(out.read_text()) if out.exists() else {"checks": []}
     statuses = [row["status"] for row in found["checks"]]
     counts = ", ".join(f"{statuses.count(status)} {status}" for status in dict.fromkeys(statuses))
     # The times of interpreted kernels mean nothing.
@@ -182,7 +183,7 @@ def earlier(path: Path, task: dict[str, Any]) -> dict[str, Any]:
     if not path.exists():
         return {"task": task, "calls": [], "kernels": None, "runs": {}}
     try:
-        result = json.loads(path.read_bytes())
+        result = _json.loads(path.read_bytes())
         other = [
             f"{key} was {result['task'][key]}, is {now}"
             for key, now in task.items()

@@ -1,7 +1,6 @@
 """Helpers of the benches: files with results and their origin, and workers behind links of a known speed."""
 
 import dataclasses
-import json
 import os
 import pathlib
 import platform
@@ -11,6 +10,7 @@ from typing import Any
 
 from rich.console import Console
 
+from scape_gasloc import _json
 from scape_gasloc._files import replace_atomically
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers
@@ -51,7 +51,7 @@ def kept(path: pathlib.Path, settings: dict[str, Any], items: str) -> dict[str, 
     """Reads earlier results, which must have the same settings; an empty list of `items` if there is no file."""
     if not path.exists():
         return {"settings": settings, items: []}
-    result = json.loads(path.read_text())
+    result = _json.loads(path.read_text())
     if result["settings"] != settings:
         raise SystemExit(f"{path} holds {items} of other settings: {result['settings']}. Use another --out.")
     return result
@@ -61,7 +61,7 @@ def save(path: pathlib.Path, result: dict[str, Any], indent: int | None = None) 
     """Writes results as JSON, and makes the folder if necessary."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with replace_atomically(path) as file:
-        file.write((json.dumps(result, indent=indent) + "\n").encode())
+        file.write((_json.dumps(result, indent=indent) + "\n").encode())
 
 
 def write_report(

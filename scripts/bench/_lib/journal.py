@@ -5,6 +5,8 @@ import json
 import pathlib
 from typing import Any
 
+from scape_gasloc import _json
+
 Row = dict[str, Any]
 
 
@@ -13,7 +15,7 @@ def read(journal: pathlib.Path) -> list[Row]:
     runs = []
     for line in _text(journal).splitlines():
         with contextlib.suppress(json.JSONDecodeError):  # a full disk may have cut a line short
-            runs.append(json.loads(line))
+            runs.append(_json.loads(line))
     return runs
 
 
@@ -21,7 +23,7 @@ def add(journal: pathlib.Path, run: Row) -> Row:
     """Appends a run, and returns it. Several processes may fill one journal."""
     journal.parent.mkdir(parents=True, exist_ok=True)
     with journal.open("a") as file:
-        file.write(("" if _text(journal)[-1:] in "\n" else "\n") + json.dumps(run) + "\n")
+        file.write(("" if _text(journal)[-1:] in "\n" else "\n") + _json.dumps(run) + "\n")
     return run
 
 

@@ -1,7 +1,6 @@
 """Many short runs in a journal: tuning along ladders of values, and figures over seeds."""
 
 import dataclasses
-import json
 import math
 import pathlib
 import time
@@ -10,6 +9,7 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
+from scape_gasloc import _json
 from scripts.bench._lib import journal as _journal
 from scripts.bench._lib.common import save
 
@@ -81,7 +81,7 @@ class Study(Generic[Point]):
         path = self.journal.with_name("tables.json")
         for name in names:
             rows = list(tables[name](self, base))
-            save(path, (json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
+            save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
             print(f"\n{name}\n\n{markdown(rows)}", flush=True)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _continuing, evaluate, export_hf, generate, pretrain
@@ -120,6 +121,22 @@ def test_a_model_that_got_worse_is_told_and_a_resumed_run_knows_where_it_began(c
     assert pretrain.main(["--resume", "run", "--run.steps", "4", "--data.source", "notes"]) == 0
     assert read("run/summary.json")["validation_loss_before"] == summary["validation_loss_before"]
     assert [record["step"] for record in metrics.read("run")].count(0) == 1
+
+
+@pytest.mark.parametrize("flags", [["--data.source=notes"], ["--config-file", "again.yaml"]])
+def test_a_resumed_run_finds_the_tokens_of_its_text_however_it_is_named(flags, monkeypatch):
+    config = settings.update(settings.Config(), {"checkpoint.parameters_from": "model"})
+    shutil.copytree("model", "run/tokenizer")
+    config.save("run/config.json")
+    Path("again.yaml").write_text("data: {source: notes}")
+
+    def stop(config, *unused):
+        raise KeyError(config.data.source)
+
+    monkeypatch.setattr(pretrain, "prepare_for", stop)
+    monkeypatch.setattr(pretrain, "keep_heap_for", lambda config: None)
+    with pytest.raises(KeyError, match="cache/prepared/notes-"):
+        pretrain.main(["--resume", "run", "--data.cache", "cache", *flags])
 
 
 def test_picks_follow_text_machine_and_flags(monkeypatch):
