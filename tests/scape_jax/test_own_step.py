@@ -68,7 +68,8 @@ def test_nnx_with_dropout_and_batch_statistics(kind):
         optimizer = nnx.Optimizer(model, optax.chain(scape()), wrt=nnx.Param)
         found = [jax.block_until_ready(module_step(model, optimizer, batch_of(i))) for i in range(STEPS)]
         sent = scape_jax.traffic(module_step.lower(model, optimizer, batch_of(0)).compile())
-    assert_close((numbers(model), found), (numbers(wanted), losses), terms=STEPS)
+    # Batch statistics are summed in an order that depends on the program and the CPU, and AdamS magnifies the difference.
+    assert_close((numbers(model), found), (numbers(wanted), losses), "params", terms=STEPS)
     statistics = 2 * 256 * 4 * 1.5  # which wire_bytes does not count
     assert sent["data"] - statistics <= 1.01 * reference.wire_bytes().total_bytes
 
@@ -119,9 +120,8 @@ def test_linen_that_closes_over_its_statistics(kind):
             for i in range(STEPS):
                 state, loss = jax.block_until_ready(linen_step(state, batch_of(i)))
                 found.append(loss)
-    assert_close(
-        ({"params": state.params, "batch_stats": state.batch_stats}, found), (wanted, losses), terms=STEPS
-    )
+    variables = {"params": state.params, "batch_stats": state.batch_stats}
+    assert_close((variables, found), (wanted, losses), "params", terms=STEPS)
 
 
 DATA = {"axis_name": "data"}
