@@ -86,6 +86,12 @@ class Programs:
 
         return jax.jit(fn, donate_argnums=0)
 
+    def first_loss(self, state: RoundState) -> Any:
+        """(parameters, inner state, batches) -> each worker's loss on its first batch, (W,). Nothing is donated."""
+        layout, specs = self._layout, self._layout.state(state)
+        arguments = (specs.params, specs.inner, layout.batches)
+        return jax.jit(layout.shard_map(self._worker.first_loss, arguments, layout.per_worker, local=True))
+
     # Parts --------------------------------------------------------------------------------------------------------
 
     def _init(self, params: Any, rest: Rest) -> tuple[Callable, RoundState]:

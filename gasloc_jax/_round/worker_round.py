@@ -192,6 +192,12 @@ class WorkerRound:
         params = self.fragments.put(state.params, new, number)
         return with_axis(state._replace(params=params, round=state.round + 1))
 
+    def first_loss(self, params: Any, inner: Any, batches: Any) -> jax.Array:
+        """The loss of the first local step, float32 (1,). XLA drops the rest of that step."""
+        params, inner, batch = without_axis((params, inner, without_axis(batches)))
+        loss = self.local_step.step(params, inner, batch)[2]["loss"].astype(jnp.float32)
+        return (lax.pmean(loss, self.inner_axes) if self.inner_axes else loss)[None]
+
     # Parts --------------------------------------------------------------------------------------------------------
 
     def _weights(self, batches: Any) -> "Weights | None":

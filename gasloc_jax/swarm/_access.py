@@ -30,6 +30,11 @@ class Address(NamedTuple):
         return f"{self.protocol}/{self.host}:{self.port}"
 
     @property
+    def endpoint(self) -> str:
+        """As zenoh connects to it. For TLS it takes the host as a server's name, which must have no brackets."""
+        return f"tls/{self.host.strip('[]')}:{self.port}" if self.protocol == "tls" else str(self)
+
+    @property
     def is_loopback(self) -> bool:
         """Names other than localhost are not looked up: they may lead elsewhere later."""
         return self.host == "localhost" or bool((ip := self._ip()) and ip.is_loopback)
@@ -109,15 +114,17 @@ class Access:
         return address
 
     @contextlib.contextmanager
-    def settings(self, listen: Address | None, connect: Sequence[Address]) -> Iterator[dict[str, Any]]:
+    def settings(
+        self, listen: Address | None, connect: Sequence[Address], is_relay: bool = False
+    ) -> Iterator[dict[str, Any]]:
         """zenoh's settings by their paths. Open the session inside: a file that they name is removed afterwards.
 
         Whoever does not listen is a client, whose messages the member at the other end passes on.
         """
         settings: dict[str, Any] = {
-            "mode": "client" if listen is None else "peer",
+            "mode": "router" if is_relay else "client" if listen is None else "peer",
             "listen/endpoints": [] if listen is None else [str(listen)],
-            "connect/endpoints": list(map(str, connect)),
+            "connect/endpoints": [address.endpoint for address in connect],
             "connect/exit_on_failure": False,
             "connect/timeout_ms": -1 if listen else 0,
             "connect/retry": {"period_init_ms": 250, "period_max_ms": 2000, "period_increase_factor": 2},

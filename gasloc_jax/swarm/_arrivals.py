@@ -33,11 +33,12 @@ def deadline_secs(waits: Sequence[float], longest_secs: float) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class Arrival:
-    """A peer's proposal, with its weight in the graph of its round."""
+    """A peer's proposal, with its weight in the graph of its round, and the share of that with which it counts."""
 
     peer: Status
     weight: float
     parcel: Parcel
+    share: float = 1.0
 
 
 @dataclasses.dataclass(eq=False)
@@ -61,6 +62,13 @@ class Arrivals:
         self._expected: list[_Expected] = []
         self._waits: dict[str, collections.deque[float]] = {}
         self._newest_round = -1  # of which a proposal has come
+        self._link_secs: collections.deque[float] = collections.deque(maxlen=_FEWEST)
+        self._busy_until = 0.0
+
+    @property
+    def link_secs(self) -> float:
+        """How long the link lately took for a proposal; 0 until a few have come."""
+        return statistics.median(self._link_secs) if len(self._link_secs) == _FEWEST else 0.0
 
     def rounds(self) -> set[int]:
         """The rounds of which a proposal may still come."""
@@ -104,6 +112,7 @@ class Arrivals:
 
     def _sorted_out(self, round: int) -> tuple[list[Arrival], list[str]]:
         arrivals, missed, expected = [], [], []
+        closed = []
         for x in self._expected:
             request = x.request
             is_done = request.done.is_set()
@@ -115,15 +124,21 @@ class Arrivals:
                 x.is_given_up = True
                 missed.append(request.peer.name)
             if is_done or (x.is_given_up and request.begun_at is None):
-                self._close(x)
+                closed.append(x)
             else:
                 expected.append(x)
+        for x in sorted(closed, key=lambda x: x.request.last_at):
+            self._close(x)
         self._expected = expected
         return arrivals, missed
 
     def _close(self, x: _Expected) -> None:
         request = x.request
         self._settle(request)
+        if request.is_whole and request.begun_at is not None:
+            # Time in which two proposals shared the link counts once.
+            self._link_secs.append(max(0.0, request.last_at - max(request.begun_at, self._busy_until)))
+            self._busy_until = max(self._busy_until, request.last_at)
         if request.is_whole and x.ready_at is not None:
             waits = self._waits.pop(request.peer.id, collections.deque(maxlen=_RECENT))
             waits.append(max(0.0, request.last_at - x.ready_at))

@@ -21,6 +21,7 @@ from gasloc_jax._gossip.pieces import Pieces
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax.swarm._transfers import Form
+from gasloc_jax.swarm._whole import length
 
 
 class Offer(NamedTuple):
@@ -51,7 +52,8 @@ class Codec:
         self._pieces = Pieces(None, 1, payload.granularity, flat=not payload.lossless)
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
         self._parts = jax.eval_shape(self._pieces.cut, self._fragment)
-        self.offer, self._pull = jax.jit(self._offer), jax.jit(self._pulled)
+        self.offer, self._pull = jax.jit(self._offer, donate_argnames="residual"), jax.jit(self._pulled)
+        self._distance = jax.jit(self._distance_of)
         residual = None if payload.lossless else self._parts
         message = jax.eval_shape(self._offer, params, params, residual, np.int32(0), True).message
         leaves, self._treedef = jax.tree.flatten(message)
@@ -76,6 +78,10 @@ class Codec:
         trees = [self._treedef.unflatten(arrays) for arrays in messages]
         return self._pull(own, shift, trees, np.array(weights, np.float32), np.int32(fragment))
 
+    def distance(self, own: Any, message: Sequence[Any]) -> float:
+        """The length of what a message would add to the proposal with the weight 1."""
+        return float(self._distance(own, self._treedef.unflatten(message)))
+
     def _offer(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
         """sends: bool (), whether the member has a peer in this round; without one the residual waits."""
         payload, cut = self._payload, lambda tree: self._pieces.cut(self._fragments.take(tree, fragment))
@@ -93,14 +99,21 @@ class Codec:
         return Offer(message, message, None, residual)
 
     def _pulled(self, own: Any, shift: Any, messages: list[Any], weights: jax.Array, fragment: Any) -> Any:
+        parts = self._parts_of_pull(own, messages, weights)
+        parts = parts if shift is None else jax.tree.map(jnp.add, parts, shift)
+        zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
+        return self._fragments.put(zeros, self._pieces.join(parts, self._fragment), fragment)
+
+    def _distance_of(self, own: Any, message: Any) -> jax.Array:
+        return length(self._parts_of_pull(own, [message], jnp.ones(1)))
+
+    def _parts_of_pull(self, own: Any, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
         payload, parts = self._payload, []
-        for number, (mine, *theirs) in enumerate(zip(own, *messages, strict=True)):
+        for mine, *theirs in zip(own, *messages, strict=True):
             if isinstance(payload, Sparse):
-                part = payload.mean_of_senders(mine, 1.0 - weights.sum(), theirs, weights) - mine
+                parts.append(payload.mean_of_senders(mine, 1.0 - weights.sum(), theirs, weights) - mine)
             else:
                 q = payload.decode(mine)
                 terms = (w * (payload.decode(m) - q) for w, m in zip(weights, theirs, strict=True))
-                part = sum(terms, jnp.zeros_like(q))
-            parts.append(part if shift is None else part + shift[number])
-        zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
-        return self._fragments.put(zeros, self._pieces.join(parts, self._fragment), fragment)
+                parts.append(sum(terms, jnp.zeros_like(q)))
+        return parts

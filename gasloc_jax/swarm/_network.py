@@ -3,6 +3,7 @@
 Nothing here lets the thread that trains wait for the network. A member that is stopped would hold it for seconds.
 """
 
+import collections
 import contextlib
 import json
 import queue
@@ -11,14 +12,17 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gasloc_jax.swarm._access import Access, Address
+from gasloc_jax.swarm._access import LEASE_SECS, Access, Address
+from gasloc_jax.swarm._reach import obstacles
 from gasloc_jax.swarm._status import Status
 
 _ALIVE, _STATUS, _ASK = "gasloc/alive", "gasloc/status", "gasloc/ask"
 _HEARTBEAT_SECS = 2.0
 _ALONE_SECS = 3.0  # after which a member looks for the others wherever it has known them
 _SETTLE_SECS = 0.3  # in which members that were found through the first one connect
+_UNSEEN_SECS = 1.5 * LEASE_SECS  # for which others may still hear of a member that is gone
 _KNOWN_ADDRESSES = 16
+_TOLD_NAMES = 32
 _QUESTION_SECS = 86400.0  # zenoh's own timeout; whoever asks has a shorter one
 
 
@@ -32,11 +36,27 @@ def _zenoh() -> Any:
     return zenoh
 
 
-def nobody_at(addresses: Sequence[Address], secs: float) -> str:
-    return (
-        f"no member answered at {', '.join(map(str, addresses))} in {secs:g} s. Start the first member, open its port, and "
-        "use its password or certificates: wrong ones get no answer either."
-    )
+def open_session(
+    access: Access, listen: Address | None, connect: Sequence[Address], is_relay: bool = False
+) -> Any:
+    """A zenoh.Session; None for a client that nobody lets in.
+
+    Raises:
+      OSError: the address cannot be listened on.
+    """
+    zenoh = _zenoh()
+    config = zenoh.Config()
+    with access.settings(listen, connect, is_relay) as settings:
+        for path, value in settings.items():
+            config.insert_json5(path, json.dumps(value))
+        try:
+            return zenoh.open(config)
+        except zenoh.ZError as error:
+            if listen is None:
+                return None
+            reason = str(error).partition(" at /")[0].rpartition(": ")[2]
+            who = "a relay" if is_relay else "a member"
+            raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
 
 
 def waited(is_so: Callable[[], bool], secs: float) -> bool:
@@ -51,6 +71,9 @@ def waited(is_so: Callable[[], bool], secs: float) -> bool:
 
 class Network:
     """A session that is opened anew when it has lost everybody.
+
+    zenoh passes messages on to clients, but not from one member that listens to another. So one that listens in vain, and
+    misses a member that others hear, is a client for as long as it has company.
 
     Args:
       listen: None for a client.
@@ -76,6 +99,9 @@ class Network:
     ):
         self._zenoh, self._access, self._note = _zenoh(), access, note
         self._listen, self.join, self._connect = listen, list(join), list(join)
+        self._own_address = listen
+        self._obstacles: dict[Address, str] = {}  # as of a client's last try
+        self._unseen_since: dict[str, float] = {}  # by name
         self._id, self._status, self._on_question = id, status, on_question
         self._alive: set[str] = set()
         self._statuses: dict[str, Status] = {}
@@ -98,7 +124,9 @@ class Network:
         Raises:
           ValueError: no status can be read.
         """
-        if not waited(lambda: bool(self._alive), secs):
+        if not waited(lambda: bool(self._alive) or self.has_relay(), secs):
+            return False
+        if not waited(lambda: bool(self._alive), _ALONE_SECS):  # the first at its relay
             return False
         time.sleep(_SETTLE_SECS)
         waited(lambda: set(self._alive) <= self._statuses.keys(), 2 * _HEARTBEAT_SECS)
@@ -107,6 +135,28 @@ class Network:
                 f"a member answers, but its status is refused: {self._refusal}. Install the same version on all machines."
             )
         return bool(self.others())
+
+    def has_relay(self) -> bool:
+        session = self._session
+        return session is not None and bool(session.info.routers_zid())
+
+    def why_nobody(self, secs: float) -> str:
+        """Says why nobody was found at the addresses of `join`, and what to change."""
+        if self.has_relay():
+            reasons = ["The relay there has no members yet. Start one."]
+        else:
+            known = self._obstacles if set(self.join) <= self._obstacles.keys() else obstacles(self.join)
+            reasons = [
+                known[x]
+                or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
+                "certificates as the swarm, and check that the port is a member's."
+                for x in self.join
+            ]
+        return f"no member answered at {', '.join(map(str, self.join))} in {secs:g} s. {' '.join(reasons)}"
+
+    def names(self) -> tuple[str, ...]:
+        """`Status.sees`."""
+        return tuple(x.name for x in sorted(self.others(), key=lambda x: x.seniority)[:_TOLD_NAMES])
 
     def publish(self) -> None:
         """Has the status sent now."""
@@ -152,17 +202,13 @@ class Network:
         self._close()
 
     def _open(self) -> None:
-        zenoh, config = self._zenoh, self._zenoh.Config()
-        with self._access.settings(self._listen, self._connect) as settings:
-            for path, value in settings.items():
-                config.insert_json5(path, json.dumps(value))
-            try:
-                session = zenoh.open(config)
-            except zenoh.ZError as error:
-                if self._listen is None:  # nobody answers yet
-                    return
-                reason = str(error).partition(" at /")[0].rpartition(": ")[2]
-                raise OSError(f"a member cannot listen on {self._listen}: {reason}.") from None
+        zenoh, connect = self._zenoh, self._connect
+        if self._listen is None:  # zenoh would wait for each silent address in turn
+            self._obstacles = obstacles(connect)
+            if not (connect := [address for address in connect if not self._obstacles[address]]):
+                return
+        if (session := open_session(self._access, self._listen, connect)) is None:
+            return
         direct = lambda handler: zenoh.handlers.Callback(handler, indirect=False)  # noqa: E731
         declared = [session.declare_subscriber(f"{_STATUS}/*", direct(self._hear))]
         if self._on_question is not None:
@@ -219,14 +265,43 @@ class Network:
             if self._alive:
                 in_company = time.monotonic()
             wanted = list(dict.fromkeys([*self.join, *self._known]))
-            has_more = not set(wanted) <= set(self._connect)
-            if self._session is None or (has_more and time.monotonic() - in_company > _ALONE_SECS):
-                self._close()
-                self._connect = wanted
-                try:
-                    self._open()
-                except OSError as error:
-                    self._note(str(error))
+            has_more = not set(wanted) <= set(self._connect) or self._listen != self._own_address
+            if self._listens_in_vain():
+                self._reopen(None, wanted)
+                in_company = time.monotonic()
+            elif self._session is None or (has_more and time.monotonic() - in_company > _ALONE_SECS):
+                self._reopen(self._own_address, wanted)
+
+    def _reopen(self, listen: Address | None, connect: list[Address]) -> None:
+        self._close()
+        self._listen, self._connect, self._unseen_since = listen, connect, {}
+        try:
+            self._open()
+        except OSError as error:
+            self._note(str(error))
+
+    def _listens_in_vain(self) -> bool:
+        """Whether it has long missed a member that others hear, and nobody has connected to it. Tells the user."""
+        if self._status is None or (session := self._session) is None:
+            return False
+        others, now, listen = self.others(), time.monotonic(), self._listen
+        seen = collections.Counter([self._status().name, *(x.name for x in others)])
+        heard_by = {name: x.name for x in others for name in collections.Counter([x.name, *x.sees]) - seen}
+        self._unseen_since = {name: self._unseen_since.get(name, now) for name in heard_by}
+        name = next((name for name, since in self._unseen_since.items() if now - since > _UNSEEN_SECS), None)
+        if name is None:
+            return False
+        told = f"{heard_by[name]} hears {name}, whom this member cannot reach"
+        if listen is None or any(link.src.endswith(f":{listen.port}") for link in session.info.links()):
+            self._note(
+                f"{told}: the two may read the same text. Let both join the same members, or one relay"
+            )
+            return False
+        self._note(
+            f"{told}, and nobody reaches this one at {listen}. It stops listening, so that {heard_by[name]} passes its "
+            "messages on. For a direct connection, forward that port on the router"
+        )
+        return True
 
     def _send_status(self) -> None:
         if self._status is not None and self._session is not None:
@@ -235,13 +310,13 @@ class Network:
                 self._session.put(f"{_STATUS}/{self._id}", self._status().encode(), priority=priority)
 
     def _remember_addresses(self) -> None:
-        far = any(not address.is_loopback for address in (*self.join, *filter(None, [self._listen])))
+        far = any(not address.is_loopback for address in (*self.join, *filter(None, [self._own_address])))
         for status in self.others():
             for text in status.addresses:
                 with contextlib.suppress(ValueError):  # unprotected, or no address
                     address = self._access.address(text, "address")
                     # The loopback of another machine is not ours, and a swarm on loopback stays there.
-                    if address.is_loopback != far and address != self._listen:
+                    if address.is_loopback != far and address != self._own_address:
                         self._known.pop(address, None)
                         self._known[address] = None
         self._known = dict.fromkeys(list(self._known)[-_KNOWN_ADDRESSES:])

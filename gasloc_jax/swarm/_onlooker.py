@@ -12,7 +12,8 @@ import numpy as np
 
 from gasloc_jax.swarm._about import About
 from gasloc_jax.swarm._access import Access
-from gasloc_jax.swarm._network import Network, nobody_at
+from gasloc_jax.swarm._health import refused
+from gasloc_jax.swarm._network import Network
 from gasloc_jax.swarm._roster import in_step
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._terms import described
@@ -57,7 +58,7 @@ class Onlooker:
         self._network = Network(access, None, addresses, logging.getLogger("gasloc_jax.swarm").debug)
         try:
             if not self._network.wait_for_company(join_secs):
-                raise ConnectionError(nobody_at(addresses, join_secs))
+                raise ConnectionError(self._network.why_nobody(join_secs))
         except BaseException:
             self.close()
             raise
@@ -75,7 +76,7 @@ class Onlooker:
     def mean_params(self, like: Any) -> tuple[Any, list[Status]]:
         """The mean of the members' parameters at the ends of their rounds, in float32, and who is in it.
 
-        Members that are joining or lag behind are left out. Each of the others sends 4 bytes a parameter.
+        Members that are joining, refused or lag behind are left out. Each of the others sends 4 bytes a parameter.
 
         Args:
           like: the trained parameters of one model, or their ShapeDtypeStructs.
@@ -114,7 +115,9 @@ class Onlooker:
 
     def _sound(self) -> list[Status]:
         """The members that have a model, the furthest first."""
-        sound = sorted((x for x in self.members() if x.phase != "joining"), key=lambda x: -x.round)
+        members = self.members()
+        sound = [x for x in members if x.phase != "joining" and x.id not in refused(members)]
+        sound.sort(key=lambda x: -x.round)
         if not sound:
             raise ConnectionError("no member is training. Try again once one is.")
         return sound

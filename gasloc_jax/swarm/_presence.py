@@ -14,13 +14,14 @@ from typing import Any
 from gasloc_jax.swarm import _roster
 from gasloc_jax.swarm._about import About
 from gasloc_jax.swarm._access import LEASE_SECS, Address, free_address
-from gasloc_jax.swarm._network import Network, nobody_at, waited
+from gasloc_jax.swarm._network import Network, waited
 from gasloc_jax.swarm._shelf import Shelf
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
 from gasloc_jax.swarm._transfers import Form, Kind, Request
 
 _ALONE_SECS = 3.0  # that a member with a model of its own looks for the others
+_HEAD_START_SECS = 1e9  # in seniority, by which members of all versions decide whose first parameters count
 
 
 class Presence:
@@ -32,6 +33,7 @@ class Presence:
 
     Attributes:
       me: the member's status. Other threads read it; `change` also sends it.
+      first_origin: the one that it came with.
       shelf: what it offers.
       shunned: ids of members that no longer count as fellows.
 
@@ -47,6 +49,7 @@ class Presence:
         self.me = Status(
             id, name, time.time(), self._about.digest, origin, work, slot=swarm.slot, round=swarm.round
         )
+        self.first_origin = origin
         self.shelf = Shelf(self.me.terms)
         self.shelf.put(keep=True, about=self._about.parcel())
         self.shunned: set[str] = set()
@@ -64,12 +67,13 @@ class Presence:
             raise
 
     def status(self) -> Status:
-        addresses = () if self._network is None else self._network.addresses()
+        network = self._network
         return dataclasses.replace(
             self.me,
             bytes_sent=self.shelf.bytes_sent,
             bytes_received=self._bytes_received,
-            addresses=addresses,
+            addresses=() if network is None else network.addresses(),
+            sees=() if network is None else network.names(),
         )
 
     def fellows(self) -> list[Status]:
@@ -147,14 +151,14 @@ class Presence:
                     f"a member must train what the swarm trains, but against {others[0].name}, "
                     f"{self._about.differences(theirs)}. Start it with the swarm's settings."
                 )
-        elif must_find:
+        elif must_find and not self._network.has_relay():
             if is_new:
-                raise ConnectionError(nobody_at(swarm.join, secs))
-            swarm.note(
-                f"no member answers at {', '.join(map(str, swarm.join))}: training alone until one does"
-            )
+                raise ConnectionError(self._network.why_nobody(secs))
+            swarm.note(f"{self._network.why_nobody(secs)} This member is training alone until one answers")
         if is_new and any(other.round > 0 and other.phase != "joining" for other in self.fellows()):
             self.change(origin="")
+        elif is_new and swarm.pretrained:
+            self.change(since=self.me.since - _HEAD_START_SECS)
         self.change(
             phase="joining" if _roster.donors(self.me, self.fellows(), swarm.max_age + 1) else "training"
         )

@@ -6,6 +6,7 @@ member may mix a peer's proposal without that peer mixing its own. That moves th
 
 import itertools
 import math
+import statistics
 from collections.abc import Callable, Sequence
 
 from gasloc_jax._gossip.graphs import Graph
@@ -78,18 +79,39 @@ def peers(
     return [(other, float(w)) for other, w in zip(order, weights, strict=True) if w and other is not me]
 
 
-def steps_in_time(me: Status, level: Sequence[Status], most: int, step_secs: float, now: float) -> int:
-    """As many steps, from 1 to `most`, as let this member propose when the first of the others does.
-
-    That one rule serves a slower machine, a late start and a lag of whole rounds. The first of all is never hurried.
-    """
+def secs_until_first(me: Status, level: Sequence[Status], now: float) -> float:
+    """When the first of the others proposes, with some slack; infinite if none has timed a round."""
 
     def secs_left(other: Status) -> float:
         if other.round < me.round or other.began_at is None:  # it begins now at the earliest
             return (1 + _SLACK) * other.full_secs
         return other.began_at - now + (1 + _SLACK - (other.round - me.round)) * other.full_secs
 
-    timed = [other for other in level if other.full_secs > 0 and other.phase == "training"]
-    if not timed or step_secs <= 0:
+    return min((secs_left(x) for x in level if x.full_secs > 0 and x.phase == "training"), default=math.inf)
+
+
+def steps_in_time(me: Status, level: Sequence[Status], most: int, step_secs: float, now: float) -> int:
+    """As many steps, from 1 to `most`, as let this member propose when the first of the others does.
+
+    That one rule serves a slower machine, a late start and a lag of whole rounds. The first of all is never hurried.
+    """
+    if step_secs <= 0:
         return most
-    return max(1, math.floor(min(most, min(map(secs_left, timed)) / step_secs)))
+    return max(1, math.floor(min(most, secs_until_first(me, level, now) / step_secs)))
+
+
+def relayed(members: Sequence[Status]) -> list[Status]:
+    """Those that do not listen. All that they receive has to go up the link of one that does, or of a relay."""
+    return [x for x in members if not x.addresses]
+
+
+def relay_secs(members: Sequence[Status]) -> float:
+    """The shortest round in which that link carries all proposals; 0 if it is not what holds most members up.
+
+    No pairing would spare it. Members that ran ahead of it would lose most proposals, and then steps to catch up with each
+    other. One member's own slow link does not count: nobody waits for that.
+    """
+    times = [x.link_secs for x in relayed(members)]
+    if len(times) < max(2, len(members) / 2):
+        return 0.0
+    return (1 + _SLACK) * statistics.median_low(times)

@@ -27,6 +27,7 @@ from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
 from gasloc_jax.swarm._codec import Codec, Offer
+from gasloc_jax.swarm._drift import Drift, rise_of
 from gasloc_jax.swarm._member import Member
 from gasloc_jax.swarm._presence import Presence
 from gasloc_jax.swarm._swarm import Swarm
@@ -58,7 +59,7 @@ class SwarmRound(Round):
         self.swarm, self._whole, self._fragments = swarm, Whole(self.mesh), worker.fragments.count
         self._outer: OuterOptimizer = worker.outer
         self._pool = functools.cache(self._outer.pool)
-        self.steps_allowed = 0
+        self.steps_allowed, self._has_met = 0, False
         self._codec: Any = None
         self._joined: Member | None = None
         self._residuals: dict[int, Any] = {}  # by fragment
@@ -83,7 +84,7 @@ class SwarmRound(Round):
         # The program of `_hand_over`, which then need not be compiled between two rounds.
         swarm, ((params, _, _), round) = self.swarm, self._whole.mean((_learned(state), state.round))
         swarm.close()
-        swarm.round, self._residuals, self._offers = int(round), {}, {}
+        swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
         self._codec = Codec(like_mean(state.params), self._outer.mixer.payload, self.worker.fragments)
 
         def enter() -> int:
@@ -103,7 +104,10 @@ class SwarmRound(Round):
     def catch_up(self, state: RoundState) -> RoundState:
         """Takes parameters and outer state from another member if this one has to give way; `swarm.round` then jumps.
 
-        That is so after joining, and after a stop. The inner optimizer keeps its own state.
+        That is so after joining, after a stop, and after a round that did harm. The inner optimizer keeps its own state.
+
+        Raises:
+          ValueError: this member's rounds have done harm three times in a row.
         """
         self._check_half(state, after_first=False)
         leaves, treedef = jax.tree.flatten(like_mean(_learned(state)))
@@ -134,15 +138,13 @@ class SwarmRound(Round):
         Communicates the parameters in float32 with each of them.
         """
         self._check_half(state, after_first=False)
-        self._hand_over(state, keep=True)
-        leaves, treedef = jax.tree.flatten(jax.device_get(self._whole.mean(state.params)))
+        leaves, treedef = jax.tree.flatten(self._hand_over(state, keep=True))
         mean = None
         if self._whole.is_first:
             found = self._member.finish(self.swarm.round, Parcel(leaves, self.swarm.round), Form.of(leaves))
-            models = [parcel.arrays for parcel in found]
-            mean = treedef.unflatten(
-                [sum(same) / np.float32(len(same)) for same in zip(*models, strict=True)]
-            )
+            same = zip(*(parcel.arrays for parcel in found), strict=True)
+            mean = treedef.unflatten([sum(arrays) / np.float32(len(arrays)) for arrays in same])
+            del found, same
         return state._replace(params=self._whole.replaced(state.params, mean))
 
     # Rounds -------------------------------------------------------------------------------------------------------
@@ -169,26 +171,38 @@ class SwarmRound(Round):
         steps, swarm.slot = self._whole.decided(begin)
         self.steps_allowed, began = steps, time.perf_counter()
         state, metrics = jax.block_until_ready(super().local(state, batches, [min(n, steps) for n in wanted]))
+        secs = time.perf_counter() - began
+        loss = float(np.mean(metrics["loss"].addressable_data(0))) if "loss" in metrics else math.nan
+        moved, size, shrunk = self._whole.drift(state.anchor, state.params)
+        drift = Drift(moved, size, shrunk, steps, loss if math.isfinite(loss) else None)
+        if "loss" in metrics and self._whole.decided(lambda: self._member.needs_test(drift)):
+            drift = drift._replace(rise=self._rise(state, batches))
         if self._whole.is_first:
-            loss = float(np.mean(metrics["loss"].addressable_data(0))) if "loss" in metrics else math.nan
-            self._member.stepped(
-                steps, most, time.perf_counter() - began, loss if math.isfinite(loss) else None
-            )
+            self._member.stepped(drift, secs)
         return state, metrics
+
+    def _rise(self, state: RoundState, batches: Any) -> float:
+        """`Drift.rise`, by two forward passes. Few members ever need their program."""
+        if "first loss" not in self._programs:
+            self._programs["first loss"] = self._build.first_loss(state)
+        batches, _ = self._checked(batches, 1)
+        losses = (self._programs["first loss"](x, state.inner, batches) for x in (state.anchor, state.params))
+        return rise_of(*(float(self._whole.mean(loss)) for loss in losses))
 
     def exchange(self, state: RoundState) -> RoundState:
         """Offers the proposal, waits for the peers within their deadlines, and takes the outer step."""
         self._check_half(state, after_first=True)
         whole, pulls = self._whole, {}
-        means = whole.mean((state.params, state.anchor if self._codec.needs_anchor else None))
+        # Whatever is as large as the model is popped where it is used, which frees it for what comes next.
+        means = [whole.mean((state.params, state.anchor if self._codec.needs_anchor else None))]
 
         def meet() -> tuple[list[str], bool]:
-            pulls.update(self._pulls(*means))
+            pulls.update(self._pulls(self._offer(*means.pop())))
             return list(pulls), self._member.here.shelf.is_asked_for("state", "params")
 
         kinds, is_asked = whole.decided(meet)
         if "now" in kinds:
-            state = state._replace(params=whole.added(state.params, pulls.get("now")))
+            state = state._replace(params=whole.added(state.params, pulls.pop("now", None)))
         state = jax.block_until_ready(super().exchange(state))
         if "late" in kinds:
             anchor = None if state.anchor is None else whole.added(state.anchor, pulls.get("late"))
@@ -219,43 +233,54 @@ class SwarmRound(Round):
         pool, round = self._pool(members), self.swarm.round
         return pool.graph(round // self._fragments if pool.in_turn else round)
 
-    def _pulls(self, proposal: Any, anchor: Any) -> dict[str, Any]:
+    def _offer(self, proposal: Any, anchor: Any) -> Offer:
+        codec, round = self._codec, self.swarm.round
+        fragment = round % self._fragments
+        residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.first_residual()
+        offer: Offer = codec.offer(
+            proposal, anchor, residual, np.int32(fragment), self._member.is_listened_to
+        )
+        self._residuals[fragment], self._offers[round] = offer.residual, offer.own
+        return jax.block_until_ready(offer)
+
+    def _pulls(self, offer: Offer) -> dict[str, Any]:
         """What is added before the outer step, "now", and after it, "late"; an entry is missing if nothing is."""
         codec, member, round = self._codec, self._member, self.swarm.round
-        fragment, is_first = round % self._fragments, not self._residuals
-        residual = self._residuals[fragment] if fragment in self._residuals else codec.first_residual()
-        offer: Offer = codec.offer(proposal, anchor, residual, np.int32(fragment), member.is_listened_to)
-        self._residuals[fragment], self._offers[round] = offer.residual, offer.own
-        arrivals = member.meet(message := jax.device_get(jax.tree.leaves(offer.message)))
+        fragment, is_first, self._has_met = round % self._fragments, not self._has_met, True
+        message = jax.device_get(jax.tree.leaves(offer.message))
+        arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
         on_time = [x for x in arrivals if x.parcel.round == round and member.offers]
         pulls = {}
         if on_time or offer.shift is not None:
             # Who has not come is left out of the mean.
             present = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
-            messages, weights = [x.parcel.arrays for x in on_time], [x.weight / present for x in on_time]
+            messages = [x.parcel.arrays for x in on_time]
+            weights = [x.share * x.weight / present for x in on_time]
             pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, fragment)
         elif is_first:  # a pull of nothing, which compiles before anybody waits for this member
+            codec.distance(offer.own, message)
             pulls["now"] = codec.pull(offer.own, None, [message], [0.0], fragment)
         if late := [self._late_pull(x) for x in arrivals if x.parcel.round < round or not member.offers]:
             pulls["late"] = jax.tree.map(lambda *same: functools.reduce(jnp.add, same), *late)
         self._offers = {number: self._offers[number] for number in member.rounds_expected()}
-        return pulls
+        return jax.block_until_ready(pulls)
 
     def _late_pull(self, arrival: Arrival) -> Any:
         round = arrival.parcel.round
         # A guest takes the proposal over.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)
-        message, weight = arrival.parcel.arrays, gain * arrival.weight
+        message, weight = arrival.parcel.arrays, gain * arrival.share * arrival.weight
         return self._codec.pull(self._offers[round], None, [message], [weight], round % self._fragments)
 
-    def _hand_over(self, state: RoundState, keep: bool = False) -> None:
-        """Answers those who ask for the model: members that join, and onlookers."""
+    def _hand_over(self, state: RoundState, keep: bool = False) -> Any:
+        """Answers those who ask for the model: members that join, and onlookers. Returns the parameters."""
         learned, round = jax.device_get(self._whole.mean((_learned(state), state.round)))
         if self._whole.is_first:
             parcels = {"state": learned, "params": learned[0]}
             self._member.here.shelf.put(
                 keep, **{k: Parcel(jax.tree.leaves(x), int(round)) for k, x in parcels.items()}
             )
+        return learned[0]
 
 
 def late_gain(age: int, peers_weight: float) -> float:

@@ -68,6 +68,15 @@ class Shelf:
                 self._parcels["proposal", round] = parcel
             self._answer_held()
 
+    def keep_for(self, askers: Callable[[int], set[str]]) -> None:
+        """Frees each proposal that was sent to all who may ask for it, given by their ids for a round."""
+        with self._changed:
+            self._parcels = {
+                (kind, round): parcel
+                for (kind, round), parcel in self._parcels.items()
+                if kind != "proposal" or any((id, kind, round) not in self._served for id in askers(round))
+            }
+
     def put(self, keep: bool = False, **parcels: Parcel) -> None:
         """Answers the questions of these kinds that wait, and with `keep` later ones too."""
         with self._changed:
@@ -112,7 +121,9 @@ class Shelf:
         try:
             # zenoh's own error, once the session is closed.
             with contextlib.suppress(Exception):
-                query.reply(query.key_expr, json.dumps(header | {"terms": self._terms}))
+                query.reply(
+                    query.key_expr, json.dumps(header | {"terms": self._terms, "drift": parcel.drift})
+                )
                 for array in parcel.arrays:
                     data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
                     for start in range(0, data.size, CHUNK_BYTES):

@@ -5,7 +5,9 @@ import json
 import math
 import re
 import time
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
+
+from gasloc_jax.swarm._drift import Drift
 
 Phase = Literal["joining", "training", "finished", "leaving"]
 _PHASES = ("joining", "training", "finished", "leaving")
@@ -13,6 +15,15 @@ NAME = re.compile(r"[\w.-]{1,40}")
 ID = re.compile(r"[0-9a-f]{16}")
 _LARGEST_BYTES = 1 << 16
 _MOMENTS = ("began_at", "met_at", "heard_at")
+
+
+class Objection(NamedTuple):
+    """The proposal that the member of this id made in a round got only a share of its weight, or none."""
+
+    id: str
+    round: int
+    share: float
+    reason: str
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,6 +47,11 @@ class Status:
       bytes_sent, bytes_received: of proposals and models, since it started.
       peers: names of those whose proposals it mixed last.
       began_at, met_at, heard_at: `time.monotonic` here, when its round began, it last mixed, and this status arrived.
+      drift: figures of its last local steps, with which the others compare theirs.
+      trouble: why its own rounds were left out lately; empty if they were not.
+      objections: to the latest proposals of others.
+      sees: names of the members that it hears from.
+      link_secs: how long a proposal takes to arrive there; 0 until that is measured.
     """
 
     id: str
@@ -60,6 +76,11 @@ class Status:
     began_at: float | None = None
     met_at: float | None = None
     heard_at: float | None = None
+    drift: Drift | None = None
+    trouble: str = ""
+    objections: tuple[Objection, ...] = ()
+    sees: tuple[str, ...] = ()
+    link_secs: float = 0.0
 
     @property
     def seniority(self) -> tuple[float, str]:
@@ -73,7 +94,7 @@ class Status:
 
     @classmethod
     def decode(cls, data: bytes) -> "Status":
-        """Fields of later versions are left out.
+        """Fields of later versions are left out, and those that earlier versions lack have their defaults.
 
         Raises:
           ValueError: it is no status.
@@ -81,10 +102,15 @@ class Status:
         fields = json.loads(data) if len(data) <= _LARGEST_BYTES else None
         if not isinstance(fields, dict):
             raise ValueError(f"a status must be a JSON object of at most {_LARGEST_BYTES} bytes")
-        for name, fits in _FITS.items():
+        wanted = _FITS | {name: fits for name, fits in _MAY_LACK.items() if name in fields}
+        for name, fits in wanted.items():
             if name not in fields or not fits(fields[name]):
                 raise ValueError(f"its {name} is missing or malformed")
-        known = {name: tuple(x) if isinstance(x := fields[name], list) else x for name in _FITS}
+        known: dict[str, Any] = {
+            name: tuple(x) if isinstance(x := fields[name], list) else x for name in wanted
+        }
+        known["drift"] = as_drift(fields.get("drift"))
+        known["objections"] = tuple(Objection(*x[:4]) for x in known.get("objections", ()))
         return cls(**_from_now(known))
 
 
@@ -107,6 +133,27 @@ def is_text(x: Any) -> bool:
     return isinstance(x, str) and x.isprintable()
 
 
+def as_drift(x: Any) -> Drift | None:
+    """A `Drift` from its JSON; None if that is none."""
+    if not isinstance(x, list) or len(x) < len(Drift._fields):
+        return None
+    drift = Drift(*x[: len(Drift._fields)])
+    lengths = all(_is_number(n) and n >= 0 for n in drift[:3])
+    losses = all(n is None or _is_number(n) for n in (drift.loss, drift.rise))
+    return drift if lengths and losses and is_count(drift.steps) and drift.steps else None
+
+
+def _is_objection(x: Any) -> bool:
+    kinds = (is_text, is_count, _is_number, is_text)
+    return isinstance(x, list) and len(x) >= 4 and all(fits(y) for fits, y in zip(kinds, x, strict=False))
+
+
+_MAY_LACK = {
+    "trouble": is_text,
+    "objections": lambda x: isinstance(x, list) and all(map(_is_objection, x)),
+    "sees": lambda x: isinstance(x, list) and all(map(is_text, x)),
+    "link_secs": _is_number,
+}
 _FITS = {
     "id": lambda x: is_text(x) and ID.fullmatch(x),
     "name": lambda x: is_text(x) and NAME.fullmatch(x),

@@ -22,12 +22,14 @@ class Meeting:
       on_time, late: whose proposals of this round, and of earlier ones, were mixed.
       missed: whose were given up or refused.
       wait_secs: how long the member waited for them.
+      limited: whose got less than their weight, since they went far beyond this member's own rounds.
     """
 
     on_time: tuple[str, ...] = ()
     late: tuple[str, ...] = ()
     missed: tuple[str, ...] = ()
     wait_secs: float = 0.0
+    limited: tuple[str, ...] = ()
 
 
 class Swarm:
@@ -51,6 +53,7 @@ class Swarm:
       round_secs: the shortest time of a round's local steps, for which a faster member sleeps.
       join_secs: how long a new member tries `join`.
       slot: the `slot` to have if it is free.
+      pretrained: this member's first parameters are a trained model. A swarm that has not begun takes it for its own.
       terms: further things that all members must have in common, by name. Model, payload and graphs are compared anyway.
       about: plain JSON for `Onlooker.about`.
       tokens_per_step: of this member, for its status and its proposals.
@@ -94,6 +97,7 @@ class Swarm:
         round_secs: float = 0.0,
         join_secs: float = 30.0,
         slot: int = 0,
+        pretrained: bool = False,
         terms: Mapping[str, Any] | None = None,
         about: Any = None,
         tokens_per_step: int = 0,
@@ -126,6 +130,7 @@ class Swarm:
         self.workers, self.wait_for, self.max_age, self.adapt = workers, wait_for, max_age, adapt
         self.patience, self.wait_secs, self.round_secs, self.join_secs = times.values()
         self.name, self.about, self.tokens_per_step = name, about, tokens_per_step
+        self.pretrained = pretrained
         self.terms = {key: str(value) for key, value in (terms or {}).items()}
         self.note = note or _log.info
         self.round, self.slot, self.last = 0, slot, Meeting()

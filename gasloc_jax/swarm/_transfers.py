@@ -14,14 +14,16 @@ from typing import Any, Literal
 import numpy as np
 
 from gasloc_jax.swarm._access import LEASE_SECS
+from gasloc_jax.swarm._drift import Drift
 from gasloc_jax.swarm._network import Network
-from gasloc_jax.swarm._status import Status, is_count
+from gasloc_jax.swarm._status import Status, as_drift, is_count
 
 Kind = Literal["proposal", "state", "params", "final", "about"]
 CHUNK_BYTES = 60_000  # fits a batch of zenoh, and shows progress on a slow link
 STALL_SECS = 3.0  # without a chunk, a transfer counts as stuck
 _COMPILE_SECS = 300.0  # for a round of a member that has not timed one yet
 _MAX_ABOUT_BYTES = 1 << 20
+_ALIGNMENT = 64
 HEADER = ("round", "steps", "tokens", "size")
 
 
@@ -69,12 +71,13 @@ class Form:
 
 @dataclasses.dataclass(frozen=True)
 class Parcel:
-    """What a member hands out: arrays, and the round, local steps and tokens that they stand for."""
+    """What a member hands out: arrays, and the round, local steps, tokens and drift that they stand for."""
 
     arrays: Sequence[np.ndarray]
     round: int = 0
     steps: int = 0
     tokens: int = 0
+    drift: Drift | None = None
 
     @property
     def size(self) -> int:
@@ -127,7 +130,8 @@ class Request:
         except ValueError as error:
             self.problem = str(error)
             return None
-        return Parcel(arrays, *(self._header[name] for name in HEADER[:3]))
+        round, steps, tokens = (self._header[name] for name in HEADER[:3])
+        return Parcel(arrays, round, steps, tokens, as_drift(self._header.get("drift")))
 
     def wait(self, begin_secs: float, stall_secs: float = STALL_SECS) -> None:
         """Waits so long for the answer to begin, and then for as long as it keeps coming."""
@@ -184,7 +188,14 @@ class Request:
             raise ValueError(f"its length is {header['size']:,} bytes in place of {size:,}")
         if self.kind == "proposal" and header["round"] != self.round:
             raise ValueError(f"it is of round {header['round']} in place of {self.round}")
-        self._header, self._data, self.begun_at = header, np.empty(size, np.uint8), time.monotonic()
+        self._header, self._data, self.begun_at = header, _aligned(size), time.monotonic()
+
+
+def _aligned(size: int) -> np.ndarray:
+    """Room for so many bytes, which XLA on a CPU can read where they are."""
+    room = np.empty(size + _ALIGNMENT, np.uint8)
+    start = -room.ctypes.data % _ALIGNMENT
+    return room[start : start + size]
 
 
 def json_object(text: bytes) -> dict[str, Any]:

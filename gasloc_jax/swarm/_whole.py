@@ -26,6 +26,7 @@ class Whole:
         self._everywhere, self._is_several = NamedSharding(mesh, PartitionSpec()), mesh.is_multi_process
         self.is_first = not self._is_several or jax.process_index() == 0
         self._mean = jax.jit(_mean, out_shardings=self._everywhere)
+        self._drift = jax.jit(_drift, out_shardings=self._everywhere)
         self._programs: dict[Any, Callable] = {}
 
     def decided(self, decide: Callable[[], T]) -> T:
@@ -47,6 +48,10 @@ class Whole:
     def mean(self, tree: Any) -> Any:
         """The mean over the workers in float32, and worker 0's whole numbers, on one device of this process."""
         return jax.tree.map(lambda x: x.addressable_data(0), jax.block_until_ready(self._mean(tree)))
+
+    def drift(self, before: Any, after: Any) -> list[float]:
+        """`moved`, `size` and `shrunk` of a `Drift`, for the means of these parameters."""
+        return np.asarray(self._drift(before, after).addressable_data(0)).tolist()
 
     def added(self, tree: Any, change: Any) -> Any:
         """`tree`, which is donated, with the first process's float32 `change` added for each worker."""
@@ -87,6 +92,20 @@ def _mean(tree: Any) -> Any:
         return x.astype(jnp.float32).mean(axis=0) if jnp.issubdtype(x.dtype, jnp.floating) else x[0]
 
     return jax.tree.map(mean, tree)
+
+
+def length(tree: Any) -> jax.Array:
+    """Of all arrays as one vector, float32 (); a large number if that overflows."""
+    return jnp.minimum(jnp.sqrt(sum(jnp.sum(jnp.square(x)) for x in jax.tree.leaves(tree))), 1e30)
+
+
+def _drift(before: Any, after: Any) -> jax.Array:
+    xs, ys = (jax.tree.leaves(_mean(tree)) for tree in (before, after))
+    old, new = (jnp.stack([length(x) for x in leaves]) for leaves in (xs, ys))
+    # By entries, not by length: the scales of norms are few, and longer than all matrices together.
+    shares = np.array([x.size for x in xs], np.float32)
+    shrunk = jnp.where(new < old, 1 - new / old, 0.0) @ (shares / shares.sum())
+    return jnp.nan_to_num(jnp.stack([length(list(map(jnp.subtract, ys, xs))), length(new), shrunk]), nan=1e30)
 
 
 def _add(x: jax.Array, change: jax.Array) -> jax.Array:

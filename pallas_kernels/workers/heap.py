@@ -43,11 +43,17 @@ def keep_heap() -> bool:
     # blocks in the arenas of threads that run already, as in a notebook.
     settings = {_M_ARENA_MAX: 1, _M_TOP_PAD: 64 << 20, _M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}
     is_kept = all(libc.mallopt(*pair) for pair in settings.items())
-    threading.Thread(target=_return_gaps, args=(libc, statm), name="heap", daemon=True).start()
+    threading.Thread(target=_watch, args=(statm,), name="heap", daemon=True).start()
     return is_kept
 
 
-def _return_gaps(libc: ctypes.CDLL, statm: int) -> None:
+def return_gaps() -> None:
+    """Gives all freed memory back to the system, once. Worth its page faults where the next phase needs other sizes."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+
+
+def _watch(statm: int) -> None:
     """Without this the heap holds a step's scratch memory several times over.
 
     One small block in the place of the last step's makes that too short for the next, which then gets new memory.
@@ -57,5 +63,5 @@ def _return_gaps(libc: ctypes.CDLL, statm: int) -> None:
         time.sleep(_WATCH_SECS)
         resident, of_files = map(int, os.pread(statm, 256, 0).split()[1:3])
         if (size := (resident - of_files) * mmap.PAGESIZE) > largest + _GROWTH_BYTES:
-            libc.malloc_trim(ctypes.c_size_t(0))
+            return_gaps()
             largest = size

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -155,8 +155,11 @@ class Checkpoints:
         config: Config,
         data_state: Mapping[str, Any],
         totals: Mapping[str, float],
+        also_keep: Collection[int] = (),
     ) -> None:
         """Starts to write the state after `step` steps. Returns once the arrays are copied, so that they may be donated.
+
+        The checkpoints of the steps in `also_keep` are not removed for this one.
 
         Raises:
           NotWritten: this checkpoint or the one before cannot be written.
@@ -172,9 +175,8 @@ class Checkpoints:
             "totals": dict(totals),
         }
         self._writer.wait()
-        self._writer.begin(
-            step, {name: self._copies[name].take(leaves) for name, leaves in arrays.items()}, meta
-        )
+        copies = {name: self._copies[name].take(leaves) for name, leaves in arrays.items()}
+        self._writer.begin(step, copies, meta, also_keep)
         self.steps.append(step)
 
     def wait(self) -> None:

@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -155,7 +155,11 @@ class Writer:
         return self._thread is not None and self._thread.is_alive()
 
     def begin(
-        self, step: int, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]
+        self,
+        step: int,
+        arrays: Mapping[str, Mapping[str, jax.Array]],
+        meta: Mapping[str, Any],
+        also_keep: Collection[int] = (),
     ) -> None:
         """Starts to write the arrays of each item by their paths, and `meta` as JSON.
 
@@ -164,12 +168,16 @@ class Writer:
         self._unfinished, self._is_awaited = step, False
         # A daemon, since in a folder that vanished it may never end, and must not keep the process alive.
         self._thread = threading.Thread(
-            target=self._write, args=(step, arrays, meta), name="checkpoint", daemon=True
+            target=self._write, args=(step, arrays, meta, also_keep), name="checkpoint", daemon=True
         )
         self._thread.start()
 
     def _write(
-        self, step: int, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]
+        self,
+        step: int,
+        arrays: Mapping[str, Mapping[str, jax.Array]],
+        meta: Mapping[str, Any],
+        also_keep: Collection[int],
     ) -> None:
         store, process = self._store, jax.process_index()
         try:
@@ -186,7 +194,7 @@ class Writer:
                 store.commit(step, parts)
                 self._unfinished = None
                 for old in store.finished()[: -self._keep]:
-                    if not self._keep_every or old % self._keep_every:
+                    if old not in also_keep and (not self._keep_every or old % self._keep_every):
                         store.remove(old)
             to_all("checkpoint", "counts")
             self._unfinished = None

@@ -116,7 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "needed.",
     )
     show(text[0], report.COLUMNS, report.plan_rows([own, *alternatives]), console)
-    for line in text[1:]:
+    for line in (*text[1:], *planning.swarm_advice(plan, own)):
         console.print(line, highlight=False)
     device = None if plan.device is None else options.device
     note = console.print if options.compile else None

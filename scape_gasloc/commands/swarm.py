@@ -1,7 +1,8 @@
-"""Shows the members of a running swarm, or exports their mean model. It changes nothing in the swarm.
+"""Shows the members of a running swarm, exports their mean model, or relays their messages. It trains nothing.
 
     scape-gasloc swarm 127.0.0.1:7447
     scape-gasloc swarm 127.0.0.1:7447 --export exported
+    scape-gasloc swarm 0.0.0.0:7447 --relay --password-file password.txt
 
 In a terminal the table stays live until Ctrl-C; elsewhere it is printed once. The export has Hugging Face's format. For it
 each member sends its parameters at the end of its round, 4 bytes each.
@@ -22,6 +23,8 @@ from rich.live import Live
 from rich.table import Table
 
 import gasloc_jax
+from gasloc_jax.swarm._access import Access
+from gasloc_jax.swarm._relay import relay
 from scape_gasloc import models
 from scape_gasloc.commands._command import run
 from scape_gasloc.commands.export_hf import check_out, write
@@ -39,11 +42,13 @@ class Settings:
     in_buckets: ClassVar[tuple[str, ...]] = ("export",)
 
     address: Annotated[str, tyro.conf.Positional]
-    """HOST:PORT of any member that listens."""
+    """HOST:PORT of a relay, or of any member that listens."""
     password_file: Path | None = None
     """File with the swarm's password. The default is the variable SWARM_PASSWORD, if it is set."""
     certificates: Path | None = None
     """Folder with authority.pem, certificate.pem and key.pem."""
+    relay: bool = False
+    """Listen at the address, and pass on the messages of members that cannot reach each other."""
     once: bool = False
     """Print the table once, also in a terminal."""
     export: Path | None = None
@@ -57,6 +62,8 @@ class Settings:
 
 def main(settings: Settings) -> None:
     jax.config.update("jax_platforms", "cpu")  # a member on this machine may hold all memory of its GPU
+    if settings.relay:
+        return be_relay(settings)
     if settings.export is not None:
         check_out(settings.export, "--export")
     password, console = read_password(settings.password_file), Console(highlight=False)
@@ -78,6 +85,23 @@ def main(settings: Settings) -> None:
             with contextlib.suppress(KeyboardInterrupt), Live(console=console, get_renderable=table):
                 while True:
                     time.sleep(3600)
+
+
+def be_relay(settings: Settings) -> None:
+    """Until Ctrl-C."""
+    if settings.export is not None or settings.once:
+        raise ValueError(
+            "--relay must come without --export and --once, got both. Give these in a second command."
+        )
+    access, told = Access(read_password(settings.password_file), settings.certificates), 0
+    with relay(access, settings.address) as connections, contextlib.suppress(KeyboardInterrupt):
+        print(
+            f"relaying at {settings.address}; members give this machine's address to --swarm.join", flush=True
+        )
+        while True:
+            time.sleep(1)
+            if told != (told := connections()):
+                print(f"{time.strftime('%H:%M:%S')}  connections: {told}", flush=True)
 
 
 def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:

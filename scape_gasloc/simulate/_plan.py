@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
 import jax.numpy as jnp
+import numpy as np
 
 from scape_gasloc import models
 from scape_gasloc.config import Config
 from scape_gasloc.network._links import Machine, Network
+from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
 from scape_gasloc.train._hardware import Device, flops_per_token, update_secs, whitening_secs
@@ -20,6 +23,7 @@ from scape_gasloc.train.outer import make_outer
 DENSE = METHODS["adams"]  # the others are compared with it
 TOLERATED = 0.1  # share of exposed communication in a step below which there is little left to gain
 MAX_WORKERS = 16384  # a plan then takes about 20 s, and three times as long for twice as many
+_HOME_BITS = 1e9  # a second, up to which links may be those of homes
 CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "diloco")
 
 
@@ -120,6 +124,23 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     every_step = (METHODS[name] for name in ("adams_bf16", "onebit", "onebit_d0.25"))
     return [METHODS["adamw"], DENSE, *every_step, *sparse, *rounds]
+
+
+def swarm_advice(plan: Plan, own: Prediction) -> list[str]:
+    """What the link of a swarm's only reachable member must carry; nothing for a run that looks like no swarm."""
+    config, bits = plan.config, float(np.min(plan.network.upload_bits))
+    is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
+    if plan.workers < 3 or not (config.swarm.is_on or is_likely):
+        return []
+    load = (plan.workers - 1) * own.sent_bytes * own.local_steps
+    secs, step_secs = 8 * load / bits, own.compute_secs + own.update_secs
+    needed = math.ceil(secs / step_secs)
+    remedy = f" Let more members listen, send less, or use --outer.local_steps {needed}."
+    return [
+        f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
+        f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
+        f"{step_secs * own.local_steps:,.1f} s of local steps." + remedy * (needed > own.local_steps)
+    ]
 
 
 def curve_methods() -> list[Method]:

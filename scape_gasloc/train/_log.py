@@ -21,6 +21,8 @@ from scape_gasloc.report.progress import Progress
 from scape_gasloc.train._link_clock import LinkClock
 from scape_gasloc.train.schedules import Schedule
 
+_RECENT_STEPS = 20
+
 
 class RunLog:
     """Turns the measurements of steps into lines of metrics.jsonl and of the progress display."""
@@ -47,6 +49,7 @@ class RunLog:
         self._window: list[tuple[int, dict[str, Any]]] = []  # measurements of steps since the last `_count`
         self._counted: list[dict[str, Any]] = []  # the same on the host, since the last line
         self._due: dict[int, dict[str, Any]] = {}  # further figures of steps whose line is not written yet
+        self._recent: list[tuple[int, float]] = []  # steps and their losses
         self._paused_secs = 0.0
         self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
         # As of the last line or pause: skipped steps, and the last step that was not skipped.
@@ -80,6 +83,11 @@ class RunLog:
         self._due[step] = dict(known)
         if step <= self._done[0]:
             self._write(step)
+
+    @property
+    def recent_loss(self) -> float | None:
+        """The mean over the last steps before the last line or pause; None if there were none."""
+        return _mean_of_finite([loss for _, loss in self._recent]) if self._recent else None
 
     def flush(self) -> None:
         """Waits for all steps and writes their lines."""
@@ -146,6 +154,8 @@ class RunLog:
                 self.skipped_in_row, self._sound_step = 0, number
             self._skipped = skipped
         self._counted += window
+        losses = [*self._recent, *((n, float(x["loss"])) for n, x in zip(numbers, window, strict=True))]
+        self._recent = [(number, loss) for number, loss in losses if number > numbers[-1] - _RECENT_STEPS]
 
     def _write(self, step: int) -> None:
         self._count()

@@ -8,6 +8,7 @@ from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.distributed._processes import is_first
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
+from scape_gasloc.train import _last_good
 from scape_gasloc.train._guard import Guard
 from scape_gasloc.train._hardware import memory_in_use, peak_share
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
@@ -160,6 +161,9 @@ class Loop:
     def _save(self) -> None:
         self._count_secs()
         self._run.watchdog.doing("checkpoint")
+        state, saved = self._state, self._checkpoints.steps
+        if warning := _last_good.judge(state.totals, state.step, self._log.recent_loss, saved):
+            self._run.progress.note(warning)
         save(self._run.setup, self._state, self._checkpoints)
 
     def _count_secs(self) -> None:
@@ -198,7 +202,8 @@ class Loop:
             state.params, state.opt_state = self._method.finish(state.params, state.opt_state)
         else:
             self._method.leave()  # so that nobody waits for it while it saves
-        self._save()
+        with self._log.pause():
+            self._save()
         self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk
         self._run.watchdog.doing("evaluation")
         failure = self._method.failure(state.step, state.opt_state) if stop.received is None else None

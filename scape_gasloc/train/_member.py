@@ -15,6 +15,7 @@ import numpy as np
 
 import gasloc_jax
 import scape_jax
+from pallas_kernels.workers.heap import return_gaps
 from scape_gasloc.config import to_dict
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.report.members import as_record
@@ -23,7 +24,7 @@ from scape_gasloc.train._swarm_step import CLOCK
 from scape_gasloc.train.method import Sent
 from scape_gasloc.train.rounds import Rounds, split
 
-_FATES = ("on_time", "late", "missed")  # of proposals
+_FATES = ("on_time", "late", "missed", "limited")  # of proposals
 
 
 def first_batch(slot: int, batches_per_epoch: int) -> int:
@@ -87,7 +88,10 @@ class MemberRounds(Rounds):
         state, measured = self._round.local(state, batch, counts)
         stepped = time.perf_counter()
         self.on_wait()
+        # Proposals come and go at their own times and leave gaps, by which the heap would grow for dozens of rounds.
+        return_gaps()
         state = self._round.exchange(state)
+        return_gaps()
         self._secs = {"local_secs": stepped - began, "exchange_secs": time.perf_counter() - stepped}
         self._fates.update({fate: len(getattr(self._swarm.last, fate)) for fate in _FATES})
         return state, measured, [min(count, self._round.steps_allowed) for count in counts]

@@ -35,6 +35,7 @@ class MemoryEstimate:
     update_bytes: int
     activations_bytes: int
     outer_bytes: int = 0
+    swarm_bytes: int = 0
 
     @property
     def total_bytes(self) -> int:
@@ -73,11 +74,20 @@ def estimate_memory(
         outer_bytes=parameters * outer,
     )
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
-    return (
-        of_one
-        if sharing == 1
-        else _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
-    )
+    if sharing > 1:
+        of_one = _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
+    return dataclasses.replace(of_one, swarm_bytes=_swarm_bytes(config))
+
+
+def _swarm_bytes(config: Config) -> int:
+    """What a member's first device holds of the whole model, however that is sharded.
+
+    In float32 these are its own proposal, a peer's, and their pull. Narrow messages are smaller, but come with the mean that
+    they are made from and with a residual.
+    """
+    if not config.swarm.is_on:
+        return 0
+    return models.num_params(config.model.build()) * (14 if config.outer.has_residual else 12)
 
 
 def _shared(
@@ -233,7 +243,8 @@ def _needed_bytes(config: Config, devices: int) -> int:
     """Bytes for one device, or on a CPU for all workers of this process, which share the machine's memory."""
     devices = min(devices, config.mesh.devices)
     sharing = min(devices, jax.local_device_count()) if jax.default_backend() == "cpu" else 1
-    return estimate_memory(config, devices=devices).total_bytes * sharing
+    estimate = estimate_memory(config, devices=devices)
+    return (estimate.total_bytes - estimate.swarm_bytes) * sharing + estimate.swarm_bytes
 
 
 def what_fits(config: Config, available: float) -> dict[str, Any] | None:

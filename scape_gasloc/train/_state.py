@@ -14,6 +14,7 @@ from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
+from scape_gasloc.train import _last_good
 from scape_gasloc.train._link_clock import SIMULATED
 from scape_gasloc.train._member import MemberRounds
 from scape_gasloc.train._setup import Setup
@@ -29,7 +30,8 @@ class State:
     Attributes:
       params, opt_state: in the form that `method` works on.
       loader: the training data, at the position of the next batch.
-      totals: bytes, seconds and rollbacks, summed over all attempts at the run, and the loss that it started from.
+      totals: bytes, seconds and rollbacks, summed over all attempts at the run, the loss that it started from, and
+        what `_last_good` remembers.
       source: the run or model that the first parameters come from; empty if they are new.
       told: a note for the user on what a resumed run does differently, such as another number of workers.
       method: how the workers train, with what it has counted and decided so far.
@@ -177,4 +179,5 @@ def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
         config=setup.config,
         data_state=state.loader.get_state() | {"method": method.get_state()},
         totals=state.totals,
+        also_keep=_last_good.steps_to_keep(state.totals, state.step),
     )

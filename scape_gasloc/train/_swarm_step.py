@@ -38,6 +38,7 @@ def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
         return gasloc_jax.Swarm(
             **config.swarm.arguments(),
             workers=mesh,
+            pretrained=bool(config.checkpoint.parameters_from),
             terms=terms,
             tokens_per_step=config.tokens_per_step,
         )

@@ -109,6 +109,8 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
     if config.swarm.is_on:
         a_round = amount(setup.step.wire_bytes(params))
         rows.append(("swarm", f"these workers are one member, which sends {a_round} a round to the others"))
+        if config.swarm.listen:
+            rows.append(("", "and as much again for each member that joins here without listening itself"))
     elif outer.fragments > 1:
         a_round = amount(setup.step.wire_bytes(params))
         rows.append(

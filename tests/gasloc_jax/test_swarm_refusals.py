@@ -1,8 +1,10 @@
 """Who may not join, and what may not be mixed, is refused by name and costs no round."""
 
+import contextlib
 import dataclasses
 import json
 import shutil
+import socket
 import subprocess
 
 import jax
@@ -178,7 +180,7 @@ def test_a_member_of_another_version(member, address, monkeypatch):
 def test_passwords(member, address):
     a = member(password=PASSWORD).start()
     for wrong in ("another long password", None):
-        with pytest.raises(ConnectionError, match=f"no member answered at {address}"):
+        with pytest.raises(ConnectionError, match=f"answered at {address} .* is open, .* same password"):
             member(password=wrong, join_secs=1.0).start()
     with pytest.raises(ConnectionError):
         gj.Onlooker(address, join_secs=0.5)
@@ -186,15 +188,37 @@ def test_passwords(member, address):
     a.sees(b)
 
 
+def test_a_closed_port_and_an_unknown_name(address, monkeypatch):
+    with pytest.raises(ConnectionError, match=r"Port \d+ of 127.0.0.1 is closed. Start the first member"):
+        gj.Onlooker(address, join_secs=0.1)
+
+    def unknown(*arguments):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)  # so that no name server is asked
+    with pytest.raises(ConnectionError, match=r"The name adas\.invalid is unknown"):
+        gj.Onlooker("adas.invalid:7447", password=PASSWORD, join_secs=0.1)
+
+
+def has_ipv6():
+    with contextlib.suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificates")
-def test_certificates_made_as_the_page_says(member, address, tmp_path, pytestconfig):
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
+def test_certificates_made_as_the_page_says(member, address, tmp_path, pytestconfig, host):
+    if ":" in host and not has_ipv6():
+        pytest.skip("loopback has no IPv6")
     page = (pytestconfig.rootpath / "docs" / "swarm.md").read_text(encoding="utf-8")
     (script,) = [block for block in page.split("```") if block.startswith("sh\n") and "openssl" in block]
     for name in ("ours", "theirs"):
         (tmp_path / name).mkdir()
         subprocess.run(["sh", "-ec", script[3:]], cwd=tmp_path / name, check=True, capture_output=True)
-    ours, theirs, join = tmp_path / "ours/certificates", tmp_path / "theirs/certificates", address[4:]
+    ours, theirs = tmp_path / "ours/certificates", tmp_path / "theirs/certificates"
+    join = address.replace("tcp/127.0.0.1", host)
     a, b = (member(join=join, certificates=ours).start() for _ in range(2))
     a.sees(b)
     assert a.swarm.status.addresses == (f"tls/{join}",)

@@ -1,6 +1,7 @@
 """scripts/plan.py: the plan of a run, its advice, its files, and what it refuses."""
 
 import json
+import math
 import signal
 import subprocess
 import sys
@@ -103,6 +104,18 @@ def test_advice_goes_with_the_link():
     assert taken == ["adams", "adams_bf16", "onebit", "onebit_d0.25", "gasloc_1peer_fragments4"]
     reason = planning.advice(rows_of(bandwidth="1tbit")[1])[1]
     assert "have little to save" in reason
+
+
+def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
+    def advice(bandwidth):
+        given = plan.Settings(workers=4, bandwidth=bandwidth, step_secs=1.0)
+        made, _ = plan.make_plan(settings.preset("gasloc134m"), given)
+        return made, planning.swarm_advice(made, made.predict_own())
+
+    made, (text,) = advice("20mbit")
+    proposals = made.predict_own().sent_bytes * made.local_steps
+    assert f"--outer.local_steps {math.ceil(3 * 8 * proposals / 20e6)}." in text
+    assert advice("400gbit")[1] == []
 
 
 def test_curves_are_written(tmp_path, capsys):

@@ -26,6 +26,7 @@ from scape_gasloc.report import members, metrics
 from scape_gasloc.report.progress import Progress
 from scape_gasloc.train import build, train
 from scape_gasloc.train._member import first_batch
+from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import State, start
 from scape_gasloc.train.summary import startup_text
 from scripts.bench._lib.processes import Group
@@ -163,6 +164,14 @@ def test_the_start_warns_of_settings_without_effect_or_of_a_wrong_outer_step(cor
     setup = build(rounds(corpus, swarm__name="ada", outer__local_steps=1))
     text = startup_text(setup, ROOT, State(0, None, None, None, {}))
     assert "this run is in no swarm" in text and setup.config.outer.step_warning() in text
+
+
+def test_the_start_counts_the_swarms_memory_and_a_listeners_load(corpus):
+    config = member(corpus, swarm__listen=str(free_address()))
+    more = estimate_memory(config).total_bytes - estimate_memory(rounds(corpus)).total_bytes
+    assert more == 12 * models.num_params(config.model.build())
+    text = startup_text(build(config), ROOT, State(0, None, None, None, {}))
+    assert "as much again for each member that joins here" in text and ", swarm " in text
 
 
 def test_a_long_download_is_no_hang():

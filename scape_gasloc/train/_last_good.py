@@ -1,0 +1,37 @@
+"""Keeps a run's last good checkpoints from being displaced by ones whose training loss is far higher.
+
+Damage shows in the loss only after it is done, so the newest checkpoint that looked good may hold it already. The one before
+it stays too. What has to be remembered is among the run's totals, and so in every checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, MutableMapping, Sequence
+
+_BEST, _GOOD, _BEFORE = "best_saved_loss", "good_step", "good_step_before"
+_WORSE = 0.2  # share of the best loss; batches differ by less
+
+
+def judge(totals: MutableMapping[str, float], step: int, loss: float | None, saved: Sequence[int]) -> str:
+    """Notes whether the checkpoint of `step` is good. Returns a warning for the first one in a row that is not.
+
+    saved: the steps of the earlier checkpoints.
+    """
+    if loss is None or step in saved:
+        return ""
+    best = totals.get(_BEST, loss)
+    if loss <= best + _WORSE * abs(best):  # never so for NaN
+        totals.update({_BEST: min(best, loss), _GOOD: step, _BEFORE: saved[-1] if saved else step})
+        return ""
+    if not saved or totals.get(_GOOD) != saved[-1]:
+        return ""
+    return (
+        f"WARNING: the training loss is {loss:.4g}, after {best:.4g} at an earlier checkpoint. That of step {saved[-1]} is "
+        "kept until the loss is back. To go on from it, stop the run, move the later ones out of its folder "
+        "checkpoints, and use --resume"
+    )
+
+
+def steps_to_keep(totals: Mapping[str, float], step: int) -> list[int]:
+    """The steps whose checkpoints that of `step` must not displace."""
+    return [] if totals.get(_GOOD, step) == step else [int(totals[_GOOD]), int(totals[_BEFORE])]

@@ -1,0 +1,42 @@
+"""Checkpoints of a run that has gone bad do not displace its last good ones."""
+
+import io
+import math
+import shutil
+
+from scape_gasloc import config as settings
+from scape_gasloc.checkpoint import finished, runs
+from scape_gasloc.train import _last_good, build, train
+from tests.helpers import long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+
+
+def test_which_checkpoints_stay_and_when_the_user_is_told():
+    totals, saved, kept, told = {}, [], [], []
+    for step, loss in enumerate([3.0, 2.7, 2.9, 6e4, math.nan, 91.0, 2.8], 1):
+        told += [step] * bool(_last_good.judge(totals, step, loss, saved))
+        saved.append(step)
+        kept.append(sorted(_last_good.steps_to_keep(totals, step)))
+    assert kept == [[], [], [], [2, 3], [2, 3], [2, 3], []] and told == [4]
+
+
+@long
+def test_a_run_that_diverges_keeps_them_across_resumes_and_goes_on_from_them(tmp_path):
+    corpus, folder = write_corpus(tmp_path / "corpus"), tmp_path / "run"
+    base = {"optimizer__name": "adamw", "mesh__data": 1, "checkpoint__every": 20, "checkpoint__keep": 2}
+    config = tiny(corpus, **base, schedule__name="constant", run__folder=str(folder), run__steps=100)
+    train(build(config), runs.new_folder(config), out=io.StringIO())
+
+    def resumed(steps, rate):
+        changed = settings.update(config, {"run.steps": steps, "schedule.learning_rate": rate})
+        train(build(changed), folder, resume=True, out=(out := io.StringIO()))
+        return " ".join(out.getvalue().split())
+
+    assert "That of step 100 is kept until the loss is back" in resumed(160, 5.0)
+    resumed(200, 5.0)
+    assert finished(folder) == [80, 100, 180, 200]
+    for step in (180, 200):
+        shutil.move(folder / "checkpoints" / str(step), tmp_path)
+    assert "resuming from step 100" in resumed(140, config.schedule.learning_rate)
+    assert finished(folder) == [120, 140]
