@@ -14,8 +14,9 @@ checkpoint that was being written, and one more if the newest was damaged. The s
 compiled once and cached, so that most of the time goes into faults.
 
 With --method swarm four members train for --minutes behind shaped links (Linux with iproute2). A member is killed, stopped,
-leaves, gets a slow link or a full disk, and comes back; a fifth joins; one with another model tries to. No round of the
-others may take twice its time, no checkpoint may be lost, and the loss must be within noise of three undisturbed runs.
+leaves, gets a slow link or a full disk, and comes back; a fifth joins; one with another model tries to; one with a
+mistyped setting joins, and diverges, collapses or stalls. No round of the others may take twice its time, no checkpoint may
+be lost, fewer than 1 in 1,000 sound proposals refused, and the loss must be at most 0.03 above an undisturbed run's.
 """
 
 from __future__ import annotations
@@ -138,7 +139,8 @@ def in_a_swarm(settings: Settings) -> dict[str, Any]:
     result = provenance("bench/chaos") | _swarm_chaos.disturbed(
         work, settings.faults, kinds, minutes, settings.seed, environment
     )
-    steps, seeds = sum(row["steps"] for row in result["rounds"]), range(settings.seed, settings.seed + 3)
+    steps = sum(row["steps"] for row in result["rounds"] if row["host"] != _swarm_chaos.BROKEN)
+    seeds = range(settings.seed, settings.seed + 3)
     result["undisturbed"] = [_swarm_chaos.undisturbed(work, steps, seed, environment) for seed in seeds]
     result["kept"] = all(_swarm_chaos_report.verdicts(result).values())
     write_report(settings.out / "chaos.json", result, _swarm_chaos_report, Console())

@@ -59,6 +59,8 @@ def test_a_swarm_goes_on(tmp_path, monkeypatch):
 
 def test_a_swarms_verdicts_can_fail():
     good = {"faults": [{"as_documented": True}], "rounds": [{"secs": 2.5}, {}], "losses": [1.9] * 4}
-    good["undisturbed"] = [1.88, 1.9, 1.92]
+    good |= {"undisturbed": [1.88, 1.7, 2.1], "bad_checkpoints": 0}
+    good["proposals"] = {"mixed": 1001, "limited": 0, "refused": 1}
     bad = {"faults": [{"as_documented": False}], "rounds": [{"secs": 9.0}], "losses": [1.9, 1.95]}
+    bad |= {"bad_checkpoints": 1, "proposals": good["proposals"] | {"refused": 2}}
     assert all(verdicts(good).values()) and not any(verdicts(good | bad).values())

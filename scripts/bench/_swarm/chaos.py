@@ -25,17 +25,31 @@ from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
 from scripts.bench._lib.processes import POLL_SECS, ROOT, Group
 
-KINDS = ("kill", "stop", "join", "leave", "slow link", "full disk", "another model")
-MEMBERS, GUEST, STRANGER = 4, 4, 5  # the last two are hosts
+# Mistyped settings that are each member's own choice.
+MISTAKES = {
+    "diverge": ("--optimizer.embedding_factor=1e6", "--optimizer.weight_decay=0"),
+    "collapse": ("--optimizer.weight_decay=1000",),
+    "stall": ("--optimizer.eps=1e8", "--optimizer.weight_decay=0"),
+}
+KINDS = ("kill", "stop", "join", "leave", "slow link", "full disk", "another model", *MISTAKES)
+MEMBERS, GUEST, STRANGER, BROKEN = 4, 4, 5, 6  # the last three are hosts
+VISITORS = {"join": GUEST, "another model": STRANGER} | dict.fromkeys(MISTAKES, BROKEN)
 LOCAL_STEPS, ROWS, ROUND_SECS = 10, 8, 2.0
 MBIT, SLOW_MBIT = 10.0, 0.5  # a proposal takes 0.1 s, or more than a round
 CODES = {"kill": -signal.SIGKILL, "leave": 143, "join": 143, "full disk": 74, "another model": 2}
+CODES |= {"diverge": 2, "collapse": 2, "stall": 143}
 # Runs the trainer, and gives it a full disk at SIGUSR1: in the launcher's namespaces its pid is not known here.
 _TRAINER = (
     "import resource, runpy, signal, sys; "
     "signal.signal(signal.SIGUSR1, lambda *_: resource.setrlimit(resource.RLIMIT_FSIZE, (8192, 8192))); "
     "sys.argv.pop(0); runpy.run_path(sys.argv[0], run_name='__main__')"
 )
+_TOLD = {  # to a visitor
+    "join": "took the model of",
+    "another model": "model.width is 64 here and 32 there",
+    **dict.fromkeys(("diverge", "collapse"), "It leaves, and the others train on"),
+    "stall": "steps hardly change its model",
+}
 _SETTLED_ROUNDS = 3  # after which a member that came back counts as one of the others
 
 Row = dict[str, Any]
@@ -76,6 +90,7 @@ class Host:
     sound_rounds: int = 0
     last: tuple[float, int] = (0.0, -1)  # time and step of its last line
     size: int = 0  # of its metrics
+    resumed_from: int = 0
 
     def told(self) -> str:
         return "" if self.output is None else self.output.read_text(errors="replace")
@@ -86,17 +101,20 @@ class Chaos:
 
     Attributes:
       faults: what struck, and whether it ended as documented.
+      proposals: how many the sound members mixed, how many of these they limited, and how many of theirs were left out.
+      bad_checkpoints: how often a sound member warned of one.
       rounds: of all members: host, seconds at its end, local steps, and for undisturbed ones "secs" and "exchange_secs".
     """
 
     def __init__(self, hosts: Workers, work: pathlib.Path, rounds: int, seed: int, console: Console):
         self._workers, self._work, self._steps, self._seed = hosts, work, rounds * LOCAL_STEPS, seed
-        self._hosts = [Host(n, work / f"member-{n}") for n in range(STRANGER + 1)]
+        self._hosts = [Host(n, work / f"member-{n}") for n in range(BROKEN + 1)]
         self._rng, self._console, self._began = random.Random(seed), console, time.monotonic()
         self._later: list[tuple[float, Callable[[], Any]]] = []
         self._step = 0  # of the swarm
         self.faults: list[Row] = []
         self.rounds: list[Row] = []
+        self.proposals, self.bad_checkpoints = dict.fromkeys(("mixed", "limited", "refused"), 0), 0
 
     def run(self, faults: int, kinds: tuple[str, ...]) -> list[float]:
         """Strikes evenly over the run, and returns the members' last validation losses."""
@@ -118,8 +136,8 @@ class Chaos:
 
     def _victim(self, kind: str) -> Host | None:
         """Two members always stay undisturbed, so that there are others to watch."""
-        if kind in ("join", "another model"):
-            host = self._hosts[GUEST if kind == "join" else STRANGER]
+        if kind in VISITORS:
+            host = self._hosts[VISITORS[kind]]
             return None if host.output else host
         sound = [x for x in self._hosts[:MEMBERS] if x.fault is None and x.sound_rounds >= _SETTLED_ROUNDS]
         return self._rng.choice(sound) if len(sound) > 2 else None
@@ -150,9 +168,9 @@ class Chaos:
         elif kind == "slow link":
             cluster.set_bandwidth(SLOW_MBIT * 1e6, host.number)
             self._after(secs, lambda: cluster.set_bandwidth(MBIT * 1e6, host.number), over)
-        elif kind in ("join", "another model"):
+        elif kind in VISITORS:
             shutil.rmtree(host.folder, ignore_errors=True)
-            self._start(host, *(["--model.width=64"] if kind == "another model" else []))
+            self._start(host, *(["--model.width=64"] if kind == "another model" else MISTAKES.get(kind, ())))
         else:
             self._signal(host, {"kill": signal.SIGKILL, "leave": signal.SIGTERM}.get(kind, signal.SIGUSR1))
 
@@ -198,11 +216,13 @@ class Chaos:
             self.rounds.append(row | {"loss": round(record["loss"], 3)})
             host.last, host.sound_rounds = (now, record["step"]), host.sound_rounds + 1
             self._step = max(self._step, record["step"])
-            if host.number == GUEST and host.sound_rounds == 10:
+            if host.fault and host.fault["kind"] in ("join", "stall") and host.sound_rounds == 10:
                 self._signal(host, signal.SIGTERM)
 
     def _ended(self, host: Host, code: int) -> None:
         fault, told, host.output = host.fault, host.told(), None
+        if host.number <= GUEST:
+            self._count(host, told)
         if code == 0 and (host.folder / SUMMARY_FILE).exists():  # the run is over
             if fault is not None and fault["kind"] == "join":
                 fault["as_documented"] = True
@@ -210,15 +230,24 @@ class Chaos:
         if fault is None or code != CODES.get(fault["kind"]):
             raise RuntimeError(f"host {host.number} ended with {code} after {fault}:\n{told[-3000:]}")
         if host.number >= MEMBERS:
-            wanted = "took the model of" if host.number == GUEST else "model.width is 64 here and 32 there"
-            host.fault, fault["as_documented"] = None, wanted in told
+            host.fault, fault["as_documented"] = None, _TOLD[fault["kind"]] in told
             return
         fault["saved"] = max(finished(host.folder), default=0)
         self._after(self._rng.uniform(0, 5), lambda: self._resume(host, fault))
 
+    def _count(self, host: Host, told: str) -> None:
+        """Adds one life of a sound member. It is told of each round that is left out, whoever found fault with it."""
+        lines = [x for x in metrics.read(host.folder) if "local_steps" in x]
+        before = [x for x in lines if x["step"] <= host.resumed_from][-1:]
+        for sign, line in [*((1, x) for x in lines[-1:]), *((-1, x) for x in before)]:
+            self.proposals["mixed"] += sign * (line["proposals_on_time"] + line["proposals_late"])
+            self.proposals["limited"] += sign * line["proposals_limited"]
+        self.proposals["refused"] += told.count("this member is left out of round")
+        self.bad_checkpoints += told.count("WARNING: the training loss is")
+
     def _resume(self, host: Host, fault: Row) -> None:
         self._run(host, [f"--resume={host.folder}", "--swarm.wait_for=1"])
-        host.last = (0.0, fault["saved"])
+        host.last, host.resumed_from = (0.0, fault["saved"]), fault["saved"]
 
         def check() -> None:
             found = re.search(r"resuming from step (\d+)", host.told())
@@ -234,7 +263,7 @@ class Chaos:
             f"--swarm.round_secs={ROUND_SECS}",
         ]
         own += [f"--log.every={LOCAL_STEPS}", f"--checkpoint.every={5 * LOCAL_STEPS}"]
-        at = [f"{address(number)}:7447" for number in range(STRANGER + 1)]
+        at = [f"{address(number)}:7447" for number in range(BROKEN + 1)]
         network = ["--swarm.listen", at[host.number], "--swarm.join", *at[:MEMBERS]]
         self._run(host, [*arguments(self._steps, self._seed), *own, *more, *network])
         host.last = (0.0, 0)
@@ -265,8 +294,8 @@ def disturbed(
     seed: int,
     environment: dict[str, str],
 ) -> Row:
-    """Runs the swarm; returns its faults, its rounds and its last losses."""
-    cluster = Cluster(STRANGER + 1, bandwidth=MBIT * 1e6)
+    """Runs the swarm; returns what `Chaos` has recorded, and its last losses."""
+    cluster = Cluster(BROKEN + 1, bandwidth=MBIT * 1e6)
     if not cluster.shaped:
         cluster.close()
         raise SystemExit(f"A swarm's faults need links of a known speed. {cluster.note}")
@@ -276,7 +305,8 @@ def disturbed(
     ) as hosts:
         chaos = Chaos(hosts, work.absolute(), round(60 * minutes / ROUND_SECS), seed, Console())
         losses = chaos.run(faults, kinds)
-    return {"faults": chaos.faults, "rounds": chaos.rounds, "losses": losses}
+    counts = {"proposals": chaos.proposals, "bad_checkpoints": chaos.bad_checkpoints}
+    return {"faults": chaos.faults, "rounds": chaos.rounds, "losses": losses, **counts}
 
 
 def undisturbed(work: pathlib.Path, local_steps: int, seed: int, environment: dict[str, str]) -> float:

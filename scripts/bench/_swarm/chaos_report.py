@@ -1,21 +1,21 @@
 """Table and picture of chaos.py for a swarm."""
 
-import statistics
 from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
 
-from scripts.bench._swarm.chaos import KINDS, LOCAL_STEPS, MBIT, ROUND_SECS
+from scripts.bench._swarm.chaos import BROKEN, KINDS, LOCAL_STEPS, MBIT, ROUND_SECS
 
 STANDSTILL_SECS = 2 * ROUND_SECS  # of a round: it has then cost more than one exchange
+MORE_LOSS = 0.03
 
 
 def verdicts(result: dict[str, Any]) -> dict[str, bool]:
     """The promises, each with whether it was kept."""
     longest = max((row["secs"] for row in result["rounds"] if "secs" in row), default=0.0)
-    references = result["undisturbed"]
-    noise = 2 * statistics.stdev(references)
+    paired, *others = result["undisturbed"]  # the first starts from the swarm's parameters
+    mixed, limited, refused = (result["proposals"][name] for name in ("mixed", "limited", "refused"))
     faults, loss = result["faults"], max(result["losses"])
     return {
         f"All {len(faults)} faults ended as documented, and every member that came back went on from its newest "
@@ -24,8 +24,11 @@ def verdicts(result: dict[str, Any]) -> dict[str, bool]:
             longest <= STANDSTILL_SECS
         ),
         "All members ended with the same model": len(set(result["losses"])) == 1,
-        f"Its loss, {loss:.4f}, is at most two standard deviations above that of undisturbed runs with as many tokens, "
-        f"{', '.join(f'{x:.4f}' for x in references)}": loss <= statistics.fmean(references) + noise,
+        "No sound member saved a checkpoint with a loss far above its best": not result["bad_checkpoints"],
+        f"Fewer than 1 in 1,000 sound proposals were refused: {refused}, beside {mixed:,} that were mixed, "
+        f"{limited} of them limited": 1000 * refused < mixed,
+        f"The last loss, {loss:.4f}, is at most {MORE_LOSS} above that of an undisturbed run with as many tokens, "
+        f"{paired:.4f}; other seeds give {', '.join(f'{x:.4f}' for x in others)}": loss <= paired + MORE_LOSS,
     }
 
 
@@ -67,13 +70,14 @@ def picture(result: dict[str, Any]) -> Figure:
         own = host == number
         bars = list(zip((at - secs)[own] / 60, 1.05 * secs[own] / 60, strict=True))
         who.broken_barh(bars, (number - 0.3, 0.6), color="0.75", linewidth=0)
-    for kind, marker in zip(KINDS, "xs^v<Do", strict=True):
+    for kind, marker in zip(KINDS, "xs^v<Do*P>", strict=True):
         faults = [fault for fault in result["faults"] if fault["kind"] == kind]
         who.scatter(
             [x["at"] / 60 for x in faults], [x["host"] for x in faults], 16, marker=marker, label=kind
         )
     who.set(title="who trained when", ylabel="host")
     who.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    at, loss = at[host != BROKEN], loss[host != BROKEN]
     losses.scatter(at / 60, loss, 2)
     losses.set(
         xlabel="minutes", ylabel="training loss of a round", ylim=(loss.min() - 0.1, np.median(loss) + 1)
