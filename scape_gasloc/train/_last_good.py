@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, MutableMapping, Sequence
 
 _BEST, _GOOD, _BEFORE = "best_saved_loss", "good_step", "good_step_before"
-_WORSE = 0.2  # share of the best loss; batches differ by less
+# A rise counts from this share of the best loss, and from so many nats: small batches differ by 0.4 however low the loss is.
+_WORSE, _LEAST_RISE = 0.2, 0.5
 
 
 def judge(totals: MutableMapping[str, float], step: int, loss: float | None, saved: Sequence[int]) -> str:
@@ -20,7 +21,7 @@ def judge(totals: MutableMapping[str, float], step: int, loss: float | None, sav
     if loss is None or step in saved:
         return ""
     best = totals.get(_BEST, loss)
-    if loss <= best + _WORSE * abs(best):  # never so for NaN
+    if loss <= best + max(_WORSE * best, _LEAST_RISE):  # never so for NaN
         totals.update({_BEST: min(best, loss), _GOOD: step, _BEFORE: saved[-1] if saved else step})
         return ""
     if not saved or totals.get(_GOOD) != saved[-1]:

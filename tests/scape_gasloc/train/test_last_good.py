@@ -21,6 +21,13 @@ def test_which_checkpoints_stay_and_when_the_user_is_told():
     assert kept == [[], [], [], [2, 3], [2, 3], [2, 3], []] and told == [4]
 
 
+def test_the_noise_of_small_batches_at_a_low_loss_is_no_rise():
+    totals = {}
+    for step, loss in enumerate([1.583, 1.972, 0.4, 0.7], 1):
+        assert not _last_good.judge(totals, step, loss, range(1, step))
+    assert _last_good.judge(totals, 5, 1.2, range(1, 5))
+
+
 @long
 def test_a_run_that_diverges_keeps_them_across_resumes_and_goes_on_from_them(tmp_path):
     corpus, folder = write_corpus(tmp_path / "corpus"), tmp_path / "run"
