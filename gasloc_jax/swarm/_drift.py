@@ -85,7 +85,8 @@ def harm(own: Drift, others: Sequence[Drift]) -> str:
 
 def is_stalled(own: Drift, others: Sequence[Drift]) -> bool:
     """Whether a round changed next to nothing, and not because this member is ahead of the others."""
-    is_ahead = any(is_worse(x.loss, own.loss, 2 * _HARM) for x in others)
+    # A higher loss that falls may be that of harder text.
+    is_ahead = any(is_worse(x.loss, own.loss, 2 * _HARM) and (x.rise or 0.0) > -_NOISE for x in others)
     return _is_still(own, others) and abs(own.rise or 0.0) < _NOISE and not is_ahead
 
 
@@ -98,9 +99,9 @@ def judge(peer: Drift | None, loss: float | None, distance: float, own: Sequence
       own: this member's recent rounds, the latest last.
     """
     share, reason = 1.0, ""
+    is_cleared = peer is not None and peer.rise is not None and peer.rise < _NOISE
     if peer is not None and (odd := oddness(peer, own))[0] > 1:
         # A round that has done its own loss no harm is cut to the limit. Any other counts the less, the longer it is.
-        is_cleared = peer.rise is not None and peer.rise < _NOISE
         share, reason = (1 / odd[0]) ** (1 if is_cleared else 2), f"its round {odd[1]}"
     near = _FAR * _reach(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
     if is_far := share * distance > near > 0:
@@ -109,7 +110,7 @@ def judge(peer: Drift | None, loss: float | None, distance: float, own: Sequence
             f"it lies {_FAR * distance / near:.3g} rounds' worth of movement away",
         )
     # Sound models are far apart after a split of the network. They draw together at the limit's pace.
-    if (is_far or share < _NOTHING) and is_worse(loss, own[-1].loss):
+    if (is_far or (share < _NOTHING and not is_cleared)) and is_worse(loss, own[-1].loss):
         told = "not finite" if loss is None else f"{loss:.4g}"
         return Verdict(0.0, f"{reason}, and its loss is {told} against {own[-1].loss:.4g}")
     return Verdict(max(share, 1e-30), reason)

@@ -77,6 +77,12 @@ def test_a_stall_is_told_once_and_ends():
     assert not _drift.is_stalled(STALLED._replace(loss=1.0), [USUAL]), "it has converged first"
 
 
+def test_a_stalled_member_with_easier_text_follows_and_refuses_nobody():
+    own, sound = STALLED._replace(moved=1e-4, loss=1.0), USUAL._replace(rise=-0.1)
+    assert _drift.judge(sound, sound.loss, sound.moved, [own]).share > 0
+    assert _drift.is_stalled(own, [sound])
+
+
 def test_a_member_that_got_worse_while_cut_off_knows_it():
     health = Health(print, lead=3)
     health.record(0, USUAL, [USUAL])
