@@ -18,7 +18,6 @@ from typing import Annotated, ClassVar, Literal
 
 import jax
 import tyro
-from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
@@ -33,6 +32,7 @@ from scape_gasloc.config._swarm_section import read_password
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.evaluate.trained import Trained, origin_in
 from scape_gasloc.report import members
+from scape_gasloc.report._terminal import console_on
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ def main(settings: Settings) -> None:
         return be_relay(settings)
     if settings.export is not None:
         check_out(settings.export, "--export")
-    password, console = read_password(settings.password_file), Console(highlight=False)
+    password, console = read_password(settings.password_file), console_on(highlight=False)
     with gasloc_jax.Onlooker(
         settings.address, password=password, certificates=settings.certificates
     ) as swarm:

@@ -1,5 +1,6 @@
 """What commands print and write: users' text as it is, strict JSON, exit codes, units, and silence at a closed pipe."""
 
+import contextlib
 import io
 import json
 import math
@@ -12,6 +13,7 @@ import pytest
 
 from scape_gasloc import _json, report
 from scape_gasloc import config as settings
+from scape_gasloc.commands import swarm
 from scape_gasloc.report import compare, metrics
 from scape_gasloc.report._panels import PANELS
 from scape_gasloc.report._terminal import console_on
@@ -29,6 +31,14 @@ def test_brackets_are_text():
     file, text = io.StringIO(), "lr[high]/a[/x] :smile:"
     console_on(file).print(text)
     assert file.getvalue() == f"{text}\n"
+
+
+def test_the_address_of_a_swarm_is_text(monkeypatch, capsys):
+    nobody = contextlib.nullcontext(types.SimpleNamespace(members=list))
+    monkeypatch.setattr(swarm.gasloc_jax, "Onlooker", lambda *unused, **options: nobody)
+    monkeypatch.setattr(swarm.jax.config, "update", lambda *unused: None)
+    swarm.main(swarm.Settings(address="[fd00:100::1]:7447", once=True))
+    assert "no member answers at [fd00:100::1]:7447" in capsys.readouterr().out
 
 
 def test_numbers_that_are_not_finite_are_strict_json_and_come_back(tmp_path):
