@@ -80,7 +80,7 @@ def with_quotes_of(file: TextIO, name: str, table: Table, limit: int) -> Table:
     """Returns the layout with the quotes that fit all rows of the file."""
     usual = {key: value for key, value in table.dialect.items() if key not in ESCAPED | UNQUOTED}
     delimiter = usual["delimiter"]
-    is_tsv = delimiter == "\t" or (delimiter == _NO_DELIMITER and suffixes(name)[0] in (".tsv", ".tab"))
+    is_tsv = delimiter in "\t|" or (delimiter == _NO_DELIMITER and suffixes(name)[0] in (".tsv", ".tab"))
     rows = rows_of(file, usual, limit + BESIDE_TEXT)
     return dataclasses.replace(table, dialect=usual | quoting(rows, delimiter, len(table.names), is_tsv))
 

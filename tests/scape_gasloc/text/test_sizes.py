@@ -41,6 +41,12 @@ def test_quoted_cells_that_come_late(tmp_path, how):
     assert read(tmp_path, "a.csv", file.getvalue()) == (texts, {})
 
 
+def test_speech_between_bars_merges_no_rows(tmp_path):
+    texts = [*PLAIN[:70], *SPEECH["speech that ends rows later"]]
+    data = "id|text\n" + "".join(f"{i}|{text}\n" for i, text in enumerate(texts))
+    assert read(tmp_path, "a.csv", data) == (texts, {})
+
+
 def test_separators_that_come_late_in_a_single_column(tmp_path):
     texts = [*PLAIN, "a, b; c|d\te"]
     assert read(tmp_path, "a.csv", "\n".join(["text", *texts])) == (texts, {})
