@@ -15,6 +15,9 @@ from scape_gasloc._files import on_disk, place
 from scape_gasloc._here import here
 from scape_gasloc._pipes import until_closed
 from scape_gasloc.commands._spelling import respelled
+from scape_gasloc.data._hub import is_hub_name
+
+_MODELS = ("models", "folder", "run")  # fields that take a name on the hub
 
 
 def run(main: Callable[[Any], Any], settings: type, description: str | None) -> Any:
@@ -57,13 +60,16 @@ def with_paths(settings: Any) -> Any:
     The settings' `in_buckets` names the fields that may be in one. These stay of the type Path, and go through `place`.
     """
 
+    words = [word.split("=", 1)[-1] if word.startswith("--") else word for word in sys.argv]
     # A Path has one slash where two were typed, so that an address looks like a folder.
-    addresses = [
-        word.split("=", 1)[-1] if word.startswith("--") else word for word in sys.argv if "://" in word
-    ]
+    addresses = [word for word in words if "://" in word]
 
     def checked(given: Path, name: str) -> Path:
         path = next((word for word in addresses if Path(word) == given), str(given))
+        # Without its ./ a missing folder would pass for a name on the hub.
+        is_marked = any(word.startswith("./") and Path(word) == given for word in words)
+        if is_marked and name in _MODELS and is_hub_name(path):
+            return given.absolute()
         if name in getattr(settings, "in_buckets", ()):
             return Path(str(place(path)))
         return on_disk(path, f"--{name.replace('_', '-')}")

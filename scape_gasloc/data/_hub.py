@@ -13,16 +13,17 @@ from scape_gasloc._here import install
 
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
+_FILES = (".json", ".safetensors", ".pt", ".pth")
 _SLIP = 0.75  # the similarity of "data" and "dtaa"
 
 
 def is_hub_name(text: str) -> bool:
     """Whether a name means a model on the hub. A mistyped path is not sent there.
 
-    A path begins with a folder on this machine, names a file of JSON, or is there but for a slip in its folder's name.
+    A path begins with a folder on this machine, ends like a model's file, or is there but for a slip in its folder's name.
     """
     owner, _, rest = text.partition("/")
-    if not _NAME.fullmatch(text) or owner in _OUR_FOLDERS or os.path.lexists(owner) or text.endswith(".json"):
+    if not _NAME.fullmatch(text) or owner in _OUR_FOLDERS or os.path.lexists(owner) or text.endswith(_FILES):
         return False
     return not rest or not any(os.path.lexists(Path(folder, rest)) for folder in similar_here(owner))
 

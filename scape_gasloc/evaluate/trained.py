@@ -64,12 +64,12 @@ class Trained:
 def is_hf(folder: str | Place) -> bool:
     """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no safetensors.
 
-    A name on the hub counts as such a folder.
+    A name on the hub counts as such a folder, unless it begins with ./, which a Path drops.
     """
-    folder = place(folder)
+    is_path, folder = str(folder).startswith("./"), place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
-    return any(folder.glob("*.safetensors")) or _hub.is_hub_name(str(folder))
+    return any(folder.glob("*.safetensors")) or (not is_path and _hub.is_hub_name(str(folder)))
 
 
 def hf_here(folder: str | Place) -> Path:
@@ -124,9 +124,9 @@ def load(
       sharding: the sharding of every parameter. By default, all are on one device.
       note: is called with a message about each damaged checkpoint.
     """
-    folder = place(folder)
+    is_of_hf, folder = is_hf(folder), place(folder)
     sharding = sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
-    if is_hf(folder):
+    if is_of_hf:
         if worker is not None:
             raise ValueError(
                 f"a worker can be taken from a run in rounds only, got {worker} for {folder}. Leave it out."

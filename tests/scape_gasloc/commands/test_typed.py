@@ -9,8 +9,9 @@ from scape_gasloc import config as settings
 from scape_gasloc import prepare
 from scape_gasloc.commands import _command, generate, plan, pretrain
 from scape_gasloc.config._words import idle_words
-from scape_gasloc.data import _fast_tokenizer
+from scape_gasloc.data import _fast_tokenizer, _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.evaluate import trained
 from scape_gasloc.prepare import _source
 
 
@@ -116,3 +117,13 @@ def test_a_mistyped_path_is_not_sent_to_the_hub(tmp_path, monkeypatch):
     for name, revision in (("owner/set", ""), ("wikitext", ""), ("corpus/other", "main")):
         _source.open_source(prepare.Settings(source=name, out=tmp_path / "out", revision=revision), None)
     assert asked == ["owner/model", "owner/set", "wikitext", "corpus/other"]
+
+
+@pytest.mark.parametrize("name", ["./models/best", "saved/model.safetensors"])
+def test_the_path_of_a_missing_model_is_not_sent_to_the_hub(monkeypatch, name):
+    monkeypatch.setattr(_hub, "fetch", lambda name, weights: pytest.fail(f"asked for {name}"))
+    monkeypatch.setattr(sys, "argv", ["generate", name])
+    for given in (name, _command.run(lambda found: found.folder, generate.Settings, None)):
+        with pytest.raises(ValueError, match="there is no folder"):
+            trained.load(given)
+    assert not trained.is_hf(name), "which the trainer asks"
