@@ -73,6 +73,7 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
 
     All ladders are climbed at the smallest size, and that of the rate again at the second, from the guess that it falls as
     the root of the width. The largest size continues the power law through those two, but falls no faster than in muP.
+    That leaves AdamW's rate far too high, so there the baseline alone climbs once more, from muP's.
     """
     small, middle, _ = SEEDS
     method = METHODS[name]
@@ -83,6 +84,9 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     second = study.tuned(guess, {"rate": LADDERS["rate"]})
     if size == middle:
         return second
+    if name == DENSE:
+        guess = replace(second, size=size, rate=on_grid(first.rate * widths[small] / widths[size]))
+        return study.tuned(guess, {"rate": LADDERS["rate"]})
     fall = math.log(first.rate / second.rate) / math.log(widths[middle] / widths[small])
     rate = second.rate * (widths[middle] / widths[size]) ** min(max(fall, 0), 1)
     return replace(second, size=size, rate=on_grid(rate))
