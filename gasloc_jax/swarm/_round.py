@@ -107,7 +107,7 @@ class SwarmRound(Round):
         That is so after joining, after a stop, and after a round that did harm. The inner optimizer keeps its own state.
 
         Raises:
-          ValueError: this member's rounds have done harm three times in a row.
+          ValueError: this member's rounds have done harm three times within a short while.
         """
         self._check_half(state, after_first=False)
         leaves, treedef = jax.tree.flatten(like_mean(_learned(state)))

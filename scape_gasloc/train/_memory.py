@@ -83,11 +83,9 @@ def _swarm_bytes(config: Config) -> int:
     """What a member's first device holds of the whole model, however that is sharded.
 
     In float32 these are its own proposal, a peer's, and their pull. Narrow messages are smaller, but come with the mean that
-    they are made from and with a residual.
+    they are made from.
     """
-    if not config.swarm.is_on:
-        return 0
-    return models.num_params(config.model.build()) * (14 if config.outer.has_residual else 12)
+    return 12 * models.num_params(config.model.build()) if config.swarm.is_on else 0
 
 
 def _shared(

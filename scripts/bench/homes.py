@@ -7,6 +7,7 @@
     closed ports   bob and cyd listen too, but their routers forward nothing
     relay          ada and bob meet at `scape-gasloc swarm --relay` on a third machine
     shared link    three join ada, whose upload takes two thirds of a round for one proposal
+    fixed pace     the same with `--swarm.adapt False`
 
 The homes are network namespaces of this machine, which need iproute2 and nftables. homes.json has a row for each member, and
 the folder work has their runs and what they printed.
@@ -127,7 +128,7 @@ def split(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
 
 def closed_ports(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
     friends = Friends(work, stack, ("ada", "bob", "cyd"))
-    friends.train({"ada": [LISTEN], "bob": [LISTEN, friends.join], "cyd": [LISTEN, friends.join]}, 15, 2.0)
+    friends.train({"ada": [LISTEN], "bob": [LISTEN, friends.join], "cyd": [LISTEN, friends.join]}, 25, 2.0)
     return friends
 
 
@@ -138,15 +139,21 @@ def relay(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
     return friends
 
 
-def shared_link(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
+def shared_link(work: pathlib.Path, stack: contextlib.ExitStack, *more: str) -> Friends:
     friends = Friends(work, stack, names := ("ada", "bob", "cyd", "dan"))
-    friends.homes.limit_upload("ada", 1.9e6)  # for proposals of 0.93 MB
+    friends.homes.limit_upload("ada", 1.9e6)  # for proposals of 0.86 MB
     flags = {"ada": [LISTEN]} | {name: [friends.join] for name in names[1:]}
-    friends.train(flags, 20, 6.0, "--model.width=128")
+    friends.train(flags, 20, 6.0, "--model.width=128", *more)
     return friends
 
 
-CASES = {case.__name__.replace("_", " "): case for case in (split, closed_ports, relay, shared_link)}
+def fixed_pace(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
+    return shared_link(work, stack, "--swarm.adapt=False")
+
+
+CASES = {
+    case.__name__.replace("_", " "): case for case in (split, closed_ports, relay, shared_link, fixed_pace)
+}
 
 
 @dataclasses.dataclass(frozen=True)
