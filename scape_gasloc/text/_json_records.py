@@ -178,7 +178,11 @@ class _Finder:
         are_records, skipped = top, list[str | None]()
         for _ in (items := self._cursor.items()):
             written, value = self._whole()
-            if not are_records and isinstance(value, dict):
+            if not are_records and self._is_of_chats(key) and is_chat(value):  # a column of chats
+                yield f"{{{json.dumps(key)}: {written}}}"
+            elif not are_records and isinstance(value, str | list):
+                self._note({key or "": None})
+            elif not are_records and isinstance(value, dict):
                 if self._is_of_chats(key) and is_message(value):  # Only a chat that is too long comes here.
                     self._pass(items)
                     yield None
@@ -233,10 +237,11 @@ class _Finder:
         """For an object without the column, or one so large that its keys are known only as they come."""
         cursor, keys = self._cursor, dict[str, None]()
         inner = has_column = is_record = yielded = False
+        place: int | None = None  # of the column, in pandas' orient="split"
         for key in cursor.items():
             key, is_nested = key or "", cursor.peek() in ("[", "{")
             is_column = key == self._column if has_column else find_column((key,), self._column) is not None
-            if is_column and is_nested and yielded:
+            if is_column and yielded:
                 raise Refused(
                     f"{cursor.name} has text both in {key!r} and in a column before it, and is too large to tell which is "
                     "meant. Save it with one record on each line, in pandas by to_json(orient='records', lines=True)."
@@ -248,6 +253,11 @@ class _Finder:
                 cursor.skip()
                 is_record |= not has_column
                 has_column = True
+            elif key == "columns" and (place := self._place()) is not None:
+                inner = True
+            elif key == "data" and place is not None and cursor.peek() == "[":
+                yielded = True
+                yield from self._cells(place)
             else:
                 inner |= is_nested
                 for record in self._elements(False, key) if cursor.peek() == "[" else self.records():
@@ -259,6 +269,23 @@ class _Finder:
             yield None
         elif not inner and not has_column:
             self._note(keys)
+
+    def _place(self) -> int | None:
+        """Passes a list of names that has the column, and returns where. Stays before any other value."""
+        written, names = self._cursor.value() or ("", None)
+        if isinstance(names, list) and (name := find_column([*map(str, names)], self._column)) is not None:
+            return [*map(str, names)].index(name)
+        if isinstance(names, list):
+            self._note(dict.fromkeys(name for name in names if isinstance(name, str)))
+        self._cursor.back(written)
+        return None
+
+    def _cells(self, place: int) -> Iterator[str | None]:
+        """Makes a record of the value at `place` in each row."""
+        for _ in self._cursor.items():
+            written, row = self._whole()
+            cell = row[place] if isinstance(row, list) and place < len(row) else None
+            yield written and json.dumps({self._column: cell})
 
     def _texts(self) -> Iterator[str | None]:
         """Makes a record of each value in a column."""

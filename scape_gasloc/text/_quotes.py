@@ -30,7 +30,12 @@ def quoting(rows: Iterable[Row], delimiter: str, width: int, is_tsv: bool) -> di
     """
     votes = collections.Counter[str]()
     opening = re.compile(f'(?:^|{re.escape(delimiter)} ?)"')
-    escaping = re.compile(rf'{opening.pattern}[^"]*\\"')
+    # A cell with \" inside, up to its end or that of the row as it was read.
+    escaping = re.compile(
+        rf'{opening.pattern}[^"]*\\"(?:[^"\\]|\\.)*+(?:"(?:{re.escape(delimiter)}|\r?$)|\Z)', re.DOTALL
+    )
+    # Spreadsheets quote cells with commas in any table, and some writers those that are empty or have blanks around them.
+    needless = re.compile(rf'{opening.pattern}[^\s",;][^",;]*[^\s",;]"')
     for row in rows:
         text = "".join(row.written)
         if not ('"' in text and opening.search(text)):
@@ -41,17 +46,20 @@ def quoting(rows: Iterable[Row], delimiter: str, width: int, is_tsv: bool) -> di
             vote = "escaped" if escaping.search(text) else "text"
         elif '""' in text and any('"' in cell for cell in row.cells):
             vote = "doubled"
+        elif len(row.lines) > 1 or delimiter in "".join(row.cells):
+            vote = "needed"
         else:
-            vote = "needed" if len(row.lines) > 1 or delimiter in "".join(row.cells) else "optional"
+            vote = "needless" if needless.search(text) else "optional"
         votes[vote] += 1
         if vote in ("text", "escaped", "doubled") and votes[vote] >= _DECISIVE_ROWS:
             break
     enclosing = votes["doubled"] + votes["escaped"] + votes["needed"]
     # "Good morning." may be speech, unless the writer of the file quotes every text.
-    if not is_tsv or votes["optional"] > _NEARLY_ALL * (votes.total() - 1):
-        enclosing += votes["optional"]
+    unneeded = votes["optional"] + votes["needless"]
+    if not is_tsv or unneeded > _NEARLY_ALL * (votes.total() - 1):
+        enclosing += unneeded
     # A writer that quotes cells does so for each one with a quotation mark inside.
-    if votes["text"] > enclosing or (is_tsv and votes["inside"] and not enclosing):
+    if votes["text"] > enclosing or (is_tsv and votes["inside"] + votes["needless"] and not enclosing):
         return UNQUOTED
     return ESCAPED if votes["escaped"] > votes["doubled"] else {}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 
 from scape_gasloc.checkpoint import Checkpoints
@@ -75,7 +76,8 @@ class Loop:
         total, save_is_due = config.run.steps, False
         if config.checkpoint.parameters_from and state.step == 0 and BEFORE not in state.totals:
             with self._log.pause():
-                if start := self._validate(config.eval.final_batches):  # as at the end, to compare the two
+                start = self._validate(config.eval.final_batches)  # as at the end, to compare the two
+                if start and math.isfinite(start.loss):  # The totals go into checkpoints as JSON.
                     state.totals[BEFORE] = start.loss
         while state.step < total and not self._run.stop.here():
             trouble = self._trouble()

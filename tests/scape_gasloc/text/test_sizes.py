@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from scape_gasloc.text import _columns, _json_cursor, _rows, _sources, _tables
+from scape_gasloc.text import _columns, _json_cursor, _json_records, _rows, _sources, _tables
 from tests.scape_gasloc.text.test_text_forms import TEXTS, read
 
 PLAIN = [
@@ -20,6 +20,8 @@ SPEECH = {
     "speech that ends rows later": ['"Good morning.', "It rains.", 'Good night."'],
     "speech that never ends": ['"Good morning.'],
     "mostly speech alone": ['"Hello."', '"Hi."', '"Well?" he said.'],
+    "speech alone": ['"Hello."'],
+    "speech with backslashes": [r'"Type \"exit\"," she said.'],
     "marks inside": ['"Hello."', 'A 5" disk.'],
 }
 
@@ -52,12 +54,15 @@ def test_separators_that_come_late_in_a_single_column(tmp_path):
     assert read(tmp_path, "a.csv", "\n".join(["text", *texts])) == (texts, {})
 
 
+SPLIT = {"columns": ["id", "text"], "index": [*range(len(TEXTS) * 5)], "data": [*enumerate(TEXTS * 5)]}
+
+
 def frame(texts):
     return {"score": {i: i / 7 for i in range(len(texts))}, "text": dict(enumerate(texts)), "last": {0: None}}
 
 
 @pytest.mark.parametrize("chunk", [3, 7, 2**20])
-@pytest.mark.parametrize("value", [frame(TEXTS * 5), {"text": TEXTS * 5}, {"data": frame(TEXTS * 5)}])
+@pytest.mark.parametrize("value", [frame(TEXTS * 5), {"text": TEXTS * 5}, {"data": frame(TEXTS * 5)}, SPLIT])
 def test_columns_that_are_larger_than_a_document_may_be(tmp_path, monkeypatch, value, chunk):
     monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", chunk)
     monkeypatch.setattr(_json_cursor, "_MATCHED_CHARACTERS", chunk)
@@ -78,6 +83,26 @@ def test_text_in_two_columns_of_a_large_object_is_refused(tmp_path, monkeypatch)
     assert read(tmp_path, "a.json", data) == (TEXTS, {})
     with pytest.raises(ValueError, match="both in 'text' and in a column before it"):
         read(tmp_path, "a.json", data, max_document_mb=1e-4)
+
+
+def test_records_before_a_text_in_a_large_object_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 50)
+    data = json.dumps({"data": [{"text": "a"}] * 50, "text": "about"}, indent=1)
+    with pytest.raises(ValueError, match="both in 'text' and in a column before it"):
+        read(tmp_path, "a.json", data, max_document_mb=1e-4)
+
+
+@pytest.mark.parametrize("value", [{"body": TEXTS}, {"columns": ["body"], "data": [[x] for x in TEXTS]}])
+def test_texts_under_another_name_are_not_passed_over(tmp_path, value):
+    with pytest.raises(ValueError, match=r"got body.*Use --column"):
+        read(tmp_path, "a.json", json.dumps(value))
+    assert read(tmp_path, "a.json", json.dumps(value), column="body") == (TEXTS, {})
+
+
+def test_a_column_of_chats(tmp_path):
+    chats = [[{"role": "user", "content": text}] for text in TEXTS]
+    found = _json_records.records(io.StringIO(json.dumps({"messages": chats})), "a.json", "text", 10**6)
+    assert [json.loads(record)["messages"] for record in found] == chats
 
 
 HUGE = ("word " * 200 + '"so", [a] {b} \\\n') * 3000
