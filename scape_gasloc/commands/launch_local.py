@@ -54,7 +54,7 @@ def main(arguments: list[str] | None = None) -> int:
         metavar="WORKER=BANDWIDTH",
         help="another rate for one worker; may be repeated",
     )
-    parser.add_argument("--latency", help="delay in one direction, such as 5ms; needs netem in the kernel")
+    parser.add_argument("--latency", help="delay in one direction, such as 5ms")
     parser.add_argument(
         "--loopback", action="store_true", help="use plain loopback, which lets workers reach the internet"
     )

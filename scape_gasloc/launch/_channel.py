@@ -120,7 +120,7 @@ class Channel:
         self._errors.close()
         if answer["answer"] == "netem":
             raise ValueError(
-                f"a latency needs the kernel's netem, which this machine lacks (tc says: {answer['text']}). Leave it out."
+                f"a latency needs the kernel's netem or /dev/net/tun, got neither ({answer['text']}). Leave it out."
             )
         return answer["text"]
 

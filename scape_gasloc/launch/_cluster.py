@@ -40,12 +40,12 @@ class Cluster:
       bandwidth: limit of what each worker sends, and of what it receives, in bit/s or as tc writes it ("100mbit"). None
         disables it.
       links: bandwidths of single workers that differ, as in {3: "10mbit"}.
-      latency: one way between any two workers, as "5ms" or in seconds. Needs netem in the kernel.
+      latency: one way between any two workers, as "5ms" or in seconds. Needs netem in the kernel, or /dev/net/tun.
       loopback: use plain loopback even if namespaces can be made. In namespaces workers reach only each other, not the
         internet.
 
     Raises:
-      ValueError: an argument is not as above, or a latency is given and the kernel has no netem.
+      ValueError: an argument is not as above, or a latency is given and cannot be had.
     """
 
     def __init__(

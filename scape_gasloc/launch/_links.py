@@ -10,10 +10,13 @@ import contextlib
 import ctypes
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
+
+from scape_gasloc.launch import _cables
 
 MAX_WORKERS = 250  # addresses 10.77.0.1 to 10.77.0.250
 MTU_BYTES = 9000
@@ -25,6 +28,7 @@ _BURST_SECS = 1e-3
 _MIN_QUEUE_BYTES = 4_000_000
 _QUEUE_SECS = 0.05
 _QUEUE_PACKETS = 100_000  # of netem, which counts packets
+_TAP_PACKETS = 10_000
 
 # From linux/sched.h, linux/mount.h and linux/prctl.h; Python has them from 3.12 on.
 _CLONE_NEWNS, _CLONE_NEWUTS, _CLONE_NEWNET = 0x00020000, 0x04000000, 0x40000000
@@ -90,11 +94,10 @@ class Links:
 
     Raises:
       OSError: something is missing; the message says what.
-      NoNetemError: a latency is given and the kernel has no netem.
+      NoNetemError: a latency is given, and the kernel has neither netem nor tap devices.
     """
 
     def __init__(self, workers: int, latency_secs: float = 0.0):
-        self._latency_secs = latency_secs
         self._ip, self._tc = (find_tool(name) or name for name in ("ip", "tc"))
         self._hosts = "127.0.0.1 localhost\n" + "".join(
             f"{address(worker)} {host_name(worker)}\n" for worker in range(workers)
@@ -108,21 +111,61 @@ class Links:
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         _call("setns", self._own, _CLONE_NEWNET)
         ports = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
+        self._latency_secs, self._cables = latency_secs, self._make_cables() if latency_secs else []
+        sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._cables else "")
         for worker, network in enumerate(self._networks):
-            there = f"/proc/{os.getpid()}/fd/{network}"
+            if not self._cables:
+                there = f"/proc/{os.getpid()}/fd/{network}"
+                ports.append(f"link add port{worker} type veth peer name net0 netns {there}")
             ports += [
-                f"link add port{worker} mtu {MTU_BYTES} type veth peer name net0 mtu {MTU_BYTES} netns {there}",
-                f"link set port{worker} master bridge0",
+                f"link set port{worker} {sizes} master bridge0",
                 f"link set port{worker} up",
             ]
         self._batch(self._ip, ports)
         for worker in range(workers):
             with self._inside(worker):
-                inside = [f"address add {address(worker)}/24 dev net0", "link set lo up", "link set net0 up"]
+                inside = [
+                    f"address add {address(worker)}/24 dev net0",
+                    "link set lo up",
+                    f"link set net0 {sizes} up",
+                ]
                 self._batch(self._ip, inside)
         for worker in range(workers):
             self.set_rate(worker, None)
         self._try_to_enter()
+
+    def _make_cables(self) -> list[tuple[int, int]]:
+        """The taps net0 and port of each worker; none if the kernel itself can delay."""
+        try:
+            self._batch(self._tc, ["qdisc add dev lo root netem delay 1ms", "qdisc del dev lo root"])
+            return []
+        except NoNetemError as error:
+            lack = error
+        cables = []
+        try:
+            for worker in range(len(self._networks)):
+                with self._inside(worker):
+                    own = _cables.tap("net0")
+                cables.append((own, _cables.tap(f"port{worker}")))
+        except OSError as error:
+            raise NoNetemError(f"tc says: {lack}; {error}") from error
+        return cables
+
+    @contextlib.contextmanager
+    def starting(self) -> Iterator[None]:
+        """Surrounds the start of the workers. Cables need a process, which ends with all others after each command."""
+        pid = os.fork() if self._cables else None
+        if pid == 0:
+            try:
+                _cables.carry(self._cables, self._latency_secs)
+            finally:
+                os._exit(1)
+        try:
+            yield
+        except BaseException:
+            if pid:
+                os.kill(pid, signal.SIGKILL)
+            raise
 
     def set_rate(self, worker: int, rate: float | None) -> None:
         """Limits a worker to sending and receiving `rate` bit/s each. None disables the limit."""
@@ -130,7 +173,7 @@ class Links:
         down = shaping(rate)
         self._batch(self._tc, [f"qdisc replace dev port{worker} {line}" for line in down])
         with self._inside(worker):
-            up = shaping(rate, self._latency_secs)
+            up = shaping(rate, 0.0 if self._cables else self._latency_secs)
             self._batch(self._tc, [f"qdisc replace dev net0 {line}" for line in up])
 
     def enter(self, worker: int) -> None:

@@ -110,6 +110,12 @@ class Supervisor:
             raise ValueError("the last command must have ended before the next one starts. Wait for it.")
         self._failed, self._kill_at, self._grace_secs = None, None, grace_secs
         self._passed_on = set()
+        with self._links.starting() if self._links else contextlib.nullcontext():
+            self._start(command, folder, environments, takes_input)
+
+    def _start(
+        self, command: list[str], folder: str, environments: list[dict[str, str]], takes_input: bool
+    ) -> None:
         try:
             for number, environment in enumerate(environments):
                 process = subprocess.Popen(

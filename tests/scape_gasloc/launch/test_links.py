@@ -1,7 +1,7 @@
 """Links between workers: what is asked of tc, and what real sockets then do in real namespaces."""
 
 import json
-import subprocess
+import os
 import sys
 
 import pytest
@@ -31,6 +31,7 @@ if me == receiver:
             got += len(link.recv(1 << 16)) or sys.exit("the sender is gone")
         told(secs=time.monotonic() - began)
         link.sendall(b"!")
+        link.sendall(link.recv(1))
 else:
     for _ in range(200):
         try:
@@ -41,7 +42,10 @@ else:
     with link:
         link.sendall(bytes(count))
         link.recv(1)
-    told()
+        began = time.monotonic()
+        link.sendall(b"?")
+        link.recv(1)
+    told(answer_secs=time.monotonic() - began)
 """
 
 
@@ -109,20 +113,21 @@ def test_each_worker_has_its_own_name_and_queue():
 
 
 def test_latency_or_why_not():
-    """Where the kernel has netem, an answer takes two ways; elsewhere the error names it."""
+    """With netem or without, an answer takes two ways, and the limit still holds. So it is for a second command."""
     try:
         cluster = namespaces_or_skip(latency="20ms", bandwidth="100mbit")
     except ValueError as error:
-        assert "needs the kernel's netem" in str(error)
-        tried = subprocess.run(
-            ["unshare", "--net", "tc", "qdisc", "add", "dev", "lo", "root", "netem"], capture_output=True
-        )
-        assert tried.returncode != 0
+        assert "needs the kernel's netem or /dev/net/tun" in str(error)
+        assert not os.access("/dev/net/tun", os.W_OK)
         return
     with cluster:
         assert "20 ms one way" in cluster.note
-        _, received = transfer(cluster, 0, 1)
-        assert received["secs"] > 0.02
+        with pytest.raises(ValueError, match="must be a program that runs"):
+            cluster.start(["no-such-program"])
+        for sender, receiver in ((0, 1), (1, 0)):
+            sent, received = transfer(cluster, sender, receiver)
+            assert received["secs"] > 0.9 * BYTES * 8 / 100e6
+            assert sent["answer_secs"] > 0.04 and BYTES < received["received"]
 
 
 def test_missing_programs_are_named(monkeypatch):

@@ -1,0 +1,55 @@
+"""Cables that delay packets, for kernels without netem: a process that carries frames between pairs of tap devices."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import fcntl
+import os
+import select
+import struct
+import time
+from collections.abc import Sequence
+from typing import NoReturn
+
+# From linux/if_tun.h. With the header of virtio and its offloads, TCP's segments pass 64 KB at a time and without checksums.
+_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
+_IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR = 0x0002, 0x1000, 0x4000
+_TUN_F_CSUM, _TUN_F_TSO4 = 0x01, 0x02
+_FRAME_BYTES = 1 << 17
+
+
+def tap(name: str) -> int:
+    """Makes an interface in the current network, which lasts as long as the file that is returned."""
+    end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    fcntl.ioctl(end, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR))
+    fcntl.ioctl(end, _TUNSETOFFLOAD, _TUN_F_CSUM | _TUN_F_TSO4)
+    return end
+
+
+def carry(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoReturn:
+    """Passes frames between the two ends of each cable. Those that enter at its first end are delayed."""
+    with contextlib.suppress(PermissionError):  # Busy workers would otherwise add to the delay.
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    other = dict(cables) | {second: first for first, second in cables}
+    delayed = {first for first, _ in cables}
+    on_the_way: collections.deque[tuple[float, int, bytes]] = collections.deque()
+    ends = select.epoll()
+    for end in other:
+        ends.register(end, select.EPOLLIN)
+    while True:
+        # epoll's own timeout is in whole milliseconds.
+        select.select([ends], [], [], max(0.0, on_the_way[0][0] - time.monotonic()) if on_the_way else None)
+        for end, _ in ends.poll(0):
+            frame = os.read(end, _FRAME_BYTES)
+            if end in delayed:
+                on_the_way.append((time.monotonic() + delay_secs, other[end], frame))
+            else:
+                _deliver(other[end], frame)
+        while on_the_way and on_the_way[0][0] <= time.monotonic():
+            _deliver(*on_the_way.popleft()[1:])
+
+
+def _deliver(end: int, frame: bytes) -> None:
+    with contextlib.suppress(OSError):  # An interface that is down loses it.
+        os.write(end, frame)
