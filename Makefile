@@ -4,6 +4,8 @@
 VENV ?= .venv
 PY = $(VENV)/bin/python
 PIP_INSTALL = $(PY) -m pip install --quiet --disable-pip-version-check --no-input --no-compile -c constraints.txt
+# pip leaves the bytecode to the first import. Many container images forbid that, and each process then takes 5 s longer.
+unexport PYTHONDONTWRITEBYTECODE
 # What the tests' targets run, and further flags for pytest.
 TESTS ?= tests
 PYTEST_FLAGS ?=
