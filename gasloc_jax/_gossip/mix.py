@@ -25,7 +25,7 @@ from gasloc_jax._gossip.pieces import Pieces, piece_sizes
 from gasloc_jax._gossip.spice import Sparse, sparse
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
-from pallas_kernels.workers import gloo
+from pallas_kernels.workers import few_trips, gloo
 from pallas_kernels.workers.axis import is_simulated
 
 
@@ -112,7 +112,7 @@ class Mixer:
         parts = pieces.cut(tree)
         index = pool.index(turn if pool.in_turn and turn is not None else round)
         if pool.all_reduce and residual is None:
-            mixed = [x / pool.num_workers for x in lax.psum(parts, self.axis_name)]
+            mixed = [x / pool.num_workers for x in self._sum(parts)]
         elif isinstance(self.payload, Sparse):
             own = zip(parts, pieces.cut(delta), (e[0] for e in residual), strict=True)
             mixed, residual = self._sparse_gossip(self.payload, list(own), pool, index)
@@ -132,12 +132,12 @@ class Mixer:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
         pieces = self.pieces(pool)
         if residual is None and pieces.num_devices == 1:
-            # Leaf by leaf: XLA makes one all-reduce of them.
-            total = lax.psum(jax.tree.map(lambda x: x.astype(jnp.float32), tree), self.axis_name)
+            # Leaf by leaf: they become one all-reduce without our help.
+            total = self._sum(jax.tree.map(lambda x: x.astype(jnp.float32), tree))
             return jax.tree.map(lambda x: x / workers, total), None
         parts = pieces.cut(tree)
         if residual is None:
-            return pieces.join([x / workers for x in lax.psum(parts, self.axis_name)], tree), None
+            return pieces.join([x / workers for x in self._sum(parts)], tree), None
         results = [self._compressed_mean(x, e[0], workers) for x, e in zip(parts, residual, strict=True)]
         means, residual = zip(*results, strict=True)
         mean = pieces.join(means, tree)
@@ -238,6 +238,10 @@ class Mixer:
         return mixed, tuple(residual[None] for _, _, residual in offers)
 
     # Messages -----------------------------------------------------------------------------------------------------
+
+    def _sum(self, tree: Any) -> Any:
+        assert self.axis_name is not None
+        return few_trips.psum(tree, self.axis_name)
 
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
         """What this worker receives along each permutation of graph number `index`; zeros where it receives nothing."""

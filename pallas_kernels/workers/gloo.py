@@ -7,6 +7,7 @@ same bytes. Measured over 50 Mbit/s with four processes: an all-to-all of 8 MB i
 (ideal: 0.96), 16 MB to both neighbours of a ring in 2.7 s instead of 2.8 to 4.4 (2.56).
 """
 
+import functools
 from typing import Any
 
 import jax
@@ -15,6 +16,7 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels.compact.reference import is_computed
+from pallas_kernels.workers import few_trips
 
 Pairs = tuple[tuple[int, int], ...]
 
@@ -30,7 +32,8 @@ def swap(tree: Any, axis_name: str, pairs: Pairs, turn: jax.Array | None = None)
     words = jax.tree.map(as_words, tree)
     if turn is not None:
         words = jax.tree.map(lambda w: jnp.where(turn, w, jnp.zeros_like(w)), words)
-    total = lax.psum(words, axis_name, axis_index_groups=[list(pair) for pair in pairs])
+    add = functools.partial(lax.psum, axis_name=axis_name, axis_index_groups=[list(pair) for pair in pairs])
+    total = few_trips.joined(add, words) if few_trips.is_between_processes(axis_name) else add(words)
     return jax.tree.map(lambda t, w, x: from_words(t - w, x), total, words, tree)
 
 

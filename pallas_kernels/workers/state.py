@@ -7,6 +7,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from pallas_kernels.workers import few_trips
+
 
 def is_key(x: Any) -> bool:
     """Whether it holds typed keys, as jax.random.key makes them."""
@@ -66,7 +68,7 @@ def agreed(tree: Any, axes: tuple[str, ...]) -> Any:
     def result(x: jax.Array, total: jax.Array) -> jax.Array:
         return (total / workers).astype(x.dtype) if _is_floating(x) else _from_bits(total, x)
 
-    return jax.tree.map(result, tree, lax.psum(jax.tree.map(term, tree), axes))
+    return jax.tree.map(result, tree, few_trips.psum(jax.tree.map(term, tree), axes))
 
 
 def of_one(tree: Any, is_it: jax.Array, axes: tuple[str, ...]) -> Any:

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.workers import axis, gloo, shared_map
+from pallas_kernels.workers import axis, few_trips, gloo, shared_map
 from scape_jax._core.worker_types import AxisName, axes_of, equal_on_workers
 
 
@@ -50,17 +50,17 @@ def check_local(updates: Any, axis_name: AxisName) -> None:
 
 def all_sum(tree: Any, axis_name: AxisName) -> Any:
     """The sum over workers of every array of the tree, in ONE psum."""
-    if axis_size(axis_name) == 1:
+    if axis_name is None or axis_size(axis_name) == 1:
         return jax.tree.map(lambda x: equal_on_workers(x, axis_name), tree)
-    psum = functools.partial(lax.psum, axis_name=axis_name)
     if all(x.dtype != jnp.bfloat16 for x in jax.tree.leaves(tree)):
-        return psum(tree)
+        return few_trips.psum(tree, axis_name)
+    psum = functools.partial(lax.psum, axis_name=axis_name)
     return lax.platform_dependent(
         tree, cpu=functools.partial(_sum_in_parts, axis_name=axis_name), default=psum
     )
 
 
-def _sum_in_parts(tree: Any, *, axis_name: AxisName) -> Any:
+def _sum_in_parts(tree: Any, *, axis_name: str | tuple[str, ...]) -> Any:
     """`psum` whose bfloat16 arrays travel in that type: XLA on CPU widens an all-reduce of them to float32.
 
     Each worker adds up one part of all in float32 and rounds it once. The bytes are those of a ring all-reduce.
@@ -82,7 +82,7 @@ def _sum_in_parts(tree: Any, *, axis_name: AxisName) -> Any:
     part = functools.reduce(jnp.add, list(wide))
     bits = lax.bitcast_convert_type(part.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)
-    sums = lax.psum([x for i, x in enumerate(leaves) if i not in narrow], axis_name)
+    sums = few_trips.psum([x for i, x in enumerate(leaves) if i not in narrow], axis_name)
     start = 0
     for i in narrow:
         x = leaves[i]
@@ -93,14 +93,14 @@ def _sum_in_parts(tree: Any, *, axis_name: AxisName) -> Any:
 
 def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
     """(n,) on each worker -> (W, n), equal on all."""
-    if axis_size(axis_name) == 1:
+    if axis_name is None or axis_size(axis_name) == 1:
         return equal_on_workers(x, axis_name)[None]
     if x.dtype == jnp.bfloat16:  # as integers, which no backend widens
         bits = lax.bitcast_convert_type(x, jnp.uint16)
         return lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16)
     if axis.is_simulated(axis_name):
         return shared_map.all_gather(x, axis_name)
-    return lax.all_gather(x, axis_name, tiled=False, to="invarying")
+    return few_trips.all_gather(x, axis_name)
 
 
 def all_to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:

@@ -48,7 +48,7 @@ def telemetry(opt_state: Any, axis_name: AxisName = None, parts: Parts | None = 
             own += jnp.stack([jnp.asarray(x, jnp.float32) for x in of_worker]) / copies
         ages += [jnp.max(a) for a in jax.tree.leaves(state.age)]
     if num_workers > 1:
-        own = lax.psum(own, axis_name)
+        own = collectives.all_sum(own, axis_name)
     if parts is not None:
         alike, own = lax.psum((alike, own), parts.axes)
     size, sent, kept_sq = alike
