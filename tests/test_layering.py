@@ -208,8 +208,7 @@ def test_every_import_is_a_declared_dependency():
         for line, name in imports_of(path)
         if (top := name.split(".")[0]) not in known
         and _canonical(DISTRIBUTION_OF.get(top, top)) not in declared
-        and (top, path.name) != ("torch", "torch.py")  # of the extra "ecosystem"
-        and (top[:5], path.name) != ("torch", "torchft_member.py")  # and torchft; see torchft.txt
+        and (top[:5], path.name[:5]) != ("torch", "torch")  # the benches' peers: "ecosystem", or torchft.txt
     }
     assert not missing
 

@@ -33,7 +33,7 @@ from pallas_kernels.workers.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
 from scripts.bench._lib.common import provenance, save
-from scripts.bench._lib.processes import ROOT
+from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
@@ -64,19 +64,18 @@ class Contestant(NamedTuple):
     is_base: bool = False  # ratios are to the fastest of these
 
 
-_HEAP_KEPT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_ARENA_MAX": "1"}
 CONTESTANTS = {
     "step": {
         "PyTorch, eager": Contestant("torch", "eager", is_base=True),
         "PyTorch, compiled": Contestant("torch", "compiled", is_base=True),
-        "PyTorch, compiled, heap kept": Contestant("torch", "compiled", _HEAP_KEPT),
+        "PyTorch, compiled, heap kept": Contestant("torch", "compiled", HEAP_KEPT),
         "ours": Contestant("ours", "adamw"),
         "ours, heap returned": Contestant("ours", "heap returned"),
         "ours, no C compiler": Contestant("ours", "adamw", {"SCAPE_NATIVE": "0"}),
     },
     "update": {
         "optax": Contestant("update", "optax", is_base=True),
-        "optax, heap kept": Contestant("update", "optax", _HEAP_KEPT),
+        "optax, heap kept": Contestant("update", "optax", HEAP_KEPT),
         **{form: Contestant("update", form) for form in ("adamw", "adams", "onebit d=1", "onebit d=0.25")},
         **{
             form: Contestant("update", form) for form in ("scape d=0.1", "scape d=0.01", "scape d=0.1, alone")

@@ -16,6 +16,8 @@ from scripts.bench._lib.hosts import Host
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
+# For a peer's process, what `keep_heap` does for ours.
+HEAP_KEPT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_ARENA_MAX": "1"}
 
 
 class Group:

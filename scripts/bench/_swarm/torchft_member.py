@@ -9,53 +9,13 @@ import time
 from typing import Any
 from urllib.parse import urlunsplit
 
-import numpy as np
 import torch
 from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.local_sgd import DiLoCo
 
+from scripts.bench._lib.torch_llama import Llama
 from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member
-
-functional = torch.nn.functional
-
-
-class Llama(torch.nn.Module):
-    """A Llama with a tied head, whose layers' weights are stacked."""
-
-    def __init__(self, weights: dict[str, np.ndarray], config: dict[str, Any]):
-        super().__init__()
-        self.head_dim, self.norm_eps = config["head_dim"], config["norm_eps"]
-        for name, x in weights.items():
-            self.register_parameter(name, torch.nn.Parameter(torch.tensor(x)))
-        frequencies = config["rope_theta"] ** (-torch.arange(0, self.head_dim, 2) / self.head_dim)
-        angles = torch.arange(config["max_length"])[:, None] * frequencies
-        self.cos, self.sin = angles.cos(), angles.sin()
-
-    def norm(self, x: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
-        return functional.rms_norm(x, scale.shape, scale, self.norm_eps)
-
-    def heads(self, x: torch.Tensor) -> torch.Tensor:
-        return x.unflatten(2, (-1, self.head_dim)).transpose(1, 2)
-
-    def rotated(self, x: torch.Tensor) -> torch.Tensor:
-        a, b = self.heads(x).chunk(2, -1)
-        return torch.cat([a * self.cos - b * self.sin, b * self.cos + a * self.sin], -1)
-
-    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        leaves = dict(self.named_parameters())
-        embedding, scale = leaves.pop("embed/embedding"), leaves.pop("final_norm/scale")
-        x = functional.embedding(tokens[:, :-1], embedding)
-        for layer in zip(*leaves.values(), strict=True):
-            w = {name.split("/")[-2]: leaf for name, leaf in zip(leaves, layer, strict=True)}
-            y = self.norm(x, w["attention_norm"])
-            q, k, v = self.rotated(y @ w["query"]), self.rotated(y @ w["key"]), self.heads(y @ w["value"])
-            y = functional.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=True)
-            x = x + y.transpose(1, 2).flatten(2) @ w["out"]
-            y = self.norm(x, w["mlp_norm"])
-            x = x + (functional.silu(y @ w["gate"]) * (y @ w["up"])) @ w["down"]
-        logits = functional.linear(self.norm(x, scale), embedding)
-        return functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
 def make_manager(member: Member, parts: dict[str, Any], port: int) -> Manager:

@@ -1,0 +1,104 @@
+"""The contestants of the race, how each is tuned, and how long each has to train."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from scripts.bench._lib.english import on_grid
+from scripts.bench._lib.study import Study
+from scripts.bench._race.task import DENSITY_WARMUP, ROUND, Run
+
+LONGEST = 4  # times the baseline's steps; whoever needs more does not finish
+LADDERS: dict[str, Sequence[float]] = {
+    "rate": [on_grid(0.00025 * 2 ** (i / 2)) for i in range(15)],
+    "embedding_factor": (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0),
+    "b1": (0.8, 0.9, 0.95, 0.975),
+    "outer_rate": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0),
+    "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
+}
+
+
+class Contestant(NamedTuple):
+    """`form` is what torch_worker.py takes, or else flags of our trainer. Tuning moves `ladders` in turn, from `start`."""
+
+    is_ours: bool
+    form: str
+    start: dict[str, Any]
+    ladders: tuple[str, ...] = ("rate",)
+
+
+_STEPS = "--mesh.data 4 --optimizer.name"
+_ROUNDS = f"--mesh.data 1 --mesh.worker 4 --outer.name gasloc --outer.local_steps {ROUND} --outer.evaluate_workers False"
+_OUTER = {"outer_rate": 1.0, "outer_momentum": 0.7, "b1": 0.8}
+BASELINE = "DDP"
+# Peers start from what the baseline has found. We start from docs/choosing.md, and tune the rate alone.
+CONTESTANTS = {
+    BASELINE: Contestant(False, "", {}, ("rate", "embedding_factor", "b1")),
+    "DDP, bfloat16": Contestant(False, "bfloat16", {}),
+    "DDP, PowerSGD of rank 4": Contestant(False, "PowerSGD 4", {}),
+    "DDP, PowerSGD of rank 16": Contestant(False, "PowerSGD 16", {}),
+    "torchft's DiLoCo": Contestant(False, "DiLoCo", _OUTER, ("rate", "outer_rate", "outer_momentum")),
+    "onebit": Contestant(
+        True, f"{_STEPS} onebit --optimizer.linger 3", {"rate": 0.00283, "b1": 0.95, "b2": 0.95}
+    ),
+    "SCAPE": Contestant(
+        True,
+        f"{_STEPS} scape --optimizer.density 0.1 --optimizer.density_warmup_fraction {DENSITY_WARMUP}",
+        {"rate": 0.00566, "embedding_factor": 8.0, "b2": 0.95},
+    ),
+    "GASLoC": Contestant(
+        True,
+        f"{_ROUNDS} --outer.topology random_ring --outer.payload_dtype int8 --optimizer.name adamw",
+        _OUTER,
+    ),
+}
+
+
+def tuned(study: Study[Run], base: Run, name: str) -> Run:
+    """The contestant's best run of as many steps as `base`."""
+    contestant = CONTESTANTS[name]
+    start = base if contestant.is_ours or name == BASELINE else tuned(study, base, BASELINE)
+    ladders = {setting: LADDERS[setting] for setting in contestant.ladders}
+    return study.tuned(replace(start, contestant=name, **contestant.start), ladders)
+
+
+def of_length(run: Run, steps: float) -> Run:
+    """The run in whole rounds of at least `steps`. Its rate follows the rule of docs/choosing.md, in rounds less steeply."""
+    steps = ROUND * math.ceil(steps / ROUND)
+    if steps == run.steps:
+        return run
+    factor = (run.steps / steps) ** (1 / 6 if run.outer_rate else 1 / 3)
+    return replace(run, steps=steps, rate=float(f"{factor * run.rate:.3g}"))
+
+
+def shortest(study: Study[Run], base: Run, name: str) -> Run | None:
+    """The contestant's shortest run that ends at the baseline's loss or below, to within a twentieth; None if too long.
+
+    Each length has a schedule of its own: in the middle of a longer run, the loss is higher by the rate that is left.
+    """
+    first = tuned(study, base, name)
+    if name == BASELINE:
+        return first
+    goal = study.result(tuned(study, base, BASELINE))["loss"]
+
+    def excess(run: Run) -> float:
+        loss = study.result(run)["loss"]
+        return loss - goal if math.isfinite(loss) else math.inf
+
+    short = long = first
+    while excess(long) > 0:
+        if long.steps >= LONGEST * base.steps:
+            return None
+        short, long = long, of_length(first, min(1.5 * long.steps, LONGEST * base.steps))
+    while excess(short) <= 0:
+        if (shorter := of_length(first, short.steps / 1.5)) == short:
+            return short
+        short, long = shorter, short
+    while long.steps - short.steps > (slack := max(ROUND, long.steps // 20)):
+        # The loss is about linear in the logarithm of the steps.
+        share = 1 + excess(long) / (excess(short) - excess(long))
+        guess = short.steps * (long.steps / short.steps) ** share
+        run = of_length(first, min(max(guess, short.steps + 1), long.steps - slack))
+        short, long = (short, run) if excess(run) <= 0 else (run, long)
+    return long

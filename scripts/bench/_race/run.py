@@ -1,0 +1,175 @@
+"""Carries out a run as four processes: by our trainer, or by torch_worker.py with the same weights and batches."""
+
+import collections
+import contextlib
+import dataclasses
+import json
+import pathlib
+import sys
+import tempfile
+from typing import Any
+
+import numpy as np
+
+from pallas_kernels.workers.trees import named_leaves
+from scape_gasloc import models
+from scape_gasloc.config import ModelConfig, ScheduleConfig
+from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.launch import Cluster
+from scape_gasloc.launch.interface import LINK
+from scape_gasloc.report import metrics
+from scape_gasloc.train.schedules import make_schedule
+from scripts.bench._lib import english
+from scripts.bench._lib.processes import HEAP_KEPT, ROOT
+from scripts.bench._race.plan import CONTESTANTS
+from scripts.bench._race.task import (
+    DENSITY_WARMUP,
+    LENGTH,
+    ROUND,
+    WEIGHT_DECAY,
+    WORKERS,
+    Run,
+)
+
+_HELD_OUT_ROWS = 512
+_FURTHER_SECS = 0.08
+
+
+@dataclasses.dataclass(frozen=True)
+class Track:
+    """Where runs take place.
+
+    Attributes:
+      text: a folder that `prepare` made.
+      peer_python: of an environment with torch and torchft.
+      compiled: whether the peers use torch.compile.
+      round_trip_secs: of the slow links.
+    """
+
+    text: pathlib.Path
+    peer_python: pathlib.Path | None
+    compiled: bool
+    round_trip_secs: float = 0.02
+
+    def train(self, run: Run) -> dict[str, Any]:
+        """Over links without limits: the final validation loss, and its curve as (step, loss)."""
+        curve = _series(self._records(run, None, np.inf), "validation_loss")
+        is_whole = bool(curve) and curve[-1][0] == run.steps
+        return {"loss": curve[-1][1] if is_whole else np.nan, "curve": curve}
+
+    def time(self, run: Run, mbit: float, most_secs: float) -> dict[str, Any]:
+        """Over slow links, for up to about `most_secs`: the `clock` as (step, seconds), and the loss if the run ended."""
+        records = self._records(run, mbit, most_secs)
+        final = _series(records, "validation_loss")
+        return {"clock": clock_of(run, records), "loss": final[-1][1] if final else None}
+
+    def round_trips(self, run: Run) -> float:
+        """Those that a step waits for: how its time grows with the round trip, on links so fast that bytes do not count."""
+        far = dataclasses.replace(self, round_trip_secs=self.round_trip_secs + _FURTHER_SECS)
+        clocks = (track.time(run, 1000, np.inf)["clock"] for track in (self, far))
+        near_secs, far_secs = (np.diff(clock[-2:], axis=0)[0, 1] / ROUND for clock in clocks)
+        return float(far_secs - near_secs) / _FURTHER_SECS
+
+    def _records(self, run: Run, mbit: float | None, most_secs: float) -> list[dict[str, Any]]:
+        links: dict[str, Any] = {"bandwidth": mbit * 1e6, "latency": self.round_trip_secs / 2} if mbit else {}
+        said: collections.deque[str] = collections.deque(maxlen=40)
+        with tempfile.TemporaryDirectory() as name, Cluster(WORKERS, **links) as cluster:
+            if not cluster.shaped:
+                raise SystemExit(f"The race needs links of a known speed, but there are {cluster.note}.")
+            folder, is_ours = pathlib.Path(name), CONTESTANTS[run.contestant].is_ours
+            command, environment = (self._ours if is_ours else self._peer)(run, folder, mbit is None)
+            cluster.start(
+                command, environment=environment, on_line=lambda n, text: said.append(f"[{n}] {text}")
+            )
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    code = cluster.wait(1.0)
+                    break
+                if _has_enough(run, records := metrics.read(folder), most_secs):
+                    return records
+            records = metrics.read(folder)
+        # A run of ours that diverges ends with an error, and that is a result of tuning.
+        if code and (mbit or not any(record.get("skipped") for record in records)):
+            raise RuntimeError("\n".join([f"{run} failed: {cluster.failure}", *said]))
+        return records
+
+    def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
+        batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
+        settings: dict[str, dict[str, Any]] = {
+            "run": {"folder": folder, "steps": run.steps, "seed": run.seed},
+            "model": self._shape(run),
+            "data": {"source": self.text, "global_batch": WORKERS * run.rows, "length": LENGTH},
+            "schedule": _schedule(run),
+            "optimizer": {name: getattr(run, name) for name in ("embedding_factor", "b1", "b2")}
+            | {"whiten": True, "weight_decay": WEIGHT_DECAY, "no_decay": "[norm, embed]"},
+            "outer": {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
+            if run.outer_rate
+            else {},
+            "eval": {"every": evaluates * run.evaluate_every, "batches": batches, "final_batches": batches},
+            "checkpoint": {"every": 0},
+            "log": {"every": ROUND, "tensorboard": False},
+        }
+        flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
+        train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
+        return [*train, *flags, *CONTESTANTS[run.contestant].form.split()], {"JAX_PLATFORMS": "cpu"}
+
+    def _peer(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
+        model, rows = ModelConfig(**self._shape(run)).build(), WORKERS * run.rows
+        train, held_out = (
+            open_tokens(self.text / f"{x}.tokens", verify=False) for x in ("train", "validation")
+        )
+        with make_loader(
+            train, global_batch=rows, length=LENGTH, seed=run.seed, num_workers=WORKERS
+        ) as loader:
+            batches = [next(loader)["tokens"] for _ in range(run.steps)]
+        np.savez(
+            folder / "text.npz",
+            train=batches,
+            held_out=[x["tokens"] for x in eval_batches(held_out, rows, LENGTH, _HELD_OUT_ROWS // rows)],
+            rates=make_schedule(ScheduleConfig(**_schedule(run)), run.steps)(np.arange(run.steps)),
+        )
+        np.savez(folder / "weights.npz", **dict(named_leaves(models.init_params(model, run.seed))))
+        task = {"run": dataclasses.asdict(run), "model": dataclasses.asdict(model), "evaluates": evaluates}
+        task |= {"form": CONTESTANTS[run.contestant].form, "compiled": self.compiled}
+        (folder / "task.json").write_text(json.dumps(task))
+        command = [str(self.peer_python), "-m", "scripts.bench._race.torch_worker", str(folder)]
+        return command, HEAP_KEPT | {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": LINK}
+
+    def _shape(self, run: Run) -> dict[str, Any]:
+        model = english.model_of(run.size, open_tokens(self.text / "train.tokens", verify=False).vocab_size)
+        names = "vocab_size", "max_length", "n_layers", "width", "n_heads", "ff_width"
+        return {name: getattr(model, name) for name in names} | {
+            "n_kv_heads": model.n_heads,
+            "tie_embeddings": False,
+        }
+
+
+def _schedule(run: Run) -> dict[str, Any]:
+    """The warm-up of docs/choosing.md, and a cosine down to a tenth."""
+    warmup = min(0.2, 200 / run.steps)
+    return {"learning_rate": run.rate, "end_learning_rate": run.rate / 10, "warmup_fraction": warmup}
+
+
+def _series(records: list[dict[str, Any]], name: str) -> list[tuple[int, float]]:
+    return [(step, round(value, 5)) for step, value in zip(*metrics.series(records, name), strict=True)]
+
+
+def clock_of(run: Run, records: list[dict[str, Any]]) -> list[tuple[int, float]]:
+    """Seconds of training by step. The first line includes compilation, so its steps get the pace of the next."""
+    steps, speeds = metrics.series(records, "tokens_per_sec")
+    if len(steps) < 2:
+        return []
+    secs = np.diff([0, *steps]) * WORKERS * run.rows * LENGTH / np.array([speeds[1], *speeds[1:]])
+    return [*zip(steps, np.cumsum(secs).round(3).tolist(), strict=True)]
+
+
+def steady_from(run: Run) -> int:
+    """The first logged step after which all take equally long."""
+    warms_up = "density_warmup" in CONTESTANTS[run.contestant].form
+    return ROUND * (1 + warms_up * (int(DENSITY_WARMUP * run.steps) // ROUND + 1))
+
+
+def _has_enough(run: Run, records: list[dict[str, Any]], most_secs: float) -> bool:
+    step, secs = (clock_of(run, records) or [(0, 0.0)])[-1]
+    return secs >= most_secs and steady_from(run) < step < run.steps

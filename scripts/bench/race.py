@@ -1,0 +1,144 @@
+"""Measures the time to dense AdamW's final loss over slow links, beside PyTorch's DDP, its hooks and torchft's DiLoCo.
+
+    python scripts/bench/race.py --text data/ladder --peer-python .venv-torchft/bin/python --out runs/race
+    python scripts/bench/race.py --out runs/race
+
+Four processes train the same Llama from the same weights on the same batches, ours by `scape-gasloc train`. Every contestant
+is first tuned, and gets the shortest run that reaches the loss. These runs are then timed in turns, with each process behind
+a link of its own and 20 ms of round trip. Compilation and evaluation do not count. A run that takes too long is cut short,
+and its other steps are counted at the measured pace.
+
+The second command only writes the table and the picture. The first resumes where it was stopped, and needs Linux
+with iproute2.
+"""
+
+import dataclasses
+import functools
+import pathlib
+import subprocess
+from typing import Any
+
+from scape_gasloc import _json
+from scape_gasloc.commands import _command
+from scape_gasloc.launch.workers import stopped_by_hand
+from scripts.bench._lib import journal
+from scripts.bench._lib.common import save
+from scripts.bench._lib.english import SHAPES
+from scripts.bench._lib.study import Row, Study, finished, markdown
+from scripts.bench._race import plan, report
+from scripts.bench._race.run import Track
+from scripts.bench._race.task import ROUND, Run
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The race."""
+
+    out: pathlib.Path
+    """Folder for the runs, the table and the picture."""
+    text: pathlib.Path | None = None
+    """Folder with the token files of docs/benchmarks/loss.md. Without it nothing is trained."""
+    peer_python: pathlib.Path | None = None
+    """Python of an environment that has the packages of scripts/bench/_swarm/torchft.txt."""
+    contestants: tuple[str, ...] = tuple(plan.CONTESTANTS)
+    """Those to train and time, beside DDP."""
+    speeds: tuple[float, ...] = (100, 1000)
+    """Rates in Mbit/s at which a worker can send and receive."""
+    size: float = Run.size
+    """Millions of parameters."""
+    rows: int = Run.rows
+    """Sequences of 64 tokens in a worker's step."""
+    steps: int = Run.steps
+    """Steps of DDP, whose final loss is the goal."""
+    turns: int = 3
+    """Timings of each contestant on each link. With 0 the contestants are only tuned, which needs no idle machine."""
+    most_secs: tuple[float, float] = (300.0, 30.0)
+    """When a run is cut short, in the first turn and in the others."""
+    compiled: bool = True
+    """Whether the peers use torch.compile, which needs a C++ compiler."""
+    round_trips: bool = False
+    """In place of the race, count the round trips of a step of each contestant, with a tiny model."""
+
+
+class _NotRunError(Exception):
+    """A run is not in the journal."""
+
+
+def _not_run(run: Run) -> dict[str, Any]:
+    raise _NotRunError
+
+
+def _check(settings: Settings) -> None:
+    if unknown := [name for name in settings.contestants if name not in plan.CONTESTANTS]:
+        raise ValueError(
+            f"contestants must be among {', '.join(map(repr, plan.CONTESTANTS))}, got {unknown[0]!r}."
+        )
+    if settings.size not in SHAPES:
+        raise ValueError(f"size must be among {', '.join(map(str, SHAPES))}, got {settings.size}.")
+    if settings.steps < 2 * ROUND or settings.steps % ROUND:
+        raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
+    if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
+        raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
+    if settings.round_trips and not settings.text:
+        raise ValueError("--round-trips needs a text to train on, got none. Give --text.")
+    if settings.text and (
+        settings.peer_python is None
+        or subprocess.run([settings.peer_python, "-c", "import torchft"], capture_output=True).returncode
+    ):
+        raise ValueError(
+            f"--peer-python must have torch and torchft, got {settings.peer_python}. Install "
+            "scripts/bench/_swarm/torchft.txt into an environment of its own."
+        )
+
+
+def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Path) -> None:
+    for turn in range(settings.turns):
+        for mbit in settings.speeds:
+            for run in runs:
+                key = {"run": dataclasses.asdict(run), "mbit": mbit, "turn": turn}
+                if not any(key.items() <= done.items() for done in journal.read(timings)):
+                    timed = journal.add(timings, key | track.time(run, mbit, settings.most_secs[turn > 0]))
+                    step, secs = timed["clock"][-1]
+                    print(f"{run.contestant} at {mbit:g} Mbit/s: {step} steps in {secs:.0f} s", flush=True)
+
+
+def _round_trips(track: Track, name: str) -> Row:
+    run = Run(name, size=0.1, rows=1, steps=2 * ROUND, **plan.CONTESTANTS[name].start)
+    return {"method": name, "round trips in a step": f"{track.round_trips(run):.1f}"}
+
+
+def _write(out: pathlib.Path, name: str, rows: list[Row]) -> None:
+    path = out / "tables.json"
+    save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
+    print(markdown(rows))
+
+
+def main(settings: Settings) -> None:
+    """Trains and times what the folder lacks, and writes the table and the picture."""
+    _check(settings)
+    runs, timings = settings.out / "runs.jsonl", settings.out / "timings.jsonl"
+    base = Run(plan.BASELINE, settings.size, settings.rows, settings.steps)
+    if settings.text:
+        track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
+        if settings.round_trips:
+            return _write(settings.out, "round_trips", [_round_trips(track, x) for x in settings.contestants])
+        shortest = functools.partial(plan.shortest, Study(runs, track.train), base)
+        chosen = map(shortest, dict.fromkeys((plan.BASELINE, *settings.contestants)))
+        _time(settings, track, [run for run in chosen if run], timings)
+    finishers = {}
+    for name in plan.CONTESTANTS:
+        try:
+            finishers[name] = plan.shortest(Study(runs, _not_run), base, name)
+        except _NotRunError:
+            if name == plan.BASELINE:
+                raise ValueError(f"{settings.out} lacks runs of {name}. Give --text to train them.") from None
+    timed = journal.read(timings)
+    _write(settings.out, "race", list(report.table(finishers, timed, settings.speeds)))
+    if timed:
+        drawing = report.picture(finishers, finished(runs, Run), timed, settings.speeds)
+        drawing.savefig(settings.out / "race.png", dpi=110)
+
+
+if __name__ == "__main__":
+    with stopped_by_hand():
+        _command.run(main, Settings, __doc__)
