@@ -59,9 +59,9 @@ def _values(words: list[str], hint: Any) -> list[str]:
     text = " ".join(words)
     if text.startswith("[") and text.endswith("]") and not any(map(os.path.lexists, words)):
         with contextlib.suppress(yaml.YAMLError, RecursionError):
-            items = yaml.load(text, yaml.BaseLoader)  # It leaves every value a text.
-            if isinstance(items, list) and all(isinstance(item, str) for item in items):
-                words = items
+            root = yaml.compose(text)  # It leaves every value a text.
+            if root.id == "sequence" and all(item.id == "scalar" for item in root.value):
+                words = [item.value for item in root.value]
     return [_value(word, parts) for word in words]
 
 

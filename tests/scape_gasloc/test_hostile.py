@@ -39,13 +39,20 @@ YAML = {
     "yaml.YAMLError",
     "yaml.compose",
 }  # the last one finds keys and values, and makes nothing of them
+_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 # What these run is no file's: cells that the user types, and the source of this library's own kernels.
 EXCEPTIONS = {
     ("scape_gasloc/launch/_cell_worker.py", "eval"),
     ("scape_gasloc/launch/_cell_worker.py", "exec"),
     ("pallas_kernels/_triton.py", "exec"),
-    ("scripts/bench/_peers/torch.py", "torch"),  # trains beside us, and reads its weights by numpy
-    ("scripts/bench/_swarm/torchft_member.py", "torch"),  # likewise
+    # These train beside us, and read their weights by numpy.
+    ("scripts/bench/_peers/torch.py", "torch"),
+    ("scripts/bench/_swarm/torchft_member.py", "torch"),
+    ("scripts/bench/_lib/torch_llama.py", "torch"),
+    *(
+        ("scripts/bench/_race/torch_worker.py", name)
+        for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")
+    ),
 }
 
 
