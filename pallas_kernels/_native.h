@@ -52,6 +52,14 @@ INLINE f8 root(f8 x) {
 #endif
 }
 
+/* A WIDE function does with AVX-512 what other code does without, bit for bit, or returns false to leave a case to that. */
+#ifdef __AVX2__
+#define WIDE __attribute__((target("avx512f"))) static
+#define IS_DONE_BY(call) (__builtin_cpu_supports("avx512f") && call)
+#else
+#define IS_DONE_BY(call) false
+#endif
+
 /* The vector at entry i of an array of n; `fill` stands behind its end. */
 INLINE f8 load(const float *x, int64_t i, int64_t n, float fill) {
   if (__builtin_expect(i + 8 <= n, 1)) return *(const f8 *)(x + i);

@@ -75,9 +75,15 @@ def move(
     return _run("change" if change else "move", args[0], rows, *args)
 
 
-def select_rows(x: Array, k: int, *, block: int) -> Array:
-    """`select.select_rows` for whole rows of float32: at b1 = 1 a gradient leaves the moment as it is."""
-    rows = Rows(x.size, block, k, k)
+def replace(x: Array, words: Array, new: Array, rows: Rows, *, ok: Any) -> Array:
+    """`reference.replace`, in place, for a type of two or four bytes."""
+    args = _checked(x, rows.size, x.dtype), _mask(words, rows), _checked(new, rows.kept, x.dtype)
+    return _run("replace", args[0], rows, *args, numbers(x.dtype.itemsize, ok))
+
+
+def select_rows(x: Array, k: int | Array, *, block: int) -> Array:
+    """`select.select_rows` for whole rows of float32, also with a k for each: at b1 = 1 a gradient changes no moment."""
+    rows = Rows(x.size, block, k, k) if isinstance(k, int) else Rows(x.size, block)
     return select(
         x, x, jnp.zeros(rows.words, jnp.uint32), jnp.full(rows.count, k), 0, rows, b1=1.0, finite=True
     )
@@ -124,5 +130,5 @@ def _run(name: str, results: Any, rows: Rows, *args: Array, count: int | None = 
         [rows.size, rows.block, rows.k, rows.keeps_last, rows.kept, rows.count if count is None else count],
         np.int32,
     )
-    kernel = LIBRARY.kernel(name, results, {0: 0} if name in ("put", "move") else None)
+    kernel = LIBRARY.kernel(name, results, {0: 0} if name in ("put", "move", "replace") else None)
     return run_on_own_device(lambda *args: kernel(*args, sizes), plain, *args)

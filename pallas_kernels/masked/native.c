@@ -7,6 +7,7 @@
 #include "_native.h"
 
 enum { MAX_BLOCK = 8192, NO_COLUMN = 0xFFFF }; /* as in _rows.py and compact/reference.py */
+enum { OCTAVE = 1 << 23 };                     /* between the bits of a number and of twice that */
 #define LARGEST 0x1p40f                        /* as in moment_pass/reference.py */
 
 /* The last argument of each pass. `count` is the number of rows that a worker goes through. */
@@ -75,6 +76,75 @@ static void semi_update(float *to, const float *h, const float *g, const uint8_t
   }
 }
 
+/* With AVX-512 ------------------------------------------------------------------------------------------------------ */
+
+/* It packs and spreads the kept entries in registers, so a pass needs no list and memory never waits for it. */
+#ifdef __AVX2__
+#include <immintrin.h>
+
+#define AHEAD(address) __builtin_prefetch((address) + 512)
+
+INLINE __mmask16 sixteen(const uint8_t *mask, int64_t i) { return mask[i >> 3] | mask[(i >> 3) + 1] << 8; }
+
+/* Whether a row is whole vectors, with exactly its k bits set. */
+static bool is_whole(const uint8_t *mask, Row row) {
+  int64_t n = 0;
+  uint64_t word;
+  for (int64_t i = 0; i < row.length / 64; i++) memcpy(&word, mask + 8 * i, 8), n += __builtin_popcountll(word);
+  return row.length % 64 == 0 && n == row.k;
+}
+
+WIDE bool take_wide(Row row, const float *h, const float *g, const uint8_t *last, const uint8_t *mask, float rest,
+                      float *restrict m, float *restrict sent, float *squares) {
+  if (!is_whole(mask, row)) return false;
+  float moment[MAX_BLOCK + 16], residual[MAX_BLOCK + 16], gradient[MAX_BLOCK + 16];
+  union { __m512 all; f8 halves[2]; } sum = {_mm512_setzero_ps()};
+  for (int64_t i = 0, n = 0; i < row.length; i += 16) {
+    AHEAD(h + i), AHEAD(g + i);
+    __mmask16 kept = sixteen(mask, i), had_m = sixteen(last, i);
+    __m512 old = _mm512_loadu_ps(h + i), new = _mm512_loadu_ps(g + i);
+    sum.all += new * new;
+    _mm512_storeu_ps(moment + n, _mm512_maskz_compress_ps(kept, _mm512_maskz_mov_ps(had_m, old)));
+    _mm512_storeu_ps(residual + n, _mm512_maskz_compress_ps(kept, _mm512_maskz_mov_ps(~had_m, old)));
+    _mm512_storeu_ps(gradient + n, _mm512_maskz_compress_ps(kept, new));
+    n += __builtin_popcount(kept);
+  }
+  for (int64_t i = 0; i < row.k; i++) m[i] = moment[i], sent[i] = gradient[i] + residual[i] / rest;
+  *squares = sum_of(sum.halves[0] + sum.halves[1]);
+  return true;
+}
+
+WIDE bool put_wide(Row row, float *h, const float *g, const uint8_t *last, const uint8_t *mask, const float *m,
+                     const float *numbers) {
+  if (!is_whole(mask, row)) return false;
+  float b1 = numbers[0], rest = numbers[1];
+  __mmask16 takes_all = numbers[2] ? 0 : 0xFFFF;
+  for (int64_t i = 0; i < row.length; i += 16) {
+    AHEAD(h + i), AHEAD(g + i);
+    __mmask16 kept = sixteen(mask, i);
+    __m512 old = _mm512_loadu_ps(h + i), new = _mm512_loadu_ps(g + i);
+    new = _mm512_maskz_mov_ps(_mm512_cmp_ps_mask(_mm512_abs_ps(new), _mm512_set1_ps(LARGEST), _CMP_LT_OQ) | takes_all, new);
+    new = _mm512_mask_mov_ps(old, sixteen(last, i), b1 * old) + rest * new;
+    _mm512_storeu_ps(h + i, _mm512_mask_expandloadu_ps(new, kept, m));
+    m += __builtin_popcount(kept);
+  }
+  return true;
+}
+
+WIDE bool move_wide(Row row, float *x, const uint8_t *mask, const float *u, float eta, float decay) {
+  if (!is_whole(mask, row)) return false;
+  for (int64_t i = 0; i < row.length; i += 16) {
+    AHEAD(x + i);
+    __mmask16 kept = sixteen(mask, i);
+    __m512 old = _mm512_loadu_ps(x + i);
+    old -= decay * old;
+    _mm512_storeu_ps(x + i, _mm512_mask_sub_ps(old, kept, old, eta * _mm512_maskz_expandloadu_ps(kept, u)));
+    u += __builtin_popcount(kept);
+  }
+  return true;
+}
+#endif
+
 /* Before the exchange ----------------------------------------------------------------------------------------------- */
 
 static void take(const Call *call, int64_t item) {
@@ -84,6 +154,10 @@ static void take(const Call *call, int64_t item) {
   float *m = written(call, 0) + row.kept, *sent = written(call, 1) + row.kept;
   Columns at;
   bool most_lines = 16 * row.k > row.length, checks = NUMBERS(4)[1];
+  if (most_lines && IS_DONE_BY(take_wide(row, h, g, last, MASK(3), rest, m, sent, written(call, 2) + item))) {
+    if (!checks) written(call, 2)[item] = 0;
+    return;
+  }
   int64_t n = list(MASK(3), row, at, most_lines ? h : checks ? g : NULL);
   f8 even = {0}, odd = {0};
   for (int64_t i = 0; checks && i < row.length; i += 16) {
@@ -115,7 +189,19 @@ static int32_t count_above(const i8 *keys, int64_t vectors, int32_t bound) {
   return n[0] + n[1] + n[2] + n[3] + n[4] + n[5] + n[6] + n[7];
 }
 
-/* The bits of a magnitude order as its value does, so the threshold is found by halving an interval of integers. */
+/* A guess at the k-th largest key: the median of the largest ones of 8 groups, so long that half of them reach it. */
+static int32_t sampled(const i8 *keys, int64_t length, int64_t k) {
+  i8 most = keys[0];
+  for (int64_t i = 1; i < least(length / 8, 1 + 7 * length / (10 * k)); i++) most ^= (most ^ keys[i]) & (keys[i] > most);
+  int best = 0, nearest = 8;
+  for (int i = 0; i < 8; i++) {
+    int off = abs(__builtin_popcount(packed(most > most[i])) - 4);
+    if (off < nearest) best = i, nearest = off;
+  }
+  return most[best];
+}
+
+/* The bits of a magnitude order as its value does, so the threshold is found by narrowing an interval of integers. */
 static void select_row(const Call *call, int64_t item) {
   const Rows *all = rows_of(call);
   int64_t worker = item / all->count, number = ((const int32_t *)argument(call, 5)->data)[worker] + item % all->count;
@@ -128,10 +214,16 @@ static void select_row(const Call *call, int64_t item) {
   semi_update((float *)keys, floats(call, 0) + row.entry, floats(call, 1) + row.entry, MASK(2), row.length, NUMBERS(3));
   memset((float *)keys + row.length, 0xFF, 4 * (8 * vectors - row.length));
   for (int64_t i = 0; i < vectors; i++) keys[i] &= INT32_MAX, keys[i] |= keys[i] > 0x7F800000; /* NaN becomes -1 */
-  int32_t low = -1, high = 0x7F800000, above = 0;
-  while (high - low > 1 && above < k) {
-    int32_t trial = low + (high - low) / 2, count = count_above(keys, vectors, trial);
-    if (count > k) low = trial;
+  int32_t low = -1, high = 0x7F800000, above = 0, above_low = row.length, first = sampled(keys, row.length, k);
+  for (int turn = 0; high - low > 1 && above < k; turn++) {
+    /* Any trials give the same mask. Guesses take fewer than halving does, which remains for odd rows. */
+    int64_t width = (int64_t)high - low, trial = low + width / 2, stride = (int64_t)OCTAVE / 4 << least(turn, 4);
+    if (turn == 0) trial = first;
+    else if (turn < 4 && width > OCTAVE) trial = low < 0 ? high - stride : low + stride;
+    else if (turn < 12 && above_low > k) trial = low + width * (above_low - k) / (above_low - above);
+    trial = trial <= low ? low + 1 : trial >= high ? high - 1 : trial;
+    int32_t count = count_above(keys, vectors, trial);
+    if (count > k) low = trial, above_low = count;
     else high = trial, above = count;
   }
   for (int64_t i = 0; i < vectors; i++) mask[i] = packed(keys[i] > high);
@@ -146,6 +238,7 @@ static void put(const Call *call, int64_t item) {
   if (!NUMBERS(5)[3]) return;
   float *h = written(call, 0) + row.entry;
   const float *m = floats(call, 4) + row.kept;
+  if (IS_DONE_BY(put_wide(row, h, floats(call, 1) + row.entry, MASK(2), MASK(3), m, NUMBERS(5)))) return;
   Columns at;
   int64_t n = list(MASK(3), row, at, h);
   semi_update(h, h, floats(call, 1) + row.entry, MASK(2), row.length, NUMBERS(5));
@@ -157,6 +250,7 @@ static void move(const Call *call, int64_t item) {
   if (!NUMBERS(3)[2]) return;
   float *x = written(call, 0) + row.entry, eta = NUMBERS(3)[0], decay = eta * NUMBERS(3)[1];
   const float *u = floats(call, 2) + row.kept;
+  if (decay && IS_DONE_BY(move_wide(row, x, MASK(1), u, eta, decay))) return;
   Columns at;
   int64_t n = list(MASK(1), row, at, decay ? x : NULL);
   if (decay)
@@ -172,6 +266,22 @@ static void change(const Call *call, int64_t item) {
   int64_t n = ok ? list(MASK(1), row, at, lam ? x : NULL) : 0;
   for (int64_t i = 0; i < row.length; i++) out[i] = !ok ? -0.0f : lam ? -eta * (lam * x[i]) : -eta * 0;
   for (int64_t i = 0; i < n; i++) out[at[i]] = -eta * ((lam ? lam * x[at[i]] : 0) + u[i]);
+}
+
+/* Numbers: the bytes of an entry, and ok. */
+static void replace(const Call *call, int64_t item) {
+  Row row = row_of(call, item);
+  if (!NUMBERS(3)[1]) return;
+  void *x = result(call, 0)->data;
+  const void *new = argument(call, 2)->data;
+  Columns at;
+  int64_t bytes = NUMBERS(3)[0], n = list(MASK(1), row, at, NULL);
+  for (int64_t i = 0; 32 * row.k > row.length && i < bytes * row.length; i += 64)
+    FETCH((char *)x + bytes * (row.entry + row.length) + i);
+  if (bytes == 2)
+    for (int64_t i = 0; i < n; i++) ((uint16_t *)x)[row.entry + at[i]] = ((const uint16_t *)new)[row.kept + i];
+  else
+    for (int64_t i = 0; i < n; i++) ((uint32_t *)x)[row.entry + at[i]] = ((const uint32_t *)new)[row.kept + i];
 }
 
 /* Masks as lists of columns ------------------------------------------------------------------------------------------- */
@@ -200,5 +310,6 @@ FOR_EACH_ROW(masked_select, select_row)
 FOR_EACH_ROW(masked_put, put)
 FOR_EACH_ROW(masked_move, move)
 FOR_EACH_ROW(masked_change, change)
+FOR_EACH_ROW(masked_replace, replace)
 FOR_EACH_ROW(masked_to_columns, to_columns)
 FOR_EACH_ROW(masked_from_columns, from_columns)

@@ -63,6 +63,12 @@ def change(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) 
     return jnp.where(ok, -eta * (lam * theta + _spread(u, words, rows, theta)), -0.0)
 
 
+def replace(x: Array, words: Array, new: Array, numbers: Array, *, rows: Rows) -> Array:
+    """x with `new` on the mask; x unless `ok`."""
+    _, ok = numbers
+    return jnp.where(ok, compact.scatter(x.reshape(-1), new, words, rows=rows).reshape(x.shape), x)
+
+
 def _semi_updated(h: Array, g: Array, last: Array, b1: Array, rest: Array, finite: Array) -> Array:
     g = jnp.where((jnp.abs(g) < LARGEST) | (finite == 0), g, 0)
     return semi_updated(h.reshape(-1), g.reshape(-1), unpack(last, h.size), b1, rest)

@@ -24,28 +24,72 @@ INLINE f8 within(f8 x) {
 }
 
 /* The levels among groups of `radix` vectors that lie `step` apart, in registers. */
-INLINE void among(f8 *x, int64_t vectors, int64_t step, int radix) {
-  for (int64_t start = 0; start < vectors; start += radix * step)
-    for (f8 *at = x + start; at < x + start + step; at++) {
-      f8 v[8];
-      UNROLLED for (int i = 0; i < radix; i++) v[i] = at[i * step];
-      UNROLLED for (int level = 0; level < 3; level++)
-        UNROLLED for (int i = 0; i < radix; i++) {
-          int other = i ^ 1 << level;
-          if (i < other && other < radix) {
-            f8 a = v[i], b = v[other];
-            v[i] = a + b, v[other] = a - b;
-          }
-        }
-      UNROLLED for (int i = 0; i < radix; i++) at[i * step] = v[i];
+#define AMONG(x, vectors, step, radix)                                       \
+  for (int64_t start = 0; start < (vectors); start += radix * step)          \
+    for (int64_t at = start; at < start + step; at++) {                      \
+      __typeof__(x[0]) v[8];                                                 \
+      UNROLLED for (int i = 0; i < radix; i++) v[i] = x[at + i * step];      \
+      UNROLLED for (int level = 1; level < radix; level *= 2)                \
+        UNROLLED for (int i = 0; i < radix; i++)                             \
+          if (!(i & level)) {                                                \
+            __typeof__(x[0]) a = v[i], b = v[i | level];                     \
+            v[i] = a + b, v[i | level] = a - b;                              \
+          }                                                                  \
+      UNROLLED for (int i = 0; i < radix; i++) x[at + i * step] = v[i];      \
     }
+
+/* Completes the Hadamard transform of vectors of any type that have had theirs; the result is not normalised. */
+#define BETWEEN(x, vectors)                                                  \
+  for (int64_t step = 1; step < (vectors); step *= 8)                        \
+    if (8 * step <= (vectors)) AMONG(x, vectors, step, 8)                    \
+    else if (4 * step == (vectors)) AMONG(x, vectors, step, 4)               \
+    else AMONG(x, vectors, step, 2)
+
+static void between(f8 *x, int64_t vectors) { BETWEEN(x, vectors) }
+
+#ifdef __AVX2__
+#include <immintrin.h>
+
+/* residual = decay residual + norm H (factor g), with x for room. */
+WIDE bool rotate_wide(f8 *residual, const f8 *g, f8 *room, int64_t size, float factor, float decay, float norm) {
+  __m512 *x = (__m512 *)room;
+  for (int64_t i = 0; i < size / 16; i++) {
+    __builtin_prefetch(residual + 2 * i, 1, 2), __builtin_prefetch(g + 2 * i + 64);
+    __m512 v = factor * _mm512_loadu_ps(g + 2 * i), w;
+    w = _mm512_permute_ps(v, 0xB1), v = _mm512_mask_sub_ps(w + v, 0xAAAA, w, v);
+    w = _mm512_permute_ps(v, 0x4E), v = _mm512_mask_sub_ps(w + v, 0xCCCC, w, v);
+    w = _mm512_shuffle_f32x4(v, v, 0xB1), v = _mm512_mask_sub_ps(w + v, 0xF0F0, w, v);
+    w = _mm512_shuffle_f32x4(v, v, 0x4E), x[i] = _mm512_mask_sub_ps(w + v, 0xFF00, w, v);
+  }
+  BETWEEN(x, size / 16)
+  for (int64_t i = 0; i < size / 16; i++) {
+    __builtin_prefetch(g + size / 8 + 2 * i, 0, 2);
+    _mm512_storeu_ps(residual + 2 * i, decay * _mm512_loadu_ps(residual + 2 * i) + norm * x[i]);
+  }
+  return true;
+}
+#endif
+
+/* The transform of bits that stand for 1 and -1 is whole and at most MAX_ROW, so 16 bits hold each entry. */
+typedef int16_t s8 __attribute__((vector_size(16), may_alias));
+typedef int16_t s16 __attribute__((vector_size(32), may_alias));
+static s8 OF_BYTE[256];
+
+__attribute__((constructor)) static void transform_bytes(void) {
+  for (int byte = 0; byte < 256; byte++)
+    for (int i = 0; i < 8; i++)
+      for (int j = 0; j < 8; j++) OF_BYTE[byte][i] += (byte >> j & 1) != __builtin_parity(i & j) ? 1 : -1;
 }
 
-/* Completes the Hadamard transform of vectors that went through `within`; the result is not normalised. */
-static void between(f8 *x, int64_t vectors) {
-  int64_t step = 1;
-  for (; 8 * step <= vectors; step *= 8) among(x, vectors, step, 8);
-  for (; step < vectors; step *= 2) among(x, vectors, step, 2);
+static void signs_of_bits(const uint8_t *bytes, int64_t k, int8_t *restrict signs) {
+  s16 x[MAX_ROW / 16];
+  for (int64_t i = 0; i < k / 8; i += 2) {
+    s8 a = OF_BYTE[bytes[i]], b = OF_BYTE[bytes[i + 1]];
+    ((s8 *)x)[i] = a + b, ((s8 *)x)[i + 1] = a - b;
+  }
+  BETWEEN(x, k / 16)
+  const int16_t *sums = (const int16_t *)x;
+  for (int64_t i = 0; i < k; i++) signs[i] = sums[i] > 1 ? 1 : sums[i] < -1 ? -1 : sums[i];
 }
 
 /* Messages: a bit for each of k entries, then a word with the scale and the first entry in bfloat16 ---------------- */
@@ -109,12 +153,14 @@ static void encode_row(const Call *call, int64_t item) {
   const f8 *g = (const f8 *)((const float *)argument(call, 1)->data + worker * entries + offset);
   if (entries - offset < size) g = memcpy(memset(x, 0, 4 * size), g, 4 * (entries - offset));
   float factor = SCALAR(float, 2), decay = SCALAR(float, 3), norm = 1 / sqrtf(size);
-  for (int64_t i = 0; i < size / 8; i++) {
-    __builtin_prefetch(residual + i, 1, 2);
-    x[i] = within(factor * g[i]);
+  if (!IS_DONE_BY(rotate_wide(residual, g, x, size, factor, decay, norm))) {
+    for (int64_t i = 0; i < size / 8; i++) {
+      __builtin_prefetch(residual + i, 1, 2);
+      x[i] = within(factor * g[i]);
+    }
+    between(x, size / 8);
+    for (int64_t i = 0; i < size / 8; i++) residual[i] = decay * residual[i] + norm * x[i];
   }
-  between(x, size / 8);
-  for (int64_t i = 0; i < size / 8; i++) residual[i] = decay * residual[i] + norm * x[i];
   f8 *sent = residual + start_of(SCALAR(int32_t, 4), k, size) / 8;
   to_message(sent, k, message);
   add_message(sent, k, message, -1);
@@ -142,11 +188,8 @@ static void combine_row(const Call *call, int64_t item) {
   to_message(x, k, message);
 }
 
-static void decode_row(const Call *call, int64_t item) {
-  int64_t rows = dimension(result(call, 0), -2), size = dimension(result(call, 0), -1), worker = item / rows;
-  int64_t words = dimension(argument(call, 0), -1), k = 32 * (words - 1);
-  const uint32_t *message = (const uint32_t *)argument(call, 0)->data + item * words;
-  int8_t *restrict signs = (int8_t *)result(call, 0)->data + item * size;
+/* For a message whose first entry is not one among equals, or that is all zeros. */
+static void signs_of_values(const uint32_t *message, int64_t k, int8_t *restrict signs) {
   float scale = scale_of(message, k), first = first_of(message, k), unit = scale > 0;
   ROW(x);
   f8 head = unpacked(message, 0, unit);
@@ -156,6 +199,17 @@ static void decode_row(const Call *call, int64_t item) {
   between(x, k / 8);
   const float *sums = (const float *)x;
   for (int64_t i = 0; i < k; i++) signs[i] = (sums[i] > 0) - (sums[i] < 0);
+}
+
+static void decode_row(const Call *call, int64_t item) {
+  int64_t rows = dimension(result(call, 0), -2), size = dimension(result(call, 0), -1), worker = item / rows;
+  int64_t words = dimension(argument(call, 0), -1), k = 32 * (words - 1);
+  const uint32_t *message = (const uint32_t *)argument(call, 0)->data + item * words;
+  int8_t *restrict signs = (int8_t *)result(call, 0)->data + item * size;
+  float scale = scale_of(message, k);
+  if (scale > 0 && first_of(message, k) == (message[0] & 1 ? scale : -scale))
+    signs_of_bits((const uint8_t *)message, k, signs);
+  else signs_of_values(message, k, signs);
   /* H of a row with one block of k entries is H of that block, repeated with the signs of a row of the smaller H. */
   int64_t start = start_of(SCALAR(int32_t, 1), k, size);
   for (int64_t block = k; block < size; block += k) {

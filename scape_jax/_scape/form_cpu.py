@@ -79,7 +79,8 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
     return Updated([out for out, _ in applied], [buffers for _, buffers in applied], stats, ok)
 
 
-def _rows(step: Step, index: int, leaf: Leaf) -> Rows:
+def rows_of(step: Step, index: int, leaf: Leaf) -> Rows:
+    """Those of a leaf at a level of the density."""
     return Rows(leaf.layout.size, leaf.layout.row, *leaf.layout.kept(step.densities.levels[index])[:2])
 
 
@@ -90,7 +91,17 @@ def _taken(step: Step, index: int, leaf: Leaf, words: Any) -> tuple[jax.Array, j
         return leaf.h.reshape(-1), g, jnp.sum(g * g)[None]
     checks = step.control.nonfinite is None and step.opts.checks_all
     return masked.take(
-        leaf.h, leaf.g, leaf.mask, words, _rows(step, index, leaf), b1=step.opts.b1, checks=checks
+        leaf.h, leaf.g, leaf.mask, words, rows_of(step, index, leaf), b1=step.opts.b1, checks=checks
+    )
+
+
+def moved(step: Step, i: int, words: jax.Array, u: jax.Array, rows: Rows, ok: jax.Array) -> jax.Array:
+    """What `Emit` asks for of leaf number i, from u on its mask."""
+    emit = step.emit
+    theta = jnp.zeros(step.leaves[i].layout.shape) if emit.update and emit.lam is None else emit.theta[i]
+    lam = 0 if emit.lam is None else emit.lam[i]
+    return masked.move(theta, words, u, rows, eta=emit.eta, lam=lam, ok=ok, change=emit.update).astype(
+        emit.dtypes[i]
     )
 
 
@@ -112,24 +123,14 @@ def _applied(
     if words is None:
         m, u = rule(None)
         return emit.leaf(i, Kept(), u, ok), {"h": Kept().put(leaf.h, m, ok), "mask": None, "age": None}
-    rows, age = _rows(step, index, leaf), leaf.age
+    rows, age = rows_of(step, index, leaf), leaf.age
     m, u = rule(None if age is None else masked.take_bytes(age, words, rows))
-    theta = jnp.zeros(leaf.layout.shape) if emit.update and emit.lam is None else emit.theta[i]
-    out = masked.move(
-        theta,
-        words,
-        u,
-        rows,
-        eta=emit.eta,
-        lam=0 if emit.lam is None else emit.lam[i],
-        ok=ok,
-        change=emit.update,
-    )
+    out = moved(step, i, words, u, rows, ok)
     h = masked.put(leaf.h, leaf.g, leaf.mask, words, m, rows, b1=opts.b1, finite=opts.drops_nonfinite, ok=ok)
     if age is not None:
         ok = form_xla.next_turn(step, ok, out)  # in place, after it was read
         age = jnp.where(unpack(words, rows.size).reshape(age.shape) & ok, 0, form_xla.older(age, ok))
-    return out.astype(emit.dtypes[i]), {"h": h, "mask": jnp.where(ok, words, leaf.mask), "age": age}
+    return out, {"h": h, "mask": jnp.where(ok, words, leaf.mask), "age": age}
 
 
 CPU_KERNELS = Form(functools.partial(gather_packed, masked.index_rows, masked.mask_rows), select, update)

@@ -30,6 +30,7 @@ is shorter than tau of Adam's.
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -50,6 +51,9 @@ from scape_jax._scape.masks import gather_masks, own_columns
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import owned_part, owned_rows, select_by
 from scape_jax._scape.types import Form, Leaf, Step, Updated
+
+# (step, number of a sparse leaf, its mask, what the owners sent of it, whether to write) -> (result, new h, packed mask)
+Written = Callable[[Step, int, Kept, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
 
 
 class Owned(NamedTuple):
@@ -73,19 +77,36 @@ class Owned(NamedTuple):
 
 def owners_update(scale: Any = None) -> Form:
     """This form of a step. scale: s after the step, if parameters are sharded; see `sharded.py`."""
-    return Form(gather_masks, select_by(_score), functools.partial(update, 1.0 if scale is None else scale))
+    return Form(gather_masks, select_by(score), functools.partial(update, 1.0 if scale is None else scale))
 
 
 def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
     """See `Form.update`."""
+    columns: list[Any] = [None] * len(step.sparse)
+    if index > 0:
+        layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
+        masks = located(masks, layouts, density, is_computed(step.count))
+        columns = own_columns(step, [layout.kept(density)[0] for layout in layouts])
+    unsent, turn = [], is_computed(step.count)
+    for leaf, kept in zip(step.sparse, masks, strict=True):
+        unsent.append(in_turn(turn, functools.partial(_unsent, leaf, 1 - step.opts.b1), kept))
+        turn = next_turn(step, turn, unsent[-1])
+    return exchange(scale, step, masks, owned_entries(step, index, columns), unsent, _written, selected)
+
+
+def exchange(
+    scale: Any,
+    step: Step,
+    masks: list[Kept],
+    owned: list[Owned],
+    unsent: list[jax.Array],
+    written: Written,
+    selected: list[Any],
+) -> Updated:
+    """Exchange and update, from g^n + e^n / (1-b1) on the mask of each sparse leaf."""
     opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
     worker = collectives.worker_index(opts.axis_name)
-    if index > 0:
-        layouts = [leaf.layout for leaf in step.sparse]
-        masks = located(masks, layouts, step.densities.levels[index], is_computed(step.count))
-    owned = _owned(step, index, worker)
-
-    means = _means_for_owners(step, masks, owned)
+    means = _means_for_owners(step, unsent, owned)
     # M_{t-2} in the rows of this worker.
     had_ms = [
         unpack(owned_part(leaf.mask, leaf.layout, worker, 32), leaf.moment.size) for leaf in step.sparse
@@ -127,8 +148,10 @@ def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list
     for i, leaf in enumerate(step.leaves):
         if leaf.layout.sparse:
             kept, own, (new, _) = next(of_sparse)
-            out, rest = _write_kept(step, i, kept, own, next(news), write)
-            new |= rest
+            out, h, words = written(step, i, kept, next(news), write)
+            new |= {"h": h, "mask": jnp.where(write, words, leaf.mask)}
+            if leaf.age is not None:
+                new["age"] = own.put(older(leaf.age, write), jnp.zeros((own.exists.size,), jnp.uint8), write)
         else:
             out, new = _update_dense(step, i, next(of_dense), stats.clip_factor, write)
         emitted.append(out)
@@ -136,12 +159,9 @@ def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list
     return Updated(emitted, buffers, stats, ok)
 
 
-def _owned(step: Step, index: int, worker: jax.Array) -> list[Owned]:
-    """The kept entries of each sparse leaf that this worker owns."""
-    owned, density = [], step.densities.levels[index]
-    columns: list[Any] = [None] * len(step.sparse)
-    if index > 0:
-        columns = own_columns(step, [leaf.layout.kept(density)[0] for leaf in step.sparse])
+def owned_entries(step: Step, index: int, columns: list[Any]) -> list[Owned]:
+    """The kept entries of each sparse leaf that this worker owns, from their columns (owned rows, k), or None for all."""
+    owned, density, worker = [], step.densities.levels[index], collectives.worker_index(step.opts.axis_name)
     for leaf, at in zip(step.sparse, columns, strict=True):
         lay = leaf.layout
         k, k_last, _ = lay.kept(density)
@@ -154,15 +174,13 @@ def _owned(step: Step, index: int, worker: jax.Array) -> list[Owned]:
     return owned
 
 
-def _means_for_owners(step: Step, masks: list[Kept], owned: list[Owned]) -> list[jax.Array]:
+def _means_for_owners(step: Step, unsent: list[jax.Array], owned: list[Owned]) -> list[jax.Array]:
     """For each sparse leaf the mean over workers of g^n + e^n / (1-b1), on the kept entries that this worker owns."""
     if not step.sparse:
         return []
     opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
-    sent, turn = [], is_computed(step.count)
-    for leaf, kept, own in zip(step.sparse, masks, owned, strict=True):
-        values = in_turn(turn, functools.partial(_unsent, leaf, 1 - opts.b1), kept)
-        turn = next_turn(step, turn, values)
+    sent = []
+    for values, own in zip(unsent, owned, strict=True):
         # In the order of their rows, so cut into equal parts they are those of every owner.
         filling = num_workers * own.exists.size - values.size
         sent.append(jnp.pad(values, (0, filling)).reshape(num_workers, own.exists.size))
@@ -208,10 +226,10 @@ def _update_own(
     return new, phi.astype(emit.dtypes[i])
 
 
-def _write_kept(
-    step: Step, i: int, kept: Kept, own: Owned, gathered: jax.Array, write: jax.Array
-) -> tuple[jax.Array, dict[str, Any]]:
-    """(result for sparse leaf number i, its new buffers that are no part of the owner's update)."""
+def _written(
+    step: Step, i: int, kept: Kept, gathered: jax.Array, write: jax.Array
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """See `Written`."""
     opts, leaf = step.opts, step.leaves[i]
     num_kept = kept.count(leaf.layout)
     kept = dataclasses.replace(kept, words=kept.packed(leaf.layout))
@@ -222,14 +240,7 @@ def _write_kept(
         out = kept.put(step.emit.theta[i], new, write)
     no_m = jnp.zeros((), bool)
     grown = semi_updated(leaf.h, leaf.g[None], no_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
-    age = leaf.age
-    if age is not None:
-        age = own.put(older(age, write), jnp.zeros((own.exists.size,), jnp.uint8), write)
-    return out, {
-        "h": kept.clear(jnp.where(write, grown, leaf.h), write),
-        "mask": jnp.where(write, kept.words, leaf.mask),
-        "age": age,
-    }
+    return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
 def _update_dense(
@@ -279,7 +290,7 @@ def _replay(
     return m, v, jnp.where(tau > 1, jnp.clip(u, -tau, tau), u)
 
 
-def _score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
+def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
     """Scores of the rows that the worker owns: mt^n, or with a replay rule what will be unsent after this step."""
     opts = step.opts
     e, g = (owned_part(x, leaf.layout, worker) for x in (leaf.h, leaf.g))

@@ -1,8 +1,8 @@
-"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of four forms.
+"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of five forms.
 
 Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. The forms are plain JAX (`form_xla.py`), GPU kernels
-(`form_gpu.py`), CPU kernels (`form_cpu.py`) and updates by the owners of the entries (`form_owners.py`). What they share is
-here: the order of things.
+(`form_gpu.py`), CPU kernels (`form_cpu.py`) and updates by the owners of the entries (`form_owners.py`, and
+`form_owners_cpu.py` with kernels). What they share is here: the order of things.
 """
 
 import dataclasses
@@ -20,6 +20,7 @@ from scape_jax._core.worker_types import own_on_workers
 from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
 from scape_jax._scape.form_gpu import KERNELS, takes_kernels
 from scape_jax._scape.form_owners import owners_update
+from scape_jax._scape.form_owners_cpu import owners_kernels
 from scape_jax._scape.form_xla import PLAIN
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
@@ -45,13 +46,20 @@ def take_step(
     opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
-    form = owners_update(scale) if opts.owners_update else KERNELS if takes_kernels(opts) else PLAIN
-    if form is PLAIN and takes_cpu_kernels(opts, emit, layouts, grads):
-        form = CPU_KERNELS
-    if form in (
-        KERNELS,
-        CPU_KERNELS,
-    ):  # which take bfloat16, too, and check the gradients while they read them
+    if opts.owners_update:
+        has_kernels = takes_cpu_kernels(opts, emit, layouts, grads)
+        form = (owners_kernels if has_kernels else owners_update)(scale)
+        grads = [g.astype(jnp.float32) for g in grads]
+    else:
+        form = (
+            KERNELS
+            if takes_kernels(opts)
+            else CPU_KERNELS
+            if takes_cpu_kernels(opts, emit, layouts, grads)
+            else PLAIN
+        )
+        has_kernels = form is not PLAIN
+    if has_kernels:  # which take bfloat16, too, and check the gradients while they read them
         control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
     else:
         grads = [g.astype(jnp.float32) for g in grads]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C co
 WORKERS, OK = 3, np.array([True, False, True])
 # The last one is enough for several threads.
 SIZES = pytest.mark.parametrize(
-    "rows", [Rows(75, 32, 20, 3), Rows(12 * 8192 + 1001, 8192, 410, 50)], ids=["tiny", "long"]
+    "rows", [Rows(75, 32, 20, 3), Rows(12 * 8192 + 1001, 8192, 820, 100)], ids=["tiny", "long"]
 )
 
 
@@ -38,10 +38,13 @@ def both_ways(monkeypatch):
 
 
 def leaves(rows):
-    """h, g and two masks of each worker. Small whole numbers are exact and tie; rows have too few bits set, or too many."""
+    """h, g and two masks of each worker. Small whole numbers are exact and tie; most rows have the wrong number of bits."""
     rng = np.random.default_rng(0)
     h, g = rng.integers(-20, 21, (2, WORKERS, rows.size)).astype(np.float32)
     bits = rng.random((2, WORKERS, 32 * rows.words)) < rows.k / rows.block
+    bits[..., : rows.block] = (
+        rng.permutation(rows.block) < rows.k
+    )  # as in a run; AVX-512 takes only such rows
     return h, g, *np.packbits(bits, axis=-1, bitorder="little").view(np.uint32)
 
 
@@ -59,6 +62,10 @@ def test_passes_over_the_kept_entries(rows, both_ways):
                 masked.move(h, words, sent, rows, eta=0.5, lam=0.25, ok=ok, change=change)
                 for change in (False, True)
             ],
+            [
+                masked.replace(h.astype(kind), words, g[: rows.kept], rows, ok=ok)
+                for kind in ("bfloat16", "float32")
+            ],
         )
 
     assert_close(*both_ways(jax.vmap(passes), *leaves(rows), OK), "exact")
@@ -72,6 +79,21 @@ def test_selection_with_ties_and_what_is_not_finite(rows, finite, both_ways):
     k = np.int32([[0, 1, rows.block], [rows.block // 3, 4, 9], [rows.block // 10, rows.block - 1, 2]])
     select = functools.partial(masked.select, rows=rows, b1=0.5, finite=finite)
     assert_bit_equal(*both_ways(jax.vmap(select), h, g, last, k, np.int32([0, 1, 0])))
+
+
+def test_selection_from_any_distribution():
+    rng, block = np.random.default_rng(0), 512
+    x = rng.standard_normal((400, block)) * 10.0 ** (
+        rng.uniform(0, 6, (400, 1)) * rng.standard_normal((400, block))
+    ).clip(-30, 30)
+    x = np.where(rng.random(x.shape) < rng.random((400, 1)) ** 4, 0, x).astype(np.float32)
+    x[::5], x[1::5] = np.sort(abs(x[::5])), x[1::5].round()
+    k = rng.integers(1, 2 ** rng.integers(1, 10, 400) + 1).astype(np.int32)
+    words = jax.jit(functools.partial(masked.select_rows, block=block))(x, k)
+    ranks = np.argsort(np.argsort(-abs(x), kind="stable"))
+    np.testing.assert_array_equal(
+        np.asarray(words).view(np.uint8), np.packbits(ranks < k[:, None], bitorder="little")
+    )
 
 
 @pytest.mark.parametrize(("moments", "change"), [(1, True), (2, False)])
@@ -95,6 +117,8 @@ def test_dense_pass(moments, change, both_ways):
         ("adams", {"bias_correction": "momentum", "payload_dtype": "bfloat16"}),
         ("scape", {"block_size": 64, "staleness_power": 1.0}),
         ("scape", {"block_size": 64, "codec": "index", "density": 0.02}),
+        ("scape", {"block_size": 64, "sharded": True, "staleness_power": 1.0}),
+        ("scape", {"block_size": 64, "rule": "replay"}),
     ],
 )
 def test_an_optimizer_is_the_same_without_a_compiler(name, options, both_ways):
@@ -105,6 +129,7 @@ def test_an_optimizer_is_the_same_without_a_compiler(name, options, both_ways):
 
     def train(grads):
         params = jax.tree.map(lambda x: x[-1], grads)
+        params = tx.sharded.copy(params) if options.get("sharded") else params
         return jax.lax.scan(
             lambda held, g: (tx.apply(g, *held[::-1]), None), (params, tx.init(params)), grads
         )[0]
