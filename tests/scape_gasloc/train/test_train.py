@@ -531,7 +531,7 @@ def test_a_run_goes_back_only_so_often(corpus, tmp_path):
     outcome, _, told = run(setup, tmp_path / "run")
     assert told.count("going back to step 4") == 2
     assert outcome.exit_code == 1 and "in a row were skipped" in outcome.failure
-    assert finished(tmp_path / "run")[:1] == [4]  # none of those from the trouble took its place
+    assert finished(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
 
 
 @long
