@@ -19,6 +19,9 @@ from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.evaluate import place
 from scape_gasloc.train._setup import Setup
+from scape_gasloc.train.optimizers import density_warmup_steps
+
+_LONG_WARM_UP = 50  # steps, which take about as long as a compilation
 
 
 @dataclasses.dataclass(frozen=True)
@@ -164,23 +167,37 @@ class DataParallel(Method):
         return place(next(loader), self._setup.mesh, self._setup.batch_axes)
 
     def advance(self, params: Any, opt_state: Any, batch: Any, steps: int) -> tuple[Any, Any, dict[str, Any]]:
-        if self._steps_to_compile_for:
-            self.before_first(params, opt_state, batch, self._steps_to_compile_for)
-            self._steps_to_compile_for = 0
+        left, self._steps_to_compile_for = self._steps_to_compile_for, 0
+        if left and self._has_time_after_first(left):
+            self._note("compiling the step ...")
+            params, opt_state, measured = jax.block_until_ready(self._setup.step(params, opt_state, batch))
+            self._compile_final(params, opt_state, batch, left - 1)
+            return params, opt_state, measured
+        if left:
+            self.before_first(params, opt_state, batch, left)
         return self._setup.step(params, opt_state, batch)
 
     def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
-        # While the density falls, the steps need another program than afterwards. Compiled at the same time as the first,
-        # the second program does not interrupt the run.
-        two = self._setup.step.compile_ahead(
+        two = self._compile_final(params, opt_state, batch, left)
+        what = "two programs, for the first steps and for the final density" if two else "the step"
+        self._note(f"compiling {what} ...")
+
+    def _has_time_after_first(self, left: int) -> bool:
+        """Whether the second program can wait for the first step. Of several processes, a busy one would hold up all."""
+        config = self._setup.config
+        warm_up = density_warmup_steps(config) - (config.run.steps - left)
+        return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
+
+    def _compile_final(self, params: Any, opt_state: Any, batch: Any, left: int) -> bool:
+        # While the density falls, the steps need another program than afterwards. Compiled in the background, the second
+        # program does not interrupt the run.
+        return self._setup.step.compile_ahead(
             params,
             opt_state,
             batch,
             steps=left,
             on_wait=lambda: self._note("the density is final: waiting until its program is compiled ..."),
         )
-        what = "two programs, for the first steps and for the final density" if two else "the step"
-        self._note(f"compiling {what} ...")
 
     def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return jax.device_get(window)

@@ -37,10 +37,10 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
         kept = next(of_sparse) if leaf.layout.sparse else Kept()
         if leaf.layout.sparse and index > 0:
             # One leaf after the other, so that each uses the memory that the last one has freed.
-            m_prev, g = in_turn(turn, functools.partial(_taken, leaf, opts.b1), kept)
+            m_prev, g = in_turn(turn, functools.partial(taken, leaf, opts.b1), kept)
             turn = next_turn(step, turn, g)
         else:
-            m_prev, g = _taken(leaf, opts.b1, kept)
+            m_prev, g = taken(leaf, opts.b1, kept)
         kept_of.append(kept)
         m_prevs.append(equal_on_workers(m_prev, opts.axis_name))
         payload.append(g)
@@ -102,7 +102,7 @@ def older(age: jax.Array, ok: jax.Array) -> jax.Array:
     return jnp.where(ok & (age < MAX_AGE), age + 1, age)
 
 
-def _taken(leaf: Leaf, b1: Any, kept: Kept) -> tuple[jax.Array, jax.Array]:
+def taken(leaf: Leaf, b1: Any, kept: Kept) -> tuple[jax.Array, jax.Array]:
     """On the kept entries: m_{t-1}, and what is averaged over the workers, g^n + e^n / (1-b1)."""
     g, old = kept.take(leaf.g), kept.take(leaf.h)
     if not leaf.layout.sparse:
@@ -112,7 +112,7 @@ def _taken(leaf: Leaf, b1: Any, kept: Kept) -> tuple[jax.Array, jax.Array]:
     return jnp.where(had_m, old, 0.0), g + jnp.where(had_m, 0.0, old) / (1 - b1)
 
 
-def _semi_updated(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
+def semi_updated_moment(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
     """mt^n = b1 m_{t-1} + (1-b1) g^n + e^n, with m in h on M_{t-2} (`mask`) and e in h off it; of h's shape."""
     had_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
     return semi_updated(h, g.reshape(h.shape), had_m, b1, 1 - b1, step.opts.drops_nonfinite)
@@ -122,7 +122,7 @@ def _new_h(step: Step, leaf: Leaf, kept: Kept, m: jax.Array, ok: jax.Array) -> j
     """`m` on the mask, mt^n off it; unchanged on a skip."""
     h = leaf.h
     if kept.at is not None:
-        h = jnp.where(ok, _semi_updated(step, h, leaf.g, leaf.mask), h)
+        h = jnp.where(ok, semi_updated_moment(step, h, leaf.g, leaf.mask), h)
     return kept.put(h, m, ok)
 
 
@@ -136,7 +136,7 @@ def _new_age(leaf: Leaf, kept: Kept, ok: jax.Array) -> jax.Array | None:
 def _score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
     """mt^n of the rows that the worker owns."""
     h, g = (owned_part(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
-    return _semi_updated(step, h, g, owned_part(leaf.mask, leaf.layout, worker, 32))
+    return semi_updated_moment(step, h, g, owned_part(leaf.mask, leaf.layout, worker, 32))
 
 
 PLAIN = Form(gather_masks, select_by(_score), update)

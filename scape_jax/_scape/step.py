@@ -16,7 +16,9 @@ import optax
 from jax import lax
 
 from scape_jax._core.exchange import Control, StepStats, control_of
+from scape_jax._core.layout import LeafLayout
 from scape_jax._core.worker_types import own_on_workers
+from scape_jax._scape import warm_up_cpu
 from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
 from scape_jax._scape.form_gpu import KERNELS, takes_kernels
 from scape_jax._scape.form_owners import owners_update
@@ -46,23 +48,12 @@ def take_step(
     opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
-    if opts.owners_update:
-        has_kernels = takes_cpu_kernels(opts, emit, layouts, grads)
-        form = (owners_kernels if has_kernels else owners_update)(scale)
+    form, has_kernels = _form_for(opts, emit, layouts, grads, scale)
+    if opts.owners_update or not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
-    else:
-        form = (
-            KERNELS
-            if takes_kernels(opts)
-            else CPU_KERNELS
-            if takes_cpu_kernels(opts, emit, layouts, grads)
-            else PLAIN
-        )
-        has_kernels = form is not PLAIN
     if has_kernels:  # which take bfloat16, too, and check the gradients while they read them
         control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
     else:
-        grads = [g.astype(jnp.float32) for g in grads]
         control = control_of(grads, nonfinite, value, opts.checks_all)
 
     buffers = {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
@@ -89,6 +80,17 @@ def take_step(
     return treedef.unflatten(emitted), state._replace(count=count, stats=stats, **new)
 
 
+def _form_for(
+    opts: ScapeOptions, emit: Emit, layouts: list[LeafLayout], grads: list[jax.Array], scale: Any
+) -> tuple[Form, bool]:
+    """The form of a step that is traced here, and whether it has kernels."""
+    if not opts.owners_update and takes_kernels(opts):
+        return KERNELS, True
+    if takes_cpu_kernels(opts, emit, layouts, grads):
+        return owners_kernels(scale) if opts.owners_update else CPU_KERNELS, True
+    return owners_update(scale) if opts.owners_update else PLAIN, False
+
+
 def _run(
     form: Form, step: Step, level: int | None
 ) -> tuple[list[jax.Array], list[Leaf], StepStats, jax.Array]:
@@ -101,11 +103,18 @@ def _run(
     def at_level(index: int) -> Updated:
         return form.update(step, index, masks_at_level(step, index, masks, form.gather), selected)
 
-    if level is None and step.densities.last > 0:
-        branches = [functools.partial(at_level, i) for i in range(step.densities.last + 1)]
-        emitted, buffers, stats, ok = lax.switch(step.densities.index_after(step.count), branches)
+    last = step.densities.last
+    if level is None and last > 0:
+        branches = [functools.partial(at_level, i) for i in range(last + 1)]
+        index = step.densities.index_after(step.count)
+        if form is CPU_KERNELS and last > 1:
+            branches[:last], index = (
+                [functools.partial(warm_up_cpu.update, step, masks, selected)],
+                index // last,
+            )
+        emitted, buffers, stats, ok = lax.switch(index, branches)
     else:
-        emitted, buffers, stats, ok = at_level(step.densities.last if level is None else level)
+        emitted, buffers, stats, ok = at_level(last if level is None else level)
     leaves = [
         dataclasses.replace(
             leaf, **new, next_mask=None if rows is None else jnp.where(ok, rows, leaf.next_mask)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import scape_jax
-from pallas_kernels import one_bit
+from pallas_kernels import masked, one_bit
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import linear_loss
 
@@ -94,6 +94,19 @@ def test_leaves_are_searched_together() -> None:
         return str(jax.make_jaxpr(tx.update)(params, state, params)).count(" while[")
 
     assert loops(8) == loops(2) > 0
+
+
+def test_the_densities_of_the_warm_up_share_their_update() -> None:
+    """An update for each of them took most of the time that SCAPE needed to start."""
+    if not masked.LIBRARY.is_available():
+        pytest.skip("there is no C compiler")
+
+    def roots(warm_up: int) -> int:
+        params = {"w": jax.ShapeDtypeStruct((64, 128), np.float32)}
+        tx = scape_jax.scape(1e-3, 0.01, density_warmup_steps=warm_up)
+        return str(jax.make_jaxpr(tx.update)(params, jax.eval_shape(tx.init, params), params)).count(" sqrt ")
+
+    assert roots(100) == roots(0) > 0
 
 
 @pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams, scape_jax.onebit])

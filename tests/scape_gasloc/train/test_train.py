@@ -130,6 +130,14 @@ def test_program_of_the_final_density_is_compiled_beside_the_first(whole):
     assert "compiling two programs" in whole.told
 
 
+@pytest.mark.long
+def test_a_long_warm_up_does_not_wait_for_the_program_of_the_final_density(corpus, tmp_path):
+    setup = build(tiny(corpus, run__steps=60, optimizer__density_warmup_fraction=0.9))
+    setup = dataclasses.replace(setup, step=Noted(setup.step))
+    assert run(setup, tmp_path / "run")[0].exit_code == 0
+    assert setup.step.ahead == [(59, True)]
+
+
 def test_bytes_are_the_sum_over_the_steps(whole):
     sent = [whole.setup.step.wire_bytes(step) for step in range(1, 11)]
     assert [r["wire_bytes"] for r in whole.records if "loss" in r] == [s.total_bytes for s in sent]
