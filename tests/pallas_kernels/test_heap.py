@@ -1,8 +1,10 @@
 """What `keep_heap` does to a process, counted in pages."""
 
+import mmap
 import platform
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -40,3 +42,32 @@ def test_steps_reuse_their_pages_and_gaps_are_returned():
         [sys.executable, "-c", STEPS, heap.__file__], capture_output=True, text=True, timeout=60
     )
     assert done.returncode == 0, done.stderr
+
+
+MARKED = """
+import ctypes, re, runpy, sys, time
+
+assert runpy.run_path(sys.argv[1])["keep_heap"]()
+libc = ctypes.CDLL(None)
+libc.malloc.restype = ctypes.c_void_p
+
+def flags_at(address):
+    for start, end, flags in re.findall(r"(?ms)^(\\w+)-(\\w+) .*?^VmFlags:(.*?)$", open("/proc/self/smaps").read()):
+        if int(start, 16) <= address < int(end, 16):
+            return flags.split()
+
+for _ in range(2):
+    last = libc.malloc(200 << 20) + (199 << 20)
+    while "hg" not in flags_at(last):
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc"
+    or mmap.PAGESIZE != 4096
+    or not Path("/sys/kernel/mm/transparent_hugepage").exists(),
+    reason="needs glibc and transparent huge pages",
+)
+def test_the_heap_is_marked_for_huge_pages_as_it_grows():
+    subprocess.run([sys.executable, "-c", MARKED, heap.__file__], check=True, timeout=60)
