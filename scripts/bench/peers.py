@@ -6,6 +6,8 @@
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
 update: the optimizer alone, beside optax's clipping and AdamW as people run them.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
+whitening: a step with and without it.
+swarm: an exchange between two members over loopback, with the outer step, beside a copy of as many bytes over plain TCP.
 start: seconds from the command to the end of the first step.
 
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
@@ -25,29 +27,27 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
 from pallas_kernels.workers.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
+from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
+
+Part = Literal["step", "update", "exchange", "whitening", "swarm", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """Timing beside PyTorch."""
 
-    parts: tuple[Literal["step", "update", "exchange", "start"], ...] = (
-        "step",
-        "update",
-        "exchange",
-        "start",
-    )
+    parts: tuple[Part, ...] = get_args(Part)
     """What to time."""
     cases: tuple[str, ...] = ()
     """Only the cases whose names contain one of these."""
@@ -58,7 +58,7 @@ class Settings:
 
 
 class Contestant(NamedTuple):
-    side: Literal["torch", "ours", "update"]
+    side: Literal["torch", "ours", "update", "swarm"]
     form: str
     environment: dict[str, str] | None = None
     is_base: bool = False  # ratios are to the fastest of these
@@ -86,6 +86,15 @@ CONTESTANTS = {
         "psum alone": Contestant("ours", "psum"),
         **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
     },
+    "whitening": {
+        "onebit": Contestant("ours", "onebit", is_base=True),
+        "whitened onebit": Contestant("ours", "whitened onebit"),
+    },
+    "swarm": {
+        "plain TCP": Contestant("swarm", "tcp", is_base=True),
+        "a member": Contestant("swarm", "swarm"),
+        "a member that trims its heap, as the trainer does": Contestant("swarm", "swarm, trimmed"),
+    },
 }
 CASES: dict[str, dict[str, Any]] = {
     "step": {
@@ -99,6 +108,8 @@ CASES: dict[str, dict[str, Any]] = {
         "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),
         "2, with the GPT on 8 tokens": Task(6, 384, 257, length=8, batch=1, processes=2),
     },
+    "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
+    "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
     "start": {name: name for name in ("demo", "scape-demo")},
 }
 
@@ -130,11 +141,11 @@ def read_until(mark: str, process: Any) -> str:
     raise SystemExit(f"{' '.join(process.args)} ended early:\n{''.join(lines[-30:])}")
 
 
-def take_turn(group: list[Any], steps: int = 3) -> dict[str, float]:
+def take_turn(group: list[Any], task: Task) -> dict[str, float]:
     for process in group:
-        print(steps, file=process.stdin, flush=True)
+        print(task.period or 3, file=process.stdin, flush=True)
     first, *_ = [json.loads(read_until(MARK, process)) for process in group]
-    return first
+    return first | {"secs": first["mean" if task.period else "median"]}
 
 
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
@@ -154,12 +165,13 @@ def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> di
                 for n in range(task.processes)
             ]
             groups[name] = [stack.enter_context(running(command, environment)) for command in commands]
-            losses[name] = take_turn(groups[name])["loss"]
-        if task.processes == 1 and not np.ptp(list(losses.values())) < 1e-2:
+            losses[name] = take_turn(groups[name], task)["loss"]
+        has_torch = any(x.side == "torch" for x in contestants.values())
+        if has_torch and task.processes == 1 and not np.ptp(list(losses.values())) < 1e-2:
             raise SystemExit(
                 f"The contestants do not train the same model: after three steps they have the losses {losses}."
             )
-        timed = [{name: take_turn(group) for name, group in groups.items()} for _ in range(turns)]
+        timed = [{name: take_turn(group, task) for name, group in groups.items()} for _ in range(turns)]
     secs = {name: np.array([turn[name]["secs"] for turn in timed]) for name in contestants}
     base = min((secs[name] for name in contestants if contestants[name].is_base), key=np.median)
     return {

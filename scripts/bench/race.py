@@ -15,16 +15,14 @@ with iproute2.
 import dataclasses
 import functools
 import pathlib
-import subprocess
 from typing import Any
 
-from scape_gasloc import _json
 from scape_gasloc.commands import _command
 from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
-from scripts.bench._lib.common import save
 from scripts.bench._lib.english import SHAPES
-from scripts.bench._lib.study import Row, Study, finished, markdown
+from scripts.bench._lib.processes import torchft_versions
+from scripts.bench._lib.study import Row, Study, finished, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import ROUND, Run
@@ -81,14 +79,8 @@ def _check(settings: Settings) -> None:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
     if settings.round_trips and not settings.text:
         raise ValueError("--round-trips needs a text to train on, got none. Give --text.")
-    if settings.text and (
-        settings.peer_python is None
-        or subprocess.run([settings.peer_python, "-c", "import torchft"], capture_output=True).returncode
-    ):
-        raise ValueError(
-            f"--peer-python must have torch and torchft, got {settings.peer_python}. Install "
-            "scripts/bench/_swarm/torchft.txt into an environment of its own."
-        )
+    if settings.text:
+        torchft_versions(settings.peer_python)
 
 
 def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Path) -> None:
@@ -107,12 +99,6 @@ def _round_trips(track: Track, name: str) -> Row:
     return {"method": name, "round trips in a step": f"{track.round_trips(run):.1f}"}
 
 
-def _write(out: pathlib.Path, name: str, rows: list[Row]) -> None:
-    path = out / "tables.json"
-    save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
-    print(markdown(rows))
-
-
 def main(settings: Settings) -> None:
     """Trains and times what the folder lacks, and writes the table and the picture."""
     _check(settings)
@@ -121,7 +107,9 @@ def main(settings: Settings) -> None:
     if settings.text:
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
         if settings.round_trips:
-            return _write(settings.out, "round_trips", [_round_trips(track, x) for x in settings.contestants])
+            return write_table(
+                settings.out, "round_trips", [_round_trips(track, x) for x in settings.contestants]
+            )
         shortest = functools.partial(plan.shortest, Study(runs, track.train), base)
         chosen = map(shortest, dict.fromkeys((plan.BASELINE, *settings.contestants)))
         _time(settings, track, [run for run in chosen if run], timings)
@@ -133,7 +121,7 @@ def main(settings: Settings) -> None:
             if name == plan.BASELINE:
                 raise ValueError(f"{settings.out} lacks runs of {name}. Give --text to train them.") from None
     timed = journal.read(timings)
-    _write(settings.out, "race", list(report.table(finishers, timed, settings.speeds)))
+    write_table(settings.out, "race", list(report.table(finishers, timed, settings.speeds)))
     if timed:
         drawing = report.picture(finishers, finished(runs, Run), timed, settings.speeds)
         drawing.savefig(settings.out / "race.png", dpi=110)

@@ -23,7 +23,6 @@ import json
 import os
 import pathlib
 import shlex
-import subprocess
 import sys
 import tempfile
 from typing import Any
@@ -35,7 +34,7 @@ from scape_gasloc.commands import _command
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench
-from scripts.bench._lib.processes import ROOT
+from scripts.bench._lib.processes import ROOT, torchft_versions
 from scripts.bench._swarm import report
 from scripts.bench._swarm.plans import CASES, Plan
 from scripts.bench._swarm.plans import Settings as Runs
@@ -82,14 +81,7 @@ def versions(plan: Plan, peer_python: pathlib.Path | None) -> dict[str, str]:
     if plan.system != "torchft":
         names = ["jax"] if plan.system == "undisturbed" else ["jax", "eclipse-zenoh"]
         return {name: importlib.metadata.version(name) for name in names}
-    advice = "Install scripts/bench/_swarm/torchft.txt into an environment of its own."
-    if peer_python is None:
-        raise ValueError(f"the case beside needs --peer-python, got none. {advice}")
-    code = "from importlib.metadata import version; print(version('torch'), version('torchft'))"
-    done = subprocess.run([peer_python, "-c", code], capture_output=True, text=True)
-    if done.returncode:
-        raise ValueError(f"--peer-python must have torch and torchft, got {peer_python}. {advice}")
-    return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))
+    return torchft_versions(peer_python)
 
 
 def stored(path: pathlib.Path) -> dict[str, Any]:

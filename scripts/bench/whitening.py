@@ -25,7 +25,7 @@ from scripts.bench._whitening import cost, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
-PARTS = ("tuning", "table", "forms", "limits")
+PARTS = ("tuning", "table", "forms", "limits", "late")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Settings:
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
     """tuning finds the settings, and the other parts do so where it has not. table compares the methods, forms varies the
-    whitening, and limits varies the workers, text and model."""
+    whitening, limits varies the workers, text and model, and late applies each update one step later."""
     methods: tuple[str, ...] = tuple(plan.METHODS)
     """Methods to train."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)

@@ -65,7 +65,7 @@ def test_a_fault_costs_what_its_rounds_lose_beyond_the_usual():
     ("given", "told"),
     [
         ({"cases": ("fault",)}, "cases must be among"),
-        ({"cases": ("beside",)}, "needs --peer-python"),
+        ({"cases": ("beside",)}, "--peer-python must have torch"),
         ({"only": "nothing"}, "--only must be part"),
         ({"speeds": ()}, "--speeds must be above 0"),
         ({"rounds": 5}, "--rounds must be at least"),

@@ -17,7 +17,24 @@ from scripts.bench._lib.hosts import Host
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
 # For a peer's process, what `keep_heap` does for ours.
-HEAP_KEPT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_ARENA_MAX": "1"}
+HEAP_KEPT = {
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
+    "MALLOC_ARENA_MAX": "1",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
+
+
+def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
+    """Of torch and torchft in the environment of --peer-python; ValueError if it lacks one."""
+    code = "from importlib.metadata import version; print(version('torch'), version('torchft'))"
+    done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
+    if done is None or done.returncode:
+        raise ValueError(
+            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_swarm/torchft.txt into an "
+            "environment of its own."
+        )
+    return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))
 
 
 class Group:

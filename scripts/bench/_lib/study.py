@@ -78,11 +78,15 @@ class Study(Generic[Point]):
             raise ValueError(f"tables must be among {', '.join(tables)}, got {', '.join(unknown)}.")
         if not self.seeds:
             raise ValueError("seeds must be at least one, got none.")
-        path = self.journal.with_name("tables.json")
         for name in names:
-            rows = list(tables[name](self, base))
-            save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
-            print(f"\n{name}\n\n{markdown(rows)}", flush=True)
+            write_table(self.journal.parent, name, list(tables[name](self, base)))
+
+
+def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
+    """Prints a table, and keeps its rows beside the others in tables.json."""
+    path = folder / "tables.json"
+    save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
+    print(f"\n{name}\n\n{markdown(rows)}", flush=True)
 
 
 def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import numpy as np
+import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
@@ -50,11 +51,13 @@ def make_step(task: Task) -> Callable[[], float]:
         )
         return lambda: float(np.asarray(psum(own).addressable_data(0))[0])
 
-    name, *density = task.form.replace("heap returned", "adamw").split(" d=")
+    name, *density = task.form.replace("heap returned", "adamw").removeprefix("whitened ").split(" d=")
     options = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"} | (
         {"b1": B1, "b2": B2} if name == "adamw" else {}
     )
     tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
+    if task.form.startswith("whitened"):
+        tx = optax.chain(scape_jax.whiten(), tx)
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )

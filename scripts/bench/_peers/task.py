@@ -7,6 +7,7 @@ import pathlib
 import sys
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -27,6 +28,7 @@ class Task:
     is_linear: bool = (
         False  # the loss is a product of the parameters with noise, whose gradient costs one pass
     )
+    period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
     form: str = ""
     rank: int = 0
     port: int = 0
@@ -42,18 +44,25 @@ class Task:
         return np.resize(text, (self.processes, self.batch, self.length + 1))[self.rank].astype(np.int32)
 
 
-def serve(make_step: Callable[[Task], Callable[[], float]]) -> None:
-    """For each number on standard input takes as many steps, and prints their median time and the last loss."""
+class Timed(NamedTuple):
+    """What a step returns in place of its loss if only a part of it counts."""
+
+    secs: float
+    loss: float
+
+
+def serve(make_step: Callable[[Task], Callable[[], float | Timed]]) -> None:
+    """For each number on standard input takes as many steps, and prints their median and mean time and the last loss."""
     step = make_step(Task(**json.loads(sys.argv[1])))
+
+    def timed() -> Timed:
+        began, result = time.perf_counter(), step()
+        return result if isinstance(result, Timed) else Timed(time.perf_counter() - began, result)
+
     for line in sys.stdin:
-        times = []
-        for _ in range(int(line)):
-            began, loss = time.perf_counter(), step()
-            times.append(time.perf_counter() - began)
-        print(
-            MARK + json.dumps({"secs": np.median(times), "loss": loss, "peak_bytes": _peak_bytes()}),
-            flush=True,
-        )
+        secs, losses = zip(*(timed() for _ in range(int(line))), strict=True)
+        figures = {"median": np.median(secs), "mean": np.mean(secs), "loss": losses[-1]}
+        print(MARK + json.dumps(figures | {"peak_bytes": _peak_bytes()}), flush=True)
 
 
 def _peak_bytes() -> int:

@@ -121,3 +121,9 @@ LIMITS: dict[str, Callable[[Run], Run]] = {
     "a tied head": lambda run: replace(run, tied=True, embedding_rate=run.rate),
     "a model in bfloat16": lambda run: replace(run, dtype="bfloat16"),
 }
+# Stale gradients may want a lower rate, or less momentum, which is a delay too.
+LATE: dict[str, Callable[[Run], Run]] = {
+    "the same settings": lambda run: replace(run, late=True),
+    "half the rate": lambda run: replace(run, late=True, rate=on_grid(run.rate / 2)),
+    "b1 = 0.9": lambda run: replace(run, late=True, b1=0.9),
+}

@@ -31,6 +31,7 @@ class Run:
       momentum: Muon's, or that of onebit.
       unlike: each worker reads its own part of the text, in which the sources follow each other.
       tied, dtype: of the model.
+      late: each update is applied one step later, as it would be if its exchange ran beside the next step.
     """
 
     optimizer: str = "adamw"
@@ -56,6 +57,7 @@ class Run:
     unlike: bool = False
     tied: bool = False
     dtype: Literal["float32", "bfloat16"] = "float32"
+    late: bool = False
     seed: int = 0
 
 

@@ -99,7 +99,12 @@ def _optimizer(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
         _rule(program, axis_name, english.schedule_of(numbers["rate"], {**numbers, **_SCHEDULE}), numbers),
         scaled("embed", numbers["embedding_rate"] / numbers["rate"]),
         scaled("head", numbers["head_factor"]),
+        *([_one_step_late()] if program.late else []),
     )
+
+
+def _one_step_late() -> optax.GradientTransformation:
+    return optax.GradientTransformation(optax.tree.zeros_like, lambda new, held, params=None: (held, new))
 
 
 @functools.lru_cache(4)

@@ -72,6 +72,10 @@ def tasks() -> Iterator[Task]:
                     yield Task(
                         f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
                     )
+            for way, change in plan.LATE.items():
+                yield Task(
+                    f"late, {way}", "late", WHITENED, size, functools.partial(_short, WHITENED, change)
+                )
 
 
 def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
@@ -142,4 +146,11 @@ def limits(study: Study[Run]) -> Iterator[Row]:
             yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
 
 
-TABLES = {table.__name__: table for table in (methods, settings, forms, limits)}
+def late(study: Study[Run]) -> Iterator[Row]:
+    on_time = functools.partial(_short, WHITENED, lambda run: run)
+    for way, change in plan.LATE.items():
+        if gap := _cell(study, functools.partial(_short, WHITENED, change), on_time):
+            yield {"updates one step late, with": way, "loss minus that of updates on time": gap}
+
+
+TABLES = {table.__name__: table for table in (methods, settings, forms, limits, late)}
