@@ -52,10 +52,10 @@ class Codec:
         self._pieces = Pieces(None, 1, payload.granularity, flat=not payload.lossless)
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
         self._parts = jax.eval_shape(self._pieces.cut, self._fragment)
-        self.offer, self._pull = jax.jit(self._offer, donate_argnames="residual"), jax.jit(self._pulled)
+        self._offer, self._pull = jax.jit(self._offered, donate_argnames="residual"), jax.jit(self._pulled)
         self._distance = jax.jit(self._distance_of)
         residual = None if payload.lossless else self._parts
-        message = jax.eval_shape(self._offer, params, params, residual, np.int32(0), True).message
+        message = jax.eval_shape(self._offered, params, params, residual, np.int32(0), True).message
         leaves, self._treedef = jax.tree.flatten(message)
         self.form = Form.of(leaves, bfloat16=payload.dtype == jnp.bfloat16)
 
@@ -71,6 +71,11 @@ class Codec:
     def first_residual(self) -> Any:
         return None if self._payload.lossless else [np.zeros(x.shape, x.dtype) for x in self._parts]
 
+    def offer(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
+        """sends: bool (), whether the member has a peer in this round; without one the residual, which is donated, waits."""
+        offer: Offer = self._offer(proposal, anchor, residual, fragment, sends)
+        return offer._replace(own=offer.message) if offer.own is None else offer
+
     def pull(
         self, own: Any, shift: Any, messages: Sequence[Sequence[Any]], weights: Sequence[float], fragment: int
     ) -> Any:
@@ -82,8 +87,7 @@ class Codec:
         """The length of what a message would add to the proposal with the weight 1."""
         return float(self._distance(own, self._treedef.unflatten(message)))
 
-    def _offer(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
-        """sends: bool (), whether the member has a peer in this round; without one the residual waits."""
+    def _offered(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
         payload, cut = self._payload, lambda tree: self._pieces.cut(self._fragments.take(tree, fragment))
         parts = cut(proposal)
         if isinstance(payload, Sparse):
@@ -96,7 +100,7 @@ class Codec:
         if residual is not None:
             lost = [x - payload.decode(m) for x, m in zip(parts, message, strict=True)]
             residual = jax.tree.map(functools.partial(jnp.where, sends), lost, residual)
-        return Offer(message, message, None, residual)
+        return Offer(message, None, None, residual)  # XLA would copy a message that is returned twice
 
     def _pulled(self, own: Any, shift: Any, messages: list[Any], weights: jax.Array, fragment: Any) -> Any:
         parts = self._parts_of_pull(own, messages, weights)

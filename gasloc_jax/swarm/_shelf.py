@@ -5,13 +5,14 @@ import contextlib
 import dataclasses
 import json
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
 from gasloc_jax.swarm._status import ID, is_count
-from gasloc_jax.swarm._transfers import CHUNK_BYTES, HEADER, Kind, Parcel, json_object
+from gasloc_jax.swarm._transfers import HEADER, Kind, Parcel, chunk_bytes, json_object
 
 MAX_QUESTIONS, MAX_QUESTIONS_OF_ONE = 256, 16  # that a member holds or answers at a time
 
@@ -124,12 +125,15 @@ class Shelf:
                 query.reply(
                     query.key_expr, json.dumps(header | {"terms": self._terms, "drift": parcel.drift})
                 )
+                began, sent = time.monotonic(), 0
                 for array in parcel.arrays:
                     data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
-                    for start in range(0, data.size, CHUNK_BYTES):
-                        query.reply(query.key_expr, chunk := data[start : start + CHUNK_BYTES].tobytes())
+                    while data.size:
+                        size = min(chunk_bytes(sent, time.monotonic() - began), data.size)
+                        query.reply(query.key_expr, data[:size].tobytes())
+                        data, sent = data[size:], sent + size
                         with self._changed:
-                            self.bytes_sent += len(chunk)
+                            self.bytes_sent += size
         finally:
             with self._changed:
                 self._end(question)

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from gasloc_jax.swarm._access import LEASE_SECS
+from gasloc_jax.swarm._access import LARGEST_MESSAGE_BYTES, LEASE_SECS
 from gasloc_jax.swarm._drift import Drift
 from gasloc_jax.swarm._network import Network
 from gasloc_jax.swarm._status import Status, as_drift, is_count
@@ -24,6 +24,8 @@ STALL_SECS = 3.0  # without a chunk, a transfer counts as stuck
 _COMPILE_SECS = 300.0  # for a round of a member that has not timed one yet
 _MAX_ABOUT_BYTES = 1 << 20
 _ALIGNMENT = 64
+_BUFFERED_BYTES = 1 << 24  # so many may have left for buffers, and not over the link
+_CHUNK_SECS = 0.01
 HEADER = ("round", "steps", "tokens", "size")
 
 
@@ -189,6 +191,12 @@ class Request:
         if self.kind == "proposal" and header["round"] != self.round:
             raise ValueError(f"it is of round {header['round']} in place of {self.round}")
         self._header, self._data, self.begun_at = header, _aligned(size), time.monotonic()
+
+
+def chunk_bytes(sent: int, secs: float) -> int:
+    """Of the next chunk of an answer. On a link that has proved fast they grow, since each costs time of its own."""
+    in_time = int((sent - _BUFFERED_BYTES) * _CHUNK_SECS / max(secs, _CHUNK_SECS))
+    return min(max(in_time, CHUNK_BYTES), LARGEST_MESSAGE_BYTES // 2)
 
 
 def _aligned(size: int) -> np.ndarray:
