@@ -237,9 +237,7 @@ class SwarmRound(Round):
         codec, round = self._codec, self.swarm.round
         fragment = round % self._fragments
         residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.first_residual()
-        offer = codec.offer(
-            proposal, anchor, residual, np.int32(fragment), self._member.is_listened_to
-        )
+        offer = codec.offer(proposal, anchor, residual, np.int32(fragment), self._member.is_listened_to)
         self._residuals[fragment], self._offers[round] = offer.residual, offer.own
         return jax.block_until_ready(offer)
 

@@ -221,6 +221,8 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "beside": _of("swarm/tables.json", "beside", "lost in a calm round, s", "steps of all"),
     "step": lambda: _beside_pytorch("step"),
     "exchange": lambda: _beside_pytorch("exchange", "psum alone"),
+    "whitening_step": lambda: _beside_pytorch("whitening"),
+    "swarm_exchange": lambda: _beside_pytorch("swarm"),
     "start": lambda: _beside_pytorch("start", "imports of the dependencies alone"),
 }
 
