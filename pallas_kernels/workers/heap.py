@@ -49,6 +49,15 @@ def keep_heap() -> bool:
     return is_kept
 
 
+def share_one_arena() -> None:
+    """For a program that starts threads before it knows whether to call `keep_heap`.
+
+    The arena of a thread outlives it. XLA's threads would inherit those, and map their scratch memory anew in every step.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
 def return_gaps() -> None:
     """Gives all freed memory back to the system, once. Worth its page faults where the next phase needs other sizes."""
     if platform.libc_ver()[0] == "glibc":

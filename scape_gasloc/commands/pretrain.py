@@ -57,7 +57,7 @@ from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _instead, build, preflight, prepare_for, train
 from scape_gasloc.train._connections import connect
-from scape_gasloc.train._sharing import keep_heap_for
+from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
@@ -71,6 +71,7 @@ def main(arguments: list[str] | None = None) -> int:
     os.umask(os.umask(0) | 0o002)  # the files of a run must not be writable by everyone
     try:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
+        prepare_heap()
         try:
             config, resumed, chosen = _parse(rest)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import jax
 
-from pallas_kernels.workers.heap import keep_heap
+from pallas_kernels.workers.heap import keep_heap, share_one_arena
 from pallas_kernels.workers.shared_mesh import SharedMesh, largest_divisor, shared_mesh
 from scape_gasloc.config import Config
 from scape_gasloc.distributed import gpu_models
@@ -35,6 +35,12 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
         return
     _make_cpu_devices(_on_cpu(config, cpu_devices or cores()))
     prepare_devices(1, mesh.platform)
+
+
+def prepare_heap() -> None:
+    """Lets `keep_heap_for` work after threads have run, such as those that fetch a model while the settings are read."""
+    if left_out() or not gpu_models():
+        share_one_arena()
 
 
 def keep_heap_for(config: Config) -> None:

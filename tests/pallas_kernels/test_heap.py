@@ -10,11 +10,16 @@ import pytest
 
 from pallas_kernels.workers import heap
 
-# As XLA does it: another thread than the first asks for the scratch memory of each step.
+# As XLA does it: another thread than the first asks for the scratch memory of each step. As with a model from the hub,
+# a thread has run before.
 STEPS = """
 import concurrent.futures, ctypes, resource, runpy, sys, time
 
-assert runpy.run_path(sys.argv[1])["keep_heap"]()
+heap = runpy.run_path(sys.argv[1])
+heap["share_one_arena"]()
+with concurrent.futures.ThreadPoolExecutor(1) as fetching:
+    fetching.submit(bytearray, 1000).result()
+assert heap["keep_heap"]()
 libc, size, pinned = ctypes.CDLL(None), 100 << 20, []
 libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
 resident = lambda: int(open("/proc/self/statm").read().split()[1]) * resource.getpagesize() / size

@@ -139,6 +139,16 @@ def test_a_resumed_run_finds_the_tokens_of_its_text_however_it_is_named(flags, m
         pretrain.main(["--resume", "run", "--data.cache", "cache", *flags])
 
 
+def test_the_heap_is_prepared_before_a_model_is_fetched(monkeypatch):
+    def stop():
+        raise KeyError("prepared")
+
+    monkeypatch.setattr(pretrain, "prepare_heap", stop)
+    monkeypatch.setattr(_continuing, "with_model", lambda *unused: pytest.fail("fetched first"))
+    with pytest.raises(KeyError, match="prepared"):
+        pretrain.main([*START, "--data.source", "notes"])
+
+
 def test_picks_follow_text_machine_and_flags(monkeypatch):
     config = picked()
     assert (config.optimizer.name, config.data.length, config.model.dtype) == ("adamw", 64, "float32")
