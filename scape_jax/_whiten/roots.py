@@ -1,7 +1,8 @@
-"""Inverse square roots of symmetric matrices by matrix products alone; a decomposition is slow on accelerators.
+"""Inverse square roots of symmetric matrices.
 
-The coupled Newton-Schulz iteration (Higham, Functions of Matrices, 6.35). Each step is stretched as far as the known bounds
-on the eigenvalues allow (Chen and Chow, ANL/MCS-P5059-0114), which halves the number of steps.
+A decomposition is slow on accelerators, so they take the coupled Newton-Schulz iteration (Higham, Functions of Matrices,
+6.35). Each step is stretched as far as the known bounds on the eigenvalues allow (Chen and Chow, ANL/MCS-P5059-0114), which
+halves the number of steps. On a CPU those products take five times as long as LAPACK's decomposition of a wide matrix.
 """
 
 import functools
@@ -18,6 +19,7 @@ from scape_jax._core.worker_types import varying_like
 # the rounding errors, however wide the matrix and however low its rank.
 FLOOR = 1e-5
 _MARGIN = 1.01  # for rounding: a stretched step throws an eigenvalue above the bound to the wrong side of 0
+_NARROW = 128  # up to which LAPACK is no faster, and loading it only delays the start
 
 
 @functools.cache
@@ -36,6 +38,20 @@ def inverse_root(factor: jax.Array, eps: Any) -> jax.Array:
     norm = jnp.linalg.norm(factor, axis=(1, 2), keepdims=True)
     damping = eps * jnp.sum(factor * identity, (1, 2), keepdims=True) / factor.shape[-1] + FLOOR * norm
     start = jnp.where(norm > 0, (factor + damping * identity) / (_MARGIN * (norm + damping)), identity)
+    if factor.shape[-1] <= _NARROW:
+        return by_products(start)
+    return lax.platform_dependent(start, cpu=by_eigenvalues, default=by_products)
+
+
+def by_eigenvalues(start: jax.Array) -> jax.Array:
+    """The inverse roots of matrices with eigenvalues between FLOOR / 2 and 1."""
+    values, vectors = jnp.linalg.eigh(start, symmetrize_input=False)
+    return (vectors * lax.rsqrt(jnp.maximum(values, FLOOR / 2))[:, None]) @ vectors.mT
+
+
+def by_products(start: jax.Array) -> jax.Array:
+    """The same without a decomposition."""
+    identity = jnp.broadcast_to(jnp.eye(start.shape[-1], dtype=start.dtype), start.shape)
     # In the reduced precision of tensor cores the smallest eigenvalues would turn negative, and then grow without bound.
     product = functools.partial(jnp.matmul, precision="highest")
 
@@ -45,6 +61,6 @@ def inverse_root(factor: jax.Array, eps: Any) -> jax.Array:
         return (product(root, change), product(change, inverse)), None
 
     (_, inverse), _ = lax.scan(
-        step, (start, varying_like(identity, factor)), jnp.array(stretches(), factor.dtype)
+        step, (start, varying_like(identity, start)), jnp.array(stretches(), start.dtype)
     )
     return inverse

@@ -77,17 +77,30 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
     np.testing.assert_allclose(*(np.linalg.norm(x, axis=(1, 2)) for x in (found, grads)), rtol=1e-5)
 
 
+# LAPACK's eigenvalues are off by some 4e-7 of the largest, and the smallest is 1e-5 of it.
+@pytest.mark.parametrize(("form", "least"), [(roots.by_products, 0.98), (roots.by_eigenvalues, 0.9)])
 @pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
-def test_roots_by_products_are_those_by_eigenvalues(size, rank):
+def test_roots_are_those_of_the_reference(size, rank, form, least, monkeypatch):
+    for name in ("by_products", "by_eigenvalues"):
+        monkeypatch.setattr(roots, name, form)
+    inverse_root = jax.jit(lambda *arguments: roots.inverse_root(*arguments))  # traced anew for each form
     half = np.random.default_rng(0).standard_normal((size, rank)) * np.geomspace(1, 1e-3, rank)
     factor = (half @ half.T).astype(np.float32)
     for eps in (0.0, 1e-3):
-        found = np.asarray(jax.jit(roots.inverse_root)(factor[None], eps)[0], np.float64)
+        found = np.asarray(inverse_root(factor[None], eps)[0], np.float64)
         # In every direction, also in the strong ones, in which the root is smallest.
         ratios = np.linalg.eigvals(
             found @ np.linalg.inv(reference_whiten.inverse_root(np.float64(factor), eps))
         ).real
-        assert ratios.min() > 0.98 * ratios.max()
+        assert ratios.min() > least * ratios.max()
+
+
+def test_only_a_cpu_decomposes_and_only_wide_matrices():
+    def decomposes(size, platform):
+        traced = jax.jit(roots.inverse_root).trace(jnp.ones((2, size, size)), 1e-3)
+        return "syev" in traced.lower(lowering_platforms=(platform,)).as_text()
+
+    assert decomposes(160, "cpu") and not decomposes(128, "cpu") and not decomposes(160, "cuda")
 
 
 def test_odd_gradients_do_no_harm():

@@ -84,6 +84,17 @@ def test_in_make_train_step(where):
     assert_as_the_reference(step, step.place(tree()), step.init(tree()), 2, 1 + (where == "sharded"))
 
 
+@pytest.mark.parametrize("where", marked_long(("devices", "shared"), "shared"))
+def test_a_matrix_that_is_wide_enough_for_a_decomposition(where):
+    grads = np.random.default_rng(0).standard_normal((2, 160, 192), np.float32)
+    workers = mesh_of(data=2) if where == "devices" else scape_jax.shared_mesh({"data": 2}, jax.devices()[:1])
+    step = scape_jax.make_train_step(lambda params, x: jnp.sum(params["w"] * x[0]), linear(), workers)
+    start = {"w": np.zeros((160, 192), np.float32)}
+    params, _, _ = step(step.place(start), step.init(start), grads)
+    wanted = -RATE * np.mean([reference_whiten.Whitening(g.shape).step(g) for g in grads], 0)
+    assert np.linalg.norm(params["w"] - wanted) < 0.02 * np.linalg.norm(wanted)
+
+
 @pytest.mark.parametrize("parts", [1, pytest.param(2, marks=long)])
 def test_in_a_step_of_ones_own(parts):
     with jax.set_mesh(mesh_of("explicit", data=2, model=parts)):
