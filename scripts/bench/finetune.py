@@ -20,10 +20,9 @@ from typing import Any
 
 from scape_gasloc import _json
 from scape_gasloc.commands import _command
-from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import claim
-from scripts.bench._lib.study import Row, Study, finished, markdown
+from scripts.bench._lib.study import Row, Study, finished, write_table
 
 _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optimizer.name onebit"
 _WHITENED = "--optimizer.whiten True"
@@ -179,8 +178,10 @@ def main(settings: Settings) -> None:
                     study.result(run)
     elif not journal.exists():
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
-    save(settings.out / "tables.json", {"methods": (rows := list(table(settings)))}, indent=1)
-    print(markdown(rows) if rows else f"The table needs both runs of {DENSE}.")
+    if rows := list(table(settings)):
+        write_table(settings.out, "methods", rows)
+    else:
+        print(f"The table needs both runs of {DENSE}.")
 
 
 if __name__ == "__main__":

@@ -27,7 +27,8 @@ HEAP_KEPT = {
 
 def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
     """Of torch and torchft in the environment of --peer-python; ValueError if it lacks one."""
-    code = "from importlib.metadata import version; print(version('torch'), version('torchft'))"
+    # The import fails with some versions of torchft's dependencies.
+    code = "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
     done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
     if done is None or done.returncode:
         raise ValueError(
