@@ -28,7 +28,9 @@ HEAP_KEPT = {
 def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
     """Of torch and torchft in the environment of --peer-python; ValueError if it lacks one."""
     # The import fails with some versions of torchft's dependencies.
-    code = "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
+    code = (
+        "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
+    )
     done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
     if done is None or done.returncode:
         raise ValueError(
