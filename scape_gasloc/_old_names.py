@@ -58,10 +58,10 @@ _ELSEWHERE = {
     "scape_gasloc.train.preflight": {
         "MemoryEstimate": "scape_gasloc.train._memory",
         "amount": "scape_gasloc.report.progress",
-        "available_bytes": "scape_gasloc.train._available_memory",
+        "available_bytes": "scape_gasloc._available_memory",
         "dotted": "scape_gasloc.config",
         "estimate_memory": "scape_gasloc.train._memory",
-        "room_in_groups": "scape_gasloc.train._available_memory",
+        "room_in_groups": "scape_gasloc._available_memory",
         "update": "scape_gasloc.config",
         "what_fits": "scape_gasloc.train._memory",
     },

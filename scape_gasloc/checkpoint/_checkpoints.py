@@ -25,7 +25,7 @@ from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_whole, seal
 from scape_gasloc.checkpoint._leaves import by_path, like, shapes
 from scape_gasloc.checkpoint._saved import Saved
-from scape_gasloc.checkpoint._snapshot import Snapshot
+from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
 from scape_gasloc.checkpoint._stores import store_at
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted, update
@@ -79,7 +79,7 @@ class Checkpoints:
         if isinstance(self.folder, Path) and not is_first():
             _sight.unseen(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
-        self._copies = {"params": Snapshot(), "opt_state": Snapshot()}
+        self._copies: dict[str, Snapshot] = {}
         self._writer = Writer(
             self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
         )
@@ -159,7 +159,8 @@ class Checkpoints:
     ) -> None:
         """Starts to write the state after `step` steps. Returns once the arrays are copied, so that they may be donated.
 
-        The checkpoints of the steps in `also_keep` are not removed for this one.
+        Where memory is too short for the copy, it returns once they are written. The checkpoints of the steps in `also_keep`
+        are not removed for this one.
 
         Raises:
           NotWritten: this checkpoint or the one before cannot be written.
@@ -175,9 +176,16 @@ class Checkpoints:
             "totals": dict(totals),
         }
         self._writer.wait()
-        copies = {name: self._copies[name].take(leaves) for name, leaves in arrays.items()}
-        self._writer.begin(step, copies, meta, also_keep)
+        if not self._copies and has_room_for_copies([x for item in arrays.values() for x in item.values()]):
+            self._copies = {name: Snapshot() for name in arrays}
+        sources = {
+            name: self._copies[name].take(leaves) if self._copies else without_replicas(leaves)
+            for name, leaves in arrays.items()
+        }
+        self._writer.begin(step, sources, meta, also_keep)
         self.steps.append(step)
+        if not self._copies:
+            self._writer.wait()
 
     def wait(self) -> None:
         """Returns once everything saved is on disk, with its checksums. Raises NotWritten."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, Sharding
+
+from scape_gasloc._available_memory import available_bytes
 
 
 class Snapshot:
@@ -27,7 +29,7 @@ class Snapshot:
 
     def take(self, leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """Returns copies of the arrays, which are valid until the next `take`. Communicates nothing."""
-        sources = {path: _once(leaf) for path, leaf in leaves.items()}
+        sources = without_replicas(leaves)
         places = {path: _on_host(source.sharding) for path, source in sources.items()}
         shapes = {path: _shape(source, places[path]) for path, source in sources.items()}
         if self._refills and shapes == self._shapes:
@@ -57,6 +59,22 @@ class Snapshot:
             refills.append((paths, refill.lower(old, [sources[path] for path in paths]).compile()))
         if self._shapes is copies:
             self._refills = refills
+
+
+def without_replicas(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+    """The arrays as a Snapshot holds them, but in their own memory."""
+    return {path: _once(leaf) for path, leaf in leaves.items()}
+
+
+def has_room_for_copies(arrays: Collection[jax.Array]) -> bool:
+    """False if the arrays lie in the host's memory, and copies of them would take over half of what is free there.
+
+    The other half is for the next step, which may have given back its working memory.
+    """
+    if any(device.platform != "cpu" for array in arrays for device in array.devices()):
+        return True  # they pass through the host's memory in any case
+    size = sum(shard.data.nbytes for array in arrays for shard in _once(array).addressable_shards)
+    return 2 * size <= available_bytes()
 
 
 def _shape(array: jax.Array, sharding: Sharding) -> jax.ShapeDtypeStruct:

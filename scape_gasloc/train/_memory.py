@@ -14,11 +14,11 @@ import jax
 from pallas_kernels import decoder
 from pallas_kernels.workers.replica import make_replica
 from scape_gasloc import models
+from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
-from scape_gasloc.train._available_memory import available_bytes, device_bytes
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
 from scape_jax._whiten.cost import Cost, cost_of
 

@@ -15,7 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from scape_gasloc import config as settings
 from scape_gasloc._files import names_below, write_whole
-from scape_gasloc.checkpoint import Checkpoints
+from scape_gasloc.checkpoint import Checkpoints, _snapshot
 from scape_gasloc.checkpoint._integrity import sums_of
 from scape_gasloc.checkpoint._leaves import by_path, like
 from scape_gasloc.checkpoint._stores import InFolder
@@ -79,6 +79,20 @@ def test_a_save_leaves_the_users_own_checkpoints_their_random_keys(tmp_path):
         checkpointer.save(tmp_path / "own", own)
         checkpointer.wait_until_finished()
         assert checkpointer.restore(tmp_path / "own", own)["key"].dtype == own["key"].dtype
+
+
+def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_path, monkeypatch):
+    monkeypatch.setattr(_snapshot, "available_bytes", lambda: 100)
+    monkeypatch.setattr(_snapshot.Snapshot, "take", lambda *_: pytest.fail("It was copied."))
+    mesh = helpers.make_mesh(4)
+    state = make_state(mesh)
+    with Checkpoints(tmp_path) as checkpoints:
+        checkpoints.save(1, *state, config=CONFIG, data_state={}, totals={})
+        assert not checkpoints.is_writing()
+        for array in jax.tree.leaves(state):
+            array.delete()
+        found = checkpoints.restore(*make_state(mesh, seed=1), CONFIG)
+    helpers.assert_bit_equal((found.params, found.opt_state), make_state(mesh))
 
 
 def test_arrays_may_be_donated_while_they_are_written(tmp_path):

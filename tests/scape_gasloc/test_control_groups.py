@@ -2,7 +2,7 @@
 
 import pytest
 
-from scape_gasloc.train._available_memory import room_in_groups
+from scape_gasloc._available_memory import room_in_groups
 
 GB = 10**9
 
