@@ -1,11 +1,10 @@
-"""Which parameters are whitened, and how each is read as a stack of matrices with the shorter side first."""
+"""Which parameters are whitened, and how each is read as a stack of matrices."""
 
 import dataclasses
 import math
 import re
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 
 from pallas_kernels.workers.trees import named_leaves
@@ -37,15 +36,6 @@ class Matrices:
     @property
     def long(self) -> int:
         return max(self.rows, self.columns)
-
-    def stacked(self, x: jax.Array) -> jax.Array:
-        """(count, short, long). A square matrix stays as it is, so that Flax's have the side of their inputs first."""
-        x = x.reshape(self.count, self.rows, self.columns)
-        return x.mT if self.rows > self.columns else x
-
-    def unstacked(self, x: jax.Array, like: jax.Array) -> jax.Array:
-        """The other way, to the shape and type of `like`."""
-        return (x.mT if self.rows > self.columns else x).reshape(like.shape).astype(like.dtype)
 
 
 def matrices_of(tree: Any) -> list[Matrices | None]:

@@ -29,6 +29,7 @@ from scape_jax._core.checks import check_number, check_whole_number
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.worker_types import AxisName, varying_like
 from scape_jax._entry.in_front import in_front
+from scape_jax._whiten.gram import gram
 from scape_jax._whiten.matrices import Matrices, matrices_of
 from scape_jax._whiten.roots import inverse_root
 
@@ -125,8 +126,9 @@ def whiten(
             if kind is None:
                 continue
             old = [next(arrays)[0] for arrays in own[: 3 - kind.is_embedding]]
-            whitened, *arrays = _whitened(kind.stacked(grads[i]), renews, decay, eps, *old)
-            grads[i] = kind.unstacked(whitened, grads[i])
+            stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
+            whitened, *arrays = _whitened(stack, renews, decay, eps, *old)
+            grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
             for field, x in zip(new, arrays, strict=False):
                 field.append(x[None])
         fields = [jax.tree.structure(tree).unflatten(x) for tree, x in zip(state[1:], new, strict=True)]
@@ -152,10 +154,6 @@ def _init(params: Any) -> WhitenState:
     )
 
 
-def _norms(x: jax.Array) -> jax.Array:
-    return jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
-
-
 @jax.jit  # layers that are not stacked are traced once
 def _whitened(
     grads: jax.Array,
@@ -166,25 +164,27 @@ def _whitened(
     root: jax.Array,
     columns: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
-    """(G', F, P) and perhaps c, from those of K matrices."""
+    """(G', F, P) and perhaps c, from those of K matrices, each with either side first.
+
+    G is neither transposed nor divided by its norm, since each would be a copy. The small arrays are scaled instead.
+    """
     g = grads.astype(jnp.float32)
-    norm = _norms(g)
-    usable = (norm > 0) & jnp.isfinite(norm)
-    unit = jnp.where(usable, g / norm, 0.0)
-    factor = jnp.where(usable, decay * factor + unit @ unit.mT, factor).astype(jnp.float32)
+    short = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
+    squares = jnp.sum(g * g, short)
+    total = squares.sum(1)[:, None, None]
+    usable = (total > 0) & jnp.isfinite(total)
+    products = gram(g, short)
+    factor = jnp.where(usable, decay * factor + products / total, factor).astype(jnp.float32)
     old_root = varying_like(root, factor)
     root = lax.cond(renews, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)
     # `onebit` moves only what has a gradient, and the root would spread the other rows into those without.
-    x = jnp.where((unit != 0).any(2, keepdims=True), root.astype(jnp.float32) @ unit, 0.0)
-    if columns is None:
-        return _sized(x, norm, usable, g), factor, root
-    mean = columns.mean(1, keepdims=True)
-    x *= lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS)[:, None]
-    columns = jnp.where(usable[:, 0], COLUMN_DECAY * columns + jnp.sum(unit**2, 1), columns)
-    return _sized(x, norm, usable, g), factor, root, columns
-
-
-def _sized(x: jax.Array, norm: jax.Array, usable: jax.Array, g: jax.Array) -> jax.Array:
-    """`x` with the gradient's norm, or else the gradient."""
-    own = _norms(x)
-    return jnp.where(usable & (own > 0), x * (norm / own), g)
+    has_gradient = jnp.diagonal(products, axis1=1, axis2=2)[:, :, None] > 0
+    scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(total), 0.0)
+    x = scaled @ g if short == 1 else g @ scaled.mT
+    new = [factor, root]
+    if columns is not None:
+        mean = columns.mean(1, keepdims=True)
+        x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short)
+        new.append(jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns))
+    own = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
+    return jnp.where(usable & (own > 0), x * (jnp.sqrt(total) / own), g), *new

@@ -1,0 +1,31 @@
+"""The product of matrices with their own transposes. It is symmetric, so a CPU leaves out most of its upper half."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+_PARTS = 4
+_WIDE = 512  # below it, the smaller products lose what they save
+
+
+def gram(stack: jax.Array, axis: int) -> jax.Array:
+    """(K, n, n) from K matrices whose `axis`, 1 or 2, has n entries."""
+    whole = functools.partial(_by_blocks, axis=axis, parts=1)
+    if stack.shape[axis] < _WIDE:
+        return whole(stack)
+    return lax.platform_dependent(
+        stack, cpu=functools.partial(_by_blocks, axis=axis, parts=_PARTS), default=whole
+    )
+
+
+def _by_blocks(stack: jax.Array, axis: int, parts: int) -> jax.Array:
+    product = functools.partial(jnp.einsum, "kim,kjm->kij" if axis == 1 else "kmi,kmj->kij")
+    if parts == 1:
+        return product(stack, stack)
+    blocks = jnp.array_split(stack, parts, axis)
+    lower = {(i, j): product(blocks[i], blocks[j]) for i in range(parts) for j in range(i + 1)}
+    return jnp.block(
+        [[lower[i, j] if j <= i else lower[j, i].mT for j in range(parts)] for i in range(parts)]
+    )
