@@ -4,6 +4,7 @@
     python scripts/bench/peers.py --parts exchange --cases "2 processes"
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
+pretrained: the same with a model from the hub, beside transformers.
 update: the optimizer alone, beside optax's clipping and AdamW as people run them.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
 whitening: a step with and without it.
@@ -40,7 +41,7 @@ from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "update", "exchange", "whitening", "swarm", "start"]
+Part = Literal["step", "pretrained", "update", "exchange", "whitening", "swarm", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -73,6 +74,11 @@ CONTESTANTS = {
         "ours, heap returned": Contestant("ours", "heap returned"),
         "ours, no C compiler": Contestant("ours", "adamw", {"SCAPE_NATIVE": "0"}),
     },
+    "pretrained": {
+        "transformers": Contestant("torch", "eager", is_base=True),
+        "transformers, heap kept": Contestant("torch", "eager", HEAP_KEPT),
+        "ours": Contestant("ours", "adamw"),
+    },
     "update": {
         "optax": Contestant("update", "optax", is_base=True),
         "optax, heap kept": Contestant("update", "optax", HEAP_KEPT),
@@ -102,6 +108,11 @@ CASES: dict[str, dict[str, Any]] = {
         "5 M, 16 x 128 of 8192 tokens": Task(4, 256, 8192, length=128, batch=16),
         "11 M, 4 x 512 bytes": Task(6, 384, 257, length=512, batch=4),
     },
+    "pretrained": {
+        "SmolLM2-135M, 2 x 256 tokens": Task(
+            1, 64, 257, length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M"
+        )
+    },
     "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
     "exchange": {
         "2 processes": Task(6, 384, 257, length=8, batch=1, processes=2, is_linear=True),
@@ -112,6 +123,7 @@ CASES: dict[str, dict[str, Any]] = {
     "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
     "start": {name: name for name in ("demo", "scape-demo")},
 }
+_PACKAGES = {"step": ("torch",), "pretrained": ("torch", "transformers"), "exchange": ("torch",)}
 
 
 @contextlib.contextmanager
@@ -239,7 +251,7 @@ def main(settings: Settings) -> dict[str, Any]:
         raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {idle}.")
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
-    packages = ["jax", *{"torch" for part, _ in chosen if part in ("step", "exchange")}]
+    packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES.get(part, ())}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
     result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}

@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
+from scape_gasloc.evaluate.trained import hf_here
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
@@ -58,10 +59,14 @@ def make_step(task: Task) -> Callable[[], float]:
     tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
     if task.form.startswith("whitened"):
         tx = optax.chain(scape_jax.whiten(), tx)
+    if task.pretrained:
+        model, params = models.import_hf(hf_here(task.pretrained), dtype="float32")
+        params = jax.device_put(params, whole)
+    else:
+        params = models.init_params(model, sharding=whole)
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )
-    params = models.init_params(model, sharding=whole)
     state, batch = (
         train_step.init(params),
         {"tokens": jax.make_array_from_process_local_data(split, task.tokens())},
