@@ -25,8 +25,9 @@ _STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever thei
 _CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
 _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
 # The rate times the width, as in muP. It follows the model and the method alone, for the sake of swarms.
-_RATE_BY_WIDTH = 0.1
-_RATE_FACTORS = {"onebit": 0.5, "distributed_lion": 0.2, "demo": 0.2}  # their steps are signs
+# scripts/bench/finetune.py found those of AdamW, onebit and SCAPE. The other two are guesses for steps that are signs.
+_RATE_BY_WIDTH = 0.17
+_RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
 _OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten"}
 
 
@@ -47,7 +48,7 @@ def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """All other settings. The devices and the token files must exist."""
     picked: dict[str, Any] = {}
     data = preflight.open_data(config)
-    for pick in (_optimizer, _rate, _dtype, _length, _batch, _steps, _memory, _intervals):
+    for pick in (_optimizer, _rate, _dtype, _length, _batch, _steps, _outer_step, _memory, _intervals):
         values = {key: value for key, value in pick(config, data, chosen).items() if key not in chosen}
         config, picked = update(config, values), picked | values
     return picked
@@ -58,7 +59,8 @@ def described(config: Config, picked: Collection[str]) -> str:
     data, now = preflight.open_data(config), dotted(config)
     shown = (
         "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
-        "data.accumulate", "model.remat", "optimizer.density", "outer.local_steps", "run.steps",
+        "data.accumulate", "model.remat", "optimizer.density", "outer.local_steps",
+        "outer.learning_rate", "outer.momentum", "run.steps",
     )  # fmt: skip
     flags = " ".join(f"--{key} {now[key]}" for key in shown if key in picked)
     passes = config.run.steps * config.tokens_per_step / _tokens(config, data)
@@ -151,6 +153,22 @@ def _steps(config: Config, data: preflight.Data, chosen: Collection[str]) -> dic
     # A short run still gets ten rounds, and whole ones.
     local = config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
     return {"run.steps": max(local, steps - steps % local), "outer.local_steps": local}
+
+
+def _outer_step(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    """A momentum that lasts an eighth of the run. A longer one goes on pushing when the inner rate has fallen to 0."""
+    outer = config.outer
+    if outer.name not in ("gasloc", "diloco"):
+        return {}
+    rounds = config.run.steps / (outer.steps_per_round * outer.fragments)
+    momentum = min(max(1 - 8 / rounds, 0.0), 0.9 if outer.steps_per_round > 1 else 0.2)
+    if "outer.momentum" in chosen:
+        momentum = outer.momentum_in_use
+    # The pairs of docs/gossip.md lie on this line.
+    return {
+        "outer.momentum": round(momentum, 2),
+        "outer.learning_rate": round(min(1.0, 1.15 - momentum / 2), 2),
+    }
 
 
 def _memory(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ finetune`, at two learning rates. A command resumes where it was stopped, and se
 
 import dataclasses
 import functools
+import math
 import pathlib
 import shutil
 import subprocess
@@ -25,6 +26,7 @@ from scripts.bench._lib.folder import claim
 from scripts.bench._lib.study import Row, Study, finished, write_table
 
 _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optimizer.name onebit"
+_GASLOC = "--mesh.worker 4 --outer.name gasloc"
 _WHITENED = "--optimizer.whiten True"
 DENSE = "AdamW"
 # Name -> flags, and the lower of two learning rates. The other is three times as high.
@@ -33,7 +35,8 @@ METHODS = {
     "onebit": (_ONEBIT, 1.5e-4),
     "SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1", 3e-4),
     "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
-    "GASLoC": ("--mesh.worker 4 --outer.name gasloc", 3e-4),
+    "GASLoC": (f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2", 1e-4),
+    "GASLoC, outer momentum 0.9": (f"{_GASLOC} --outer.learning_rate 0.7 --outer.momentum 0.9", 3e-4),
     "whitened onebit": (f"{_ONEBIT} {_WHITENED}", 1.5e-4),
     "whitened SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1 {_WHITENED}", 3e-4),
 }
@@ -135,7 +138,8 @@ def table(settings: Settings) -> Iterator[Row]:
     """Each method that has both its runs, at the better rate."""
     done = finished(settings.out / "runs.jsonl", Run)
     whole = [name for name in METHODS if all(run in done for run in _runs(settings, name))]
-    best = {name: min(_runs(settings, name), key=lambda run: done[run]["loss"]) for name in whole}
+    losses = {run: math.inf if math.isnan(x["loss"]) else x["loss"] for run, x in done.items()}
+    best = {name: min(_runs(settings, name), key=losses.__getitem__) for name in whole}
     if DENSE not in best:
         return
     dense = done[best[DENSE]]

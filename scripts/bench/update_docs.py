@@ -202,6 +202,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_settings": _of("whitening/tables.json", "settings"),
     "whitening_forms": _of("whitening/tables.json", "forms"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
+    "finetune": _of("finetune/tables.json", "methods"),
     "swarm_memory": _of("swarm_memory/memory.json", "rows", only=r"^(alone|swarm) "),
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "repeated_text": _of(

@@ -170,6 +170,18 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
     )
 
 
+def test_the_outer_step_suits_the_number_of_rounds():
+    def step(flags):
+        outer = picked("--mesh.worker", "2", "--outer.name", *flags.split()).outer
+        return outer.learning_rate, outer.momentum
+
+    assert step("gasloc --run.steps 100") == (1.0, 0.2)
+    assert step("diloco --run.steps 9000") == (0.7, 0.9)
+    assert step("gasloc --run.steps 9000 --outer.local_steps 1") == (1.0, 0.2)
+    assert step("gasloc --run.steps 100 --outer.momentum 0.7") == (0.8, 0.7)
+    assert step("local_sgd") == (0.7, None)
+
+
 def test_members_of_a_swarm_agree_whatever_their_text():
     flags = "--outer.name", "gasloc", "--swarm.listen", "127.0.0.1:7447"  # which is not opened
     one, other = (dotted(picked(*flags, source=source)) for source in ("notes", "chats.jsonl"))
