@@ -1,6 +1,7 @@
 """Many short runs in a journal: tuning along ladders of values, and figures over seeds."""
 
 import dataclasses
+import functools
 import math
 import pathlib
 import time
@@ -91,7 +92,12 @@ def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
 
 def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:
     """The results of all runs in a journal."""
-    runs: dict[Point, dict[str, Any]] = {}
+    return dict(_by_point(journal, kind, journal.read_bytes() if journal.exists() else b""))
+
+
+@functools.lru_cache(maxsize=4)  # a table asks for thousands of results, while other processes may add some
+def _by_point(journal: pathlib.Path, kind: Any, content: bytes) -> dict[Any, dict[str, Any]]:
+    runs: dict[Any, dict[str, Any]] = {}
     for run in _journal.read(journal):
         runs.setdefault(kind(**run["point"]), run)
     return runs
