@@ -5,8 +5,8 @@ import functools
 import math
 import pathlib
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
 
@@ -92,7 +92,8 @@ def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
 
 def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:
     """The results of all runs in a journal."""
-    return dict(_by_point(journal, kind, journal.read_bytes() if journal.exists() else b""))
+    content = journal.read_bytes() if journal.exists() else b""
+    return dict(_by_point(journal, cast(Hashable, kind), content))
 
 
 @functools.lru_cache(maxsize=4)  # a table asks for thousands of results, while other processes may add some
