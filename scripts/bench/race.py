@@ -15,6 +15,7 @@ with iproute2.
 import dataclasses
 import functools
 import pathlib
+from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc.commands import _command
@@ -94,9 +95,15 @@ def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Pa
                     print(f"{run.contestant} at {mbit:g} Mbit/s: {step} steps in {secs:.0f} s", flush=True)
 
 
-def _round_trips(track: Track, name: str) -> Row:
-    run = Run(name, size=0.1, rows=1, steps=2 * ROUND, **plan.CONTESTANTS[name].start)
-    return {"method": name, "round trips in a step": f"{track.round_trips(run):.1f}"}
+def _round_trips(settings: Settings, track: Track) -> Iterator[Row]:
+    def count(run: Run) -> dict[str, Any]:
+        return journal.add(counts, {"point": dataclasses.asdict(run), "round_trips": track.round_trips(run)})
+
+    counts = settings.out / "round_trips.jsonl"
+    for name in settings.contestants:
+        run = Run(name, size=0.1, rows=1, steps=2 * ROUND, **plan.CONTESTANTS[name].start)
+        found = finished(counts, Run).get(run) or count(run)
+        yield {"method": name, "round trips in a step": f"{found['round_trips']:.1f}"}
 
 
 def main(settings: Settings) -> None:
@@ -107,9 +114,7 @@ def main(settings: Settings) -> None:
     if settings.text:
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
         if settings.round_trips:
-            return write_table(
-                settings.out, "round_trips", [_round_trips(track, x) for x in settings.contestants]
-            )
+            return write_table(settings.out, "round_trips", list(_round_trips(settings, track)))
         shortest = functools.partial(plan.shortest, Study(runs, track.train), base)
         chosen = map(shortest, dict.fromkeys((plan.BASELINE, *settings.contestants)))
         _time(settings, track, [run for run in chosen if run], timings)
