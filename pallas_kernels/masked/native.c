@@ -65,26 +65,43 @@ INLINE int64_t list(const uint8_t *mask, Row row, Columns at, const float *wante
   return least(n, row.k);
 }
 
+INLINE f8 finite_part(f8 g, int32_t takes_all) { return (f8)((i8)g & (((f8)((i8)g & INT32_MAX) < LARGEST) | takes_all)); }
+
 /* Numbers: b1, 1 - b1, whether a gradient that is not finite counts as zero. `to` may be h. */
 static void semi_update(float *to, const float *h, const float *g, const uint8_t *last, int64_t n, const float *numbers) {
   float b1 = numbers[0], rest = numbers[1];
   int32_t takes_all = numbers[2] ? 0 : -1;
   for (int64_t i = 0; i < n; i += 8) {
-    f8 old = load(h, i, n, 0), new = load(g, i, n, 0);
-    new = (f8)((i8)new & (((f8)((i8)new & INT32_MAX) < LARGEST) | takes_all));
+    f8 old = load(h, i, n, 0), new = finite_part(load(g, i, n, 0), takes_all);
     store(to, i, n, where((LANE_BITS & (int32_t)last[i >> 3]) == 0, old, b1 * old) + rest * new);
   }
 }
 
-/* With AVX-512 ------------------------------------------------------------------------------------------------------ */
+/* With AVX2 --------------------------------------------------------------------------------------------------------- */
 
-/* It packs and spreads the kept entries in registers, so a pass needs no list and memory never waits for it. */
+/* These pack and spread the kept entries in registers, so they need no list and memory never waits for them. They give the
+   bits of the passes below, or return false to leave a row to those. */
 #ifdef __AVX2__
 #include <immintrin.h>
 
+#define IS_DONE_IN_VECTORS(call) call
 #define AHEAD(address) __builtin_prefetch((address) + 512)
 
-INLINE __mmask16 sixteen(const uint8_t *mask, int64_t i) { return mask[i >> 3] | mask[(i >> 3) + 1] << 8; }
+/* For each byte the lanes that it keeps; and for each lane its place among these, with the sign set if it is one of them. */
+static __m256i KEPT[256], RANKS[256];
+
+__attribute__((constructor)) static void list_lanes(void) {
+  for (int byte = 0; byte < 256; byte++) {
+    i8 kept = {0}, ranks = {0};
+    for (int lane = 0, n = 0; lane < 8; lane++)
+      if (byte >> lane & 1) kept[n] = lane, ranks[lane] = INT32_MIN | n++;
+    KEPT[byte] = (__m256i)kept, RANKS[byte] = (__m256i)ranks;
+  }
+}
+
+INLINE f8 chosen(int byte, f8 set, f8 clear) { return _mm256_blendv_ps(clear, set, (__m256)RANKS[byte]); }
+INLINE f8 gathered(int byte, f8 x) { return _mm256_permutevar8x32_ps(x, KEPT[byte]); }
+INLINE f8 spread(int byte, f8 x) { return _mm256_permutevar8x32_ps(x, RANKS[byte]); }
 
 /* Whether a row is whole vectors, with exactly its k bits set. */
 static bool is_whole(const uint8_t *mask, Row row) {
@@ -94,55 +111,60 @@ static bool is_whole(const uint8_t *mask, Row row) {
   return row.length % 64 == 0 && n == row.k;
 }
 
-WIDE bool take_wide(Row row, const float *h, const float *g, const uint8_t *last, const uint8_t *mask, float rest,
-                      float *restrict m, float *restrict sent, float *squares) {
+/* Goes through a row by cache lines, in whose `half` entry i lies, and fetches two arrays ahead. */
+#define FOR_EACH_VECTOR(i, first, second)                                                          \
+  for (int64_t line = 0; AHEAD(first + line), AHEAD(second + line), line < row.length; line += 16) \
+    UNROLLED for (int64_t half = 0, i = line; half < 2; half++, i += 8)
+
+static bool take_vectors(Row row, const float *h, const float *g, const uint8_t *last, const uint8_t *mask, float rest,
+                         float *restrict m, float *restrict sent, float *squares) {
   if (!is_whole(mask, row)) return false;
-  float moment[MAX_BLOCK + 16], residual[MAX_BLOCK + 16], gradient[MAX_BLOCK + 16];
-  union { __m512 all; f8 halves[2]; } sum = {_mm512_setzero_ps()};
-  for (int64_t i = 0, n = 0; i < row.length; i += 16) {
-    AHEAD(h + i), AHEAD(g + i);
-    __mmask16 kept = sixteen(mask, i), had_m = sixteen(last, i);
-    __m512 old = _mm512_loadu_ps(h + i), new = _mm512_loadu_ps(g + i);
-    sum.all += new * new;
-    _mm512_storeu_ps(moment + n, _mm512_maskz_compress_ps(kept, _mm512_maskz_mov_ps(had_m, old)));
-    _mm512_storeu_ps(residual + n, _mm512_maskz_compress_ps(kept, _mm512_maskz_mov_ps(~had_m, old)));
-    _mm512_storeu_ps(gradient + n, _mm512_maskz_compress_ps(kept, new));
+  float moment[MAX_BLOCK + 8], residual[MAX_BLOCK + 8], gradient[MAX_BLOCK + 8];
+  f8 sums[2] = {{0}}, zero = {0};
+  int64_t n = 0;
+  FOR_EACH_VECTOR(i, h, g) {
+    int kept = mask[i >> 3], had_m = last[i >> 3];
+    f8 old = *(const f8 *)(h + i), new = *(const f8 *)(g + i);
+    sums[half] += new * new;
+    *(f8 *)(moment + n) = gathered(kept, chosen(had_m, old, zero));
+    *(f8 *)(residual + n) = gathered(kept, chosen(had_m, zero, old));
+    *(f8 *)(gradient + n) = gathered(kept, new);
     n += __builtin_popcount(kept);
   }
   for (int64_t i = 0; i < row.k; i++) m[i] = moment[i], sent[i] = gradient[i] + residual[i] / rest;
-  *squares = sum_of(sum.halves[0] + sum.halves[1]);
+  *squares = sum_of(sums[0] + sums[1]);
   return true;
 }
 
-WIDE bool put_wide(Row row, float *h, const float *g, const uint8_t *last, const uint8_t *mask, const float *m,
-                     const float *numbers) {
+static bool put_vectors(Row row, float *h, const float *g, const uint8_t *last, const uint8_t *mask, const float *m,
+                        const float *numbers) {
   if (!is_whole(mask, row)) return false;
   float b1 = numbers[0], rest = numbers[1];
-  __mmask16 takes_all = numbers[2] ? 0 : 0xFFFF;
-  for (int64_t i = 0; i < row.length; i += 16) {
-    AHEAD(h + i), AHEAD(g + i);
-    __mmask16 kept = sixteen(mask, i);
-    __m512 old = _mm512_loadu_ps(h + i), new = _mm512_loadu_ps(g + i);
-    new = _mm512_maskz_mov_ps(_mm512_cmp_ps_mask(_mm512_abs_ps(new), _mm512_set1_ps(LARGEST), _CMP_LT_OQ) | takes_all, new);
-    new = _mm512_mask_mov_ps(old, sixteen(last, i), b1 * old) + rest * new;
-    _mm512_storeu_ps(h + i, _mm512_mask_expandloadu_ps(new, kept, m));
-    m += __builtin_popcount(kept);
+  int32_t takes_all = numbers[2] ? 0 : -1;
+  int64_t n = 0;
+  FOR_EACH_VECTOR(i, h, g) {
+    int kept = mask[i >> 3];
+    f8 old = *(f8 *)(h + i), new = finite_part(*(const f8 *)(g + i), takes_all);
+    *(f8 *)(h + i) = chosen(kept, spread(kept, load(m, n, row.k, 0)), chosen(last[i >> 3], b1 * old, old) + rest * new);
+    n += __builtin_popcount(kept);
   }
   return true;
 }
 
-WIDE bool move_wide(Row row, float *x, const uint8_t *mask, const float *u, float eta, float decay) {
+static bool move_vectors(Row row, float *x, const uint8_t *mask, const float *u, float eta, float decay) {
   if (!is_whole(mask, row)) return false;
-  for (int64_t i = 0; i < row.length; i += 16) {
-    AHEAD(x + i);
-    __mmask16 kept = sixteen(mask, i);
-    __m512 old = _mm512_loadu_ps(x + i);
+  int64_t n = 0;
+  FOR_EACH_VECTOR(i, x, x) {
+    int kept = mask[i >> 3];
+    f8 old = *(f8 *)(x + i);
     old -= decay * old;
-    _mm512_storeu_ps(x + i, _mm512_mask_sub_ps(old, kept, old, eta * _mm512_maskz_expandloadu_ps(kept, u)));
-    u += __builtin_popcount(kept);
+    *(f8 *)(x + i) = chosen(kept, old - eta * spread(kept, load(u, n, row.k, 0)), old);
+    n += __builtin_popcount(kept);
   }
   return true;
 }
+#else
+#define IS_DONE_IN_VECTORS(call) false
 #endif
 
 /* Before the exchange ----------------------------------------------------------------------------------------------- */
@@ -154,7 +176,7 @@ static void take(const Call *call, int64_t item) {
   float *m = written(call, 0) + row.kept, *sent = written(call, 1) + row.kept;
   Columns at;
   bool most_lines = 16 * row.k > row.length, checks = NUMBERS(4)[1];
-  if (most_lines && IS_DONE_BY(take_wide(row, h, g, last, MASK(3), rest, m, sent, written(call, 2) + item))) {
+  if (most_lines && IS_DONE_IN_VECTORS(take_vectors(row, h, g, last, MASK(3), rest, m, sent, written(call, 2) + item))) {
     if (!checks) written(call, 2)[item] = 0;
     return;
   }
@@ -238,7 +260,7 @@ static void put(const Call *call, int64_t item) {
   if (!NUMBERS(5)[3]) return;
   float *h = written(call, 0) + row.entry;
   const float *m = floats(call, 4) + row.kept;
-  if (IS_DONE_BY(put_wide(row, h, floats(call, 1) + row.entry, MASK(2), MASK(3), m, NUMBERS(5)))) return;
+  if (IS_DONE_IN_VECTORS(put_vectors(row, h, floats(call, 1) + row.entry, MASK(2), MASK(3), m, NUMBERS(5)))) return;
   Columns at;
   int64_t n = list(MASK(3), row, at, h);
   semi_update(h, h, floats(call, 1) + row.entry, MASK(2), row.length, NUMBERS(5));
@@ -250,7 +272,7 @@ static void move(const Call *call, int64_t item) {
   if (!NUMBERS(3)[2]) return;
   float *x = written(call, 0) + row.entry, eta = NUMBERS(3)[0], decay = eta * NUMBERS(3)[1];
   const float *u = floats(call, 2) + row.kept;
-  if (decay && IS_DONE_BY(move_wide(row, x, MASK(1), u, eta, decay))) return;
+  if (decay && IS_DONE_IN_VECTORS(move_vectors(row, x, MASK(1), u, eta, decay))) return;
   Columns at;
   int64_t n = list(MASK(1), row, at, decay ? x : NULL);
   if (decay)

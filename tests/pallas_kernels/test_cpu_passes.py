@@ -42,9 +42,8 @@ def leaves(rows):
     rng = np.random.default_rng(0)
     h, g = rng.integers(-20, 21, (2, WORKERS, rows.size)).astype(np.float32)
     bits = rng.random((2, WORKERS, 32 * rows.words)) < rows.k / rows.block
-    bits[..., : rows.block] = (
-        rng.permutation(rows.block) < rows.k
-    )  # as in a run; AVX-512 takes only such rows
+    # As in a run. Only such rows are packed in vectors.
+    bits[..., : rows.block] = rng.permutation(rows.block) < rows.k
     return h, g, *np.packbits(bits, axis=-1, bitorder="little").view(np.uint32)
 
 
