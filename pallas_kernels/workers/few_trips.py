@@ -21,6 +21,8 @@ AxisName = str | tuple[str, ...]
 _JOINED_BYTES = 1 << 20
 # For one worker. The ring is faster beyond what a link holds in a round trip: 250 KB at 100 Mbit/s and 20 ms.
 _DIRECT_BYTES = 1 << 17
+# What a worker may send beyond the bytes of a ring to save a round trip: less than a millisecond at 100 Mbit/s.
+_SPARE_BYTES = 1 << 13
 
 
 def is_between_processes(axis_name: AxisName) -> bool:
@@ -47,7 +49,7 @@ def joined(function: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
 
 
 def psum(tree: Any, axis_name: AxisName) -> Any:
-    """`lax.psum` of a tree of arrays. Between processes it rounds differently, and may pad each message to W entries."""
+    """`lax.psum` of a tree of arrays. Between processes it rounds differently, and may send up to 8 KiB more."""
     plain = functools.partial(lax.psum, axis_name=axis_name)
     if not is_between_processes(axis_name) or not jax.tree.leaves(tree):
         return plain(tree)
@@ -64,6 +66,11 @@ def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
     return lax.platform_dependent(x, cpu=functools.partial(_to_all, axis_name=axis_name), default=plain)
 
 
+def added_in_order(parts: jax.Array) -> jax.Array:
+    """The sum over the first axis. XLA may order a reduction differently in another program."""
+    return functools.reduce(jnp.add, list(parts))
+
+
 def _goes_directly(x: jax.Array, part: int, axis_name: AxisName) -> bool:
     """Whether `part` entries of x for each worker go by an all-to-all. For two workers a ring is as short."""
     return lax.axis_size(axis_name) > 2 and 0 < part * x.dtype.itemsize <= _DIRECT_BYTES
@@ -71,12 +78,19 @@ def _goes_directly(x: jax.Array, part: int, axis_name: AxisName) -> bool:
 
 def _sum(x: jax.Array, axis_name: AxisName) -> jax.Array:
     workers = lax.axis_size(axis_name)
+    if x.dtype.itemsize == 4 and _goes_whole(4 * x.size, workers):
+        return added_in_order(_to_all(x, axis_name))
     if x.dtype.itemsize != 4 or not _goes_directly(x, -(-x.size // workers), axis_name):
         return lax.psum(x, axis_name)
     parts = jnp.pad(x.reshape(-1), (0, -x.size % workers)).reshape(workers, -1)
-    # Added in a fixed order: XLA may order a reduction differently in another program.
-    own = functools.reduce(jnp.add, list(lax.all_to_all(parts, axis_name, 0, 0)))
+    own = added_in_order(lax.all_to_all(parts, axis_name, 0, 0))
     return _to_all(own, axis_name).reshape(-1)[: x.size].reshape(x.shape)
+
+
+def _goes_whole(size: int, workers: int) -> bool:
+    """Whether each worker sends all of so many bytes to all, in one trip. For two workers that is no more than a ring sends."""
+    beyond_ring = size * (workers - 1) * (workers - 2) // workers
+    return workers > 1 and 0 < size <= _DIRECT_BYTES and beyond_ring <= _SPARE_BYTES
 
 
 def _to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:

@@ -77,9 +77,7 @@ def _sum_in_parts(tree: Any, *, axis_name: str | tuple[str, ...]) -> Any:
         parts = lax.all_to_all(parts, axis_name, 0, 0)
     else:
         parts = gloo.all_to_all(parts, axis_name, num_workers)
-    # Added in a fixed order: XLA may order a reduction differently in another program.
-    wide = lax.bitcast_convert_type(parts, jnp.bfloat16).astype(jnp.float32)
-    part = functools.reduce(jnp.add, list(wide))
+    part = few_trips.added_in_order(lax.bitcast_convert_type(parts, jnp.bfloat16).astype(jnp.float32))
     bits = lax.bitcast_convert_type(part.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)
     sums = few_trips.psum([x for i, x in enumerate(leaves) if i not in narrow], axis_name)
@@ -120,8 +118,7 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
         narrow = x.dtype == jnp.bfloat16
         parts = lax.all_to_all(lax.bitcast_convert_type(x, jnp.uint16) if narrow else x, axis_name, 0, 0)
         wide = lax.bitcast_convert_type(parts, jnp.bfloat16).astype(jnp.float32) if narrow else parts
-        # In a fixed order, as in `_sum_in_parts`.
-        return functools.reduce(jnp.add, list(wide))
+        return few_trips.added_in_order(wide)
 
     if x.dtype == jnp.bfloat16:
         return add_here(x)

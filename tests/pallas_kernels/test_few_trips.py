@@ -30,12 +30,13 @@ def collectives(program):
 
 @pytest.mark.parametrize(
     ("shape", "expected"),
-    [((3,), [5, 1, 0]), pytest.param((2, 2), [5, 1, 0], marks=pytest.mark.long)],
-    ids=["3 workers", "two axes"],
+    [((3,), [4, 1, 0]), ((2,), [2, 1, 1]), pytest.param((2, 2), [4, 1, 0], marks=pytest.mark.long)],
+    ids=["3 workers", "2 workers", "two axes"],
 )
 def test_sums_and_gathers(between_processes, monkeypatch, shape, expected):
     monkeypatch.setattr(few_trips, "_JOINED_BYTES", 400)
     monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 200)
+    monkeypatch.setattr(few_trips, "_SPARE_BYTES", 8)
     workers, axes = np.prod(shape), ("a", "b")[: len(shape)]
     mesh, rng = Mesh(np.array(jax.devices()[:workers]).reshape(shape), axes), np.random.default_rng(0)
     shapes = {"scalar": (), "empty": (0,), "odd": (7,), "matrix": (3, 2), "large": (20, 20)}
@@ -57,7 +58,7 @@ def test_a_swap_of_joined_arrays_keeps_every_bit(between_processes):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "trips"), [("adamw", 2), ("scape", 3), ("onebit", 4)])
+@pytest.mark.parametrize(("name", "trips"), [("adamw", 2), ("scape", 3), ("onebit", 3)])
 def test_a_step_is_the_same_in_few_round_trips(request, name, trips):
     mesh, rng = Mesh(np.array(jax.devices()[:4]), ("data",)), np.random.default_rng(0)
     params = {
