@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.custom_batching import sequential_vmap
 
 from scape_jax._core.worker_types import varying_like
 
@@ -45,7 +46,9 @@ def inverse_root(factor: jax.Array, eps: Any) -> jax.Array:
 
 def by_eigenvalues(start: jax.Array) -> jax.Array:
     """The inverse roots of matrices with eigenvalues between FLOOR / 2 and 1."""
-    values, vectors = jnp.linalg.eigh(start, symmetrize_input=False)
+    # jaxlib hands a batch to XLA's threads and waits for them, which never ends once all of them wait like that.
+    one_by_one = sequential_vmap(functools.partial(jnp.linalg.eigh, symmetrize_input=False))
+    values, vectors = jax.vmap(one_by_one)(start)
     return (vectors * lax.rsqrt(jnp.maximum(values, FLOOR / 2))[:, None]) @ vectors.mT
 
 

@@ -103,6 +103,13 @@ def test_only_a_cpu_decomposes_and_only_wide_matrices():
     assert decomposes(160, "cpu") and not decomposes(128, "cpu") and not decomposes(160, "cuda")
 
 
+def test_matrices_are_decomposed_one_at_a_time_also_for_workers_that_share_a_device():
+    """With a batch in each call, four devices on two cores stopped for good within a few steps."""
+    of_workers = jax.jit(jax.vmap(roots.by_eigenvalues)).trace(jnp.ones((3, 2, 160, 160)))
+    (call,) = (line for line in of_workers.lower().as_text().splitlines() if "syev" in line)
+    assert "(tensor<160x160xf32>) ->" in call
+
+
 @pytest.mark.parametrize(("shape", "axis"), [((2, 515, 9), 1), ((1, 7, 512), 2)])
 def test_the_symmetric_product_by_blocks_is_the_whole_one(shape, axis):
     stack = uneven(0, *shape)
