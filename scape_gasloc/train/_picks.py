@@ -16,9 +16,11 @@ from scape_gasloc.data._marks import Marks, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train import preflight
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, flops_per_token, whitening_secs
 from scape_gasloc.train._memory import fits_with_checkpoint
 from scape_gasloc.train._sharing import cores
 from scape_gasloc.train.mesh import left_out, prepare_devices
+from scape_jax._whiten.cost import cost_of
 
 _PASSES, _MANY_TOKENS = 2, 2e7  # over a text with fewer tokens; a larger one is read once
 _STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever their text, they are taken
@@ -28,6 +30,8 @@ _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are train
 # scripts/bench/finetune.py found those of AdamW, onebit and SCAPE. The other two are guesses for steps that are signs.
 _RATE_BY_WIDTH = 0.17
 _RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
+_WHITENING_SHARE = 0.25  # of the time of a step on a GPU
+_WITH_ROOTS = 1.5  # whitening on a CPU, over its products alone
 _OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten"}
 
 
@@ -48,7 +52,19 @@ def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """All other settings. The devices and the token files must exist."""
     picked: dict[str, Any] = {}
     data = preflight.open_data(config)
-    for pick in (_optimizer, _rate, _dtype, _length, _batch, _steps, _outer_step, _memory, _intervals):
+    in_order = (
+        _optimizer,
+        _rate,
+        _dtype,
+        _length,
+        _batch,
+        _steps,
+        _outer_step,
+        _memory,
+        _whitening,
+        _intervals,
+    )
+    for pick in in_order:
         values = {key: value for key, value in pick(config, data, chosen).items() if key not in chosen}
         config, picked = update(config, values), picked | values
     return picked
@@ -59,8 +75,8 @@ def described(config: Config, picked: Collection[str]) -> str:
     data, now = preflight.open_data(config), dotted(config)
     shown = (
         "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
-        "data.accumulate", "model.remat", "optimizer.density", "outer.local_steps",
-        "outer.learning_rate", "outer.momentum", "run.steps",
+        "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten",
+        "outer.local_steps", "outer.learning_rate", "outer.momentum", "run.steps",
     )  # fmt: skip
     flags = " ".join(f"--{key} {now[key]}" for key in shown if key in picked)
     passes = config.run.steps * config.tokens_per_step / _tokens(config, data)
@@ -181,6 +197,22 @@ def _memory(config: Config, data: preflight.Data, chosen: Collection[str]) -> di
             if fits_with_checkpoint(update(config, values)):
                 return values
     return {}  # The run is refused, with advice.
+
+
+def _whitening(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    """It gets a little more out of the same tokens, so it is picked where it takes neither tokens nor much time."""
+    if config.optimizer.name != "onebit" or config.outer.name != "none":
+        return {}
+    model, workers = config.model.build(), config.mesh.data
+    flops = flops_per_token(model, config.data.length) * config.tokens_per_step / workers
+    if _on_cpu():
+        share = cost_of(models.abstract_params(model)).operations * _WITH_ROOTS / flops
+        is_cheap = config.run.steps * (1 + share) <= _steps_in_time(config)
+    else:
+        gpu = DEVICES["h100"]
+        is_cheap = whitening_secs(gpu, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)
+    picked = {"optimizer.whiten": True}
+    return picked if is_cheap and fits_with_checkpoint(update(config, picked)) else {}
 
 
 def _intervals(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:

@@ -32,7 +32,7 @@ DENSE = "AdamW"
 # Name -> flags, and the lower of two learning rates. The other is three times as high.
 METHODS = {
     DENSE: ("--mesh.data 4 --optimizer.name adamw", 3e-4),
-    "onebit": (_ONEBIT, 1.5e-4),
+    "onebit": (f"{_ONEBIT} --optimizer.whiten False", 1.5e-4),
     "SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1", 3e-4),
     "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
     "GASLoC": (f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2", 1e-4),

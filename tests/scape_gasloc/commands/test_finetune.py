@@ -170,6 +170,20 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
     )
 
 
+def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
+    def whitens(flags=""):
+        return picked("--mesh.data", "2", *flags.split()).optimizer.whiten
+
+    assert whitens() and not whitens("--optimizer.whiten False") and not whitens("--optimizer.name adamw")
+    assert not whitens("--run.steps 100000000")
+    with monkeypatch.context() as small:
+        small.setattr(_picks, "fits_with_checkpoint", lambda config: not config.optimizer.whiten)
+        assert not whitens()
+    monkeypatch.setattr(_picks, "_on_cpu", lambda: False)
+    on_gpus = "--model.dtype float32 --data.length 64 --data.global_batch"
+    assert whitens(f"{on_gpus} 512") and not whitens(f"{on_gpus} 2")
+
+
 def test_the_outer_step_suits_the_number_of_rounds():
     def step(flags):
         outer = picked("--mesh.worker", "2", "--outer.name", *flags.split()).outer
