@@ -98,8 +98,9 @@ CONTESTANTS = {
     },
     "swarm": {
         "plain TCP": Contestant("swarm", "tcp", is_base=True),
+        "a member's transfer alone": Contestant("swarm", "transfer"),
         "a member": Contestant("swarm", "swarm"),
-        "a member that trims its heap, as the trainer does": Contestant("swarm", "swarm, trimmed"),
+        "a member that trims its heap, as the trainer does": Contestant("swarm", "trimmed"),
     },
 }
 CASES: dict[str, dict[str, Any]] = {

@@ -50,7 +50,7 @@ def _copy(link: socket.socket, size: int) -> Callable[[], Timed]:
 
 
 def make_step(task: Task) -> Callable[[], Timed]:
-    """`task.form` is "tcp", or "swarm" and perhaps ", trimmed" for a heap that is treated as by the trainer."""
+    """`task.form` is "tcp", "swarm", "trimmed" for a heap that is treated as by the trainer, or "transfer" for that alone."""
     scape_jax.keep_heap()
     model, link = model_of(task), _connected(task.port, task.rank)
     if task.form == "tcp":
@@ -60,7 +60,7 @@ def make_step(task: Task) -> Callable[[], Timed]:
     local_step = gasloc_jax.make_local_step(models.loss_fn(model), optax.adamw(LEARNING_RATE))
     run_round = gasloc_jax.make_round(local_step, gasloc_jax.gasloc(), swarm)
     state, batches = run_round.init(models.init_params(model)), {"tokens": task.tokens()[None, None]}
-    trim = return_gaps if "trimmed" in task.form else lambda: None
+    trim = return_gaps if task.form == "trimmed" else lambda: None
 
     def step() -> Timed:
         nonlocal state
@@ -70,7 +70,7 @@ def make_step(task: Task) -> Callable[[], Timed]:
         trim()
         state = jax.block_until_ready(run_round.exchange(state))
         trim()
-        secs = time.perf_counter() - began
+        secs = swarm.last.wait_secs if task.form == "transfer" else time.perf_counter() - began
         if swarm.round > 1 and not swarm.last.on_time:
             raise RuntimeError(f"the peer's proposal must be mixed, got {swarm.last}.")
         _meet(link)
