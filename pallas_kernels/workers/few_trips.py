@@ -88,7 +88,7 @@ def _sum(x: jax.Array, axis_name: AxisName) -> jax.Array:
 
 
 def _goes_whole(size: int, workers: int) -> bool:
-    """Whether each worker sends all of so many bytes to all, in one trip. For two workers that is no more than a ring sends."""
+    """Whether each worker sends all these bytes to all, in one trip. For two workers a ring sends as many."""
     beyond_ring = size * (workers - 1) * (workers - 2) // workers
     return workers > 1 and 0 < size <= _DIRECT_BYTES and beyond_ring <= _SPARE_BYTES
 

@@ -50,7 +50,7 @@ def _copy(link: socket.socket, size: int) -> Callable[[], Timed]:
 
 
 def make_step(task: Task) -> Callable[[], Timed]:
-    """`task.form` is "tcp", "swarm", "trimmed" for a heap that is treated as by the trainer, or "transfer" for that alone."""
+    """`task.form` is "tcp", "swarm", "trimmed" for a heap like the trainer's, or "transfer" to time that alone."""
     scape_jax.keep_heap()
     model, link = model_of(task), _connected(task.port, task.rank)
     if task.form == "tcp":
