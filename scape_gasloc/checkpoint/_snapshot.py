@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import collections
 import functools
+import json
+import socket
 import threading
 from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, Sharding
 
 from scape_gasloc._available_memory import available_bytes
+from scape_gasloc.distributed._texts import of_all
 
 
 class Snapshot:
@@ -67,14 +72,27 @@ def without_replicas(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
 
 
 def has_room_for_copies(arrays: Collection[jax.Array]) -> bool:
-    """False if the arrays lie in the host's memory, and copies of them would take over half of what is free there.
+    """False if the arrays lie in the hosts' memory, and copies of them would take over half of what is free on any host.
 
-    The other half is for the next step, which may have given back its working memory.
+    The other half is for the next step, which may have given back its working memory. All processes call it, and get the
+    same answer: one that went on would take those that wait for their writing to be hanging.
     """
     if any(device.platform != "cpu" for array in arrays for device in array.devices()):
         return True  # they pass through the host's memory in any case
     size = sum(shard.data.nbytes for array in arrays for shard in _once(array).addressable_shards)
-    return 2 * size <= available_bytes()
+    told = [json.loads(x) for x in of_all("room", json.dumps([_machine(), size, available_bytes()]))]
+    needed: collections.Counter[str] = collections.Counter()
+    for machine, size, _ in told:
+        needed[machine] += size
+    return all(2 * needed[machine] <= available for machine, _, available in told)
+
+
+def _machine() -> str:
+    """The same for processes that share their memory, also if each has a host name of its own."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    except OSError:
+        return socket.gethostname()
 
 
 def _shape(array: jax.Array, sharding: Sharding) -> jax.ShapeDtypeStruct:

@@ -1,5 +1,6 @@
 """Checkpoints: every bit back, refused where the run at hand is another one (cases 15 and 17)."""
 
+import json
 import re
 import threading
 import time
@@ -93,6 +94,17 @@ def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_pat
             array.delete()
         found = checkpoints.restore(*make_state(mesh, seed=1), CONFIG)
     helpers.assert_bit_equal((found.params, found.opt_state), make_state(mesh))
+
+
+@pytest.mark.parametrize(
+    ("other", "has_room"),
+    [(["there", 40, 100], True), (["here", 40, 100], False), (["there", 40, 70], False)],
+)
+def test_the_room_for_copies_is_that_of_every_machine(other, has_room, monkeypatch):
+    monkeypatch.setattr(_snapshot, "available_bytes", lambda: 100)
+    monkeypatch.setattr(_snapshot, "_machine", lambda: "here")
+    monkeypatch.setattr(_snapshot, "of_all", lambda topic, own: [own, json.dumps(other)])
+    assert _snapshot.has_room_for_copies([jax.device_put(np.ones(10, np.float32))]) == has_room
 
 
 def test_arrays_may_be_donated_while_they_are_written(tmp_path):
