@@ -65,7 +65,7 @@ def no_kernels_in_c(monkeypatch):
 def test_optimizers(name):
     found = inexact(update_of_four_workers(COMMUNICATING[name]("w"), make_params()))
     # Whitening's factor and its product with a root in bfloat16 are each worker's own, and need no more bits.
-    own = ("[8,8]", "[8,24]", "[5,5]", "[5,13]") if name.startswith("whitened") else ()
+    own = ("[1,8,8]", "[8,24]", "[1,5,5]", "[5,13]") if name.startswith("whitened") else ()
     assert found == [f"dot_general float32{shape}" for shape in own]
 
 
