@@ -1,6 +1,7 @@
 """Bytes that one worker sends in a step: by the optimizer's closed form, else counted from the jaxpr of its update."""
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -70,12 +71,10 @@ def collective_operand_bytes(
       {"all_reduce": bytes, "num_all_reduce": count}, and the same for "all_gather" and "reduce_scatter". An all-to-all
       counts as the latter: it takes bfloat16 values to where they are added.
     """
-    closed = jax.make_jaxpr(fn)(*args)
-    counts = {
-        f"{num}{kind}": 0 for kind in ("all_reduce", "all_gather", "reduce_scatter") for num in ("", "num_")
-    }
-    _add(closed.jaxpr, counts, 1, level, set(inner_axes))
-    return counts
+    levels = _counted(jax.make_jaxpr(fn)(*args).jaxpr, 1, set(inner_axes))
+    counts = levels[-1 if level is None else min(level, len(levels) - 1)]
+    kinds = ("all_reduce", "all_gather", "reduce_scatter")
+    return {f"{num}{kind}": counts[f"{num}{kind}"] for kind in kinds for num in ("", "num_")}
 
 
 _KINDS = {
@@ -96,33 +95,35 @@ def _nbytes(atom: Any) -> int:
     return int(np.prod(aval.shape, dtype=np.int64)) * jnp.dtype(aval.dtype).itemsize
 
 
-def _add(jaxpr: Any, counts: dict[str, int], times: int, level: int | None, inner: set[str]) -> None:
-    """Adds what the collectives of a jaxpr, run so many times, put in."""
+def _counted(jaxpr: Any, times: int, inner: set[str]) -> list[Counter[str]]:
+    """What the collectives of a jaxpr, run so many times, put in at each density level; the last holds for all further."""
+    total: list[Counter[str]] = [Counter()]
     for eqn in jaxpr.eqns:
-        name = eqn.primitive.name
-        kind = next((kind for start, kind in _KINDS.items() if name.startswith(start)), None)
-        if kind and _axes(eqn) <= inner:
-            continue
-        if kind:
-            counts[kind] += times * sum(_nbytes(v) for v in eqn.invars)
-            counts[f"num_{kind}"] += times
-        elif eqn.params.get("branches_platforms"):  # an all-reduce, which on CPU is made of other collectives
-            _add(eqn.params["branches"][-1].jaxpr, counts, times, level, inner)
-        elif name == "cond":
-            branches: list[dict[str, int]] = []
-            for branch in eqn.params["branches"]:
-                branches.append(dict.fromkeys(counts, 0))
-                _add(branch.jaxpr, branches[-1], times, level, inner)
-            if all(any(branch.values()) for branch in branches):  # the choice of the density level
-                chosen = branches[-1 if level is None else level]
-            else:  # the choice between gathering a mask and keeping the old one
-                chosen = max(branches, key=lambda x: x["num_all_reduce"] + x["num_all_gather"])
-            for key, n in chosen.items():
-                counts[key] += n
-        else:
-            inside = times * eqn.params.get("length", 1) if name == "scan" else times
-            for value in eqn.params.values():
-                for sub in value if isinstance(value, tuple | list) else (value,):
-                    part = getattr(sub, "jaxpr", sub)
-                    if hasattr(part, "eqns"):
-                        _add(part, counts, inside, level, inner)
+        for part in _parts(eqn, times, inner):
+            longest = range(max(len(total), len(part)))
+            total = [total[min(i, len(total) - 1)] + part[min(i, len(part) - 1)] for i in longest]
+    return total
+
+
+def _parts(eqn: Any, times: int, inner: set[str]) -> Iterator[list[Counter[str]]]:
+    """The counts, as `_counted` returns them, that add up to those of an equation."""
+    name = eqn.primitive.name
+    if kind := next((kind for start, kind in _KINDS.items() if name.startswith(start)), None):
+        if not _axes(eqn) <= inner:
+            yield [Counter({kind: times * sum(map(_nbytes, eqn.invars)), f"num_{kind}": times})]
+    elif eqn.params.get("branches_platforms"):  # an all-reduce, which on CPU is made of other collectives
+        yield _counted(eqn.params["branches"][-1].jaxpr, times, inner)
+    elif name == "cond":
+        branches = [_counted(branch.jaxpr, times, inner) for branch in eqn.params["branches"]]
+        if all(
+            branch[-1] for branch in branches
+        ):  # the choice of the density level; a branch may choose among several
+            yield [counts for branch in branches for counts in branch]
+        else:  # the choice between gathering a mask and keeping the old one
+            yield max(branches, key=lambda x: x[-1]["num_all_reduce"] + x[-1]["num_all_gather"])
+    else:
+        inside = times * eqn.params.get("length", 1) if name == "scan" else times
+        for value in eqn.params.values():
+            for sub in value if isinstance(value, tuple | list) else (value,):
+                if hasattr(part := getattr(sub, "jaxpr", sub), "eqns"):
+                    yield _counted(part, inside, inner)
