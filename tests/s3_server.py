@@ -6,6 +6,7 @@ python -m tests.s3_server COMMAND...    runs a command for which s3://lab is the
 import contextlib
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -26,10 +27,14 @@ _PORTS = (
 
 
 def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)
-        ]
+    """Below those that the system hands out: while the server is down, any connection could take one of these."""
+    ports = []
+    for port in random.SystemRandom().sample(range(20000, 32768), 100 * count):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            ports.append(port)
+        if len(ports) == count:
+            break
+    return ports
 
 
 def variables(port):

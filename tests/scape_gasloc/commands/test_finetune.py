@@ -280,7 +280,7 @@ def start_all(*commands):
     finally:
         for process in processes:
             process.kill()
-    assert [process.returncode for process in processes] == [0] * len(processes), said
+    assert [process.returncode for process in processes] == [0] * len(processes), "\n".join(said)
 
 
 def free_address():
@@ -307,11 +307,11 @@ def test_two_processes_prepare_once_and_get_a_worker_each():
 
 @long
 def test_a_swarm_continues_a_model_on_different_texts():
-    address = free_address()
-    common = "--outer.name", "gasloc", "--swarm.round_secs", 3
+    # Whoever is first listens there.
+    common = "--outer.name", "gasloc", "--swarm.round_secs", 3, "--swarm.join", free_address()
     start_all(
-        (*common, "--data.source", "notes", "--run.folder", "a", "--swarm.listen", address),
-        (*common, "--data.source", "chats.jsonl", "--run.folder", "b", "--swarm.join", address),
+        (*common, "--data.source", "notes", "--run.folder", "a"),
+        (*common, "--data.source", "chats.jsonl", "--run.folder", "b"),
     )
     for name in "ab":
         summary = read(f"{name}/summary.json")
