@@ -154,11 +154,14 @@ def _batch(config: Config, data: preflight.Data, chosen: Collection[str]) -> dic
     return {"data.global_batch": parts * 2 ** max(0, math.floor(math.log2(tokens / (parts * length))))}
 
 
+def _step_flops(config: Config) -> float:
+    return flops_per_token(config.model.build(), config.data.length) * config.tokens_per_step
+
+
 def _steps_in_time(config: Config) -> float:
     if not _on_cpu():
         return math.inf
-    flops = 6 * models.num_params(config.model.build()) * config.tokens_per_step
-    return max(10, round(_CPU_SECS * _CORE_FLOPS * cores() * jax.process_count() / flops))
+    return max(10, round(_CPU_SECS * _CORE_FLOPS * cores() * jax.process_count() / _step_flops(config)))
 
 
 def _steps(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
@@ -203,8 +206,7 @@ def _whitening(config: Config, data: preflight.Data, chosen: Collection[str]) ->
     """It gets a little more out of the same tokens, so it is picked where it takes neither tokens nor much time."""
     if config.optimizer.name != "onebit" or config.outer.name != "none":
         return {}
-    model, workers = config.model.build(), config.mesh.data
-    flops = flops_per_token(model, config.data.length) * config.tokens_per_step / workers
+    model, flops = config.model.build(), _step_flops(config) / config.mesh.data
     if _on_cpu():
         share = cost_of(models.abstract_params(model)).operations * _WITH_ROOTS / flops
         is_cheap = config.run.steps * (1 + share) <= _steps_in_time(config)

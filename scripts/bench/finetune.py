@@ -11,7 +11,6 @@ finetune`, at two learning rates. A command resumes where it was stopped, and se
 
 import dataclasses
 import functools
-import math
 import pathlib
 import shutil
 import subprocess
@@ -23,7 +22,7 @@ from scape_gasloc import _json
 from scape_gasloc.commands import _command
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import claim
-from scripts.bench._lib.study import Row, Study, finished, write_table
+from scripts.bench._lib.study import Row, Study, finished, rank, write_table
 
 _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optimizer.name onebit"
 _GASLOC = "--mesh.worker 4 --outer.name gasloc"
@@ -138,8 +137,7 @@ def table(settings: Settings) -> Iterator[Row]:
     """Each method that has both its runs, at the better rate."""
     done = finished(settings.out / "runs.jsonl", Run)
     whole = [name for name in METHODS if all(run in done for run in _runs(settings, name))]
-    losses = {run: math.inf if math.isnan(x["loss"]) else x["loss"] for run, x in done.items()}
-    best = {name: min(_runs(settings, name), key=losses.__getitem__) for name in whole}
+    best = {name: min(_runs(settings, name), key=lambda run: rank(done[run])) for name in whole}
     if DENSE not in best:
         return
     dense = done[best[DENSE]]

@@ -164,7 +164,8 @@ def take_turn(group: list[Any], task: Task) -> dict[str, float]:
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         weights = f"{stack.enter_context(tempfile.TemporaryDirectory())}/weights.npz"
-        np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
+        if not task.pretrained:
+            np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
         groups, losses = {}, {}
         for name, (side, form, environment, _) in contestants.items():
             with socket.create_server(("127.0.0.1", 0)) as free:

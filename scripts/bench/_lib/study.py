@@ -5,8 +5,8 @@ import functools
 import math
 import pathlib
 import time
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 
@@ -58,8 +58,7 @@ class Study(Generic[Point]):
         """Moves one setting after the other along its ladder, until neither neighbour has a lower loss."""
 
         def loss(point: Point) -> float:
-            value = self.result(point)["loss"]
-            return value if math.isfinite(value) else math.inf
+            return rank(self.result(point))
 
         point = dataclasses.replace(point, seed=self.seeds[0])
         for name, ladder in ladders.items():
@@ -83,6 +82,11 @@ class Study(Generic[Point]):
             write_table(self.journal.parent, name, list(tables[name](self, base)))
 
 
+def rank(result: Row) -> float:
+    """A run's loss, with a run that diverged behind all others."""
+    return result["loss"] if math.isfinite(result["loss"]) else math.inf
+
+
 def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
     """Prints a table, and keeps its rows beside the others in tables.json."""
     path = folder / "tables.json"
@@ -90,16 +94,15 @@ def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
     print(f"\n{name}\n\n{markdown(rows)}", flush=True)
 
 
-def finished(journal: pathlib.Path, kind: type[Point]) -> dict[Point, dict[str, Any]]:
+def finished(journal: pathlib.Path, kind: Callable[..., Point]) -> dict[Point, dict[str, Any]]:
     """The results of all runs in a journal."""
-    content = journal.read_bytes() if journal.exists() else b""
-    return dict(_by_point(journal, cast(Hashable, kind), content))
+    return dict(_by_point(kind, _journal.text_of(journal)))
 
 
 @functools.lru_cache(maxsize=4)  # a table asks for thousands of results, while other processes may add some
-def _by_point(journal: pathlib.Path, kind: Any, content: bytes) -> dict[Any, dict[str, Any]]:
+def _by_point(kind: Any, text: str) -> dict[Any, dict[str, Any]]:
     runs: dict[Any, dict[str, Any]] = {}
-    for run in _journal.read(journal):
+    for run in _journal.parsed(text):
         runs.setdefault(kind(**run["point"]), run)
     return runs
 
