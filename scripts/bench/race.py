@@ -26,7 +26,7 @@ from scripts.bench._lib.processes import torchft_versions
 from scripts.bench._lib.study import Row, Study, finished, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
-from scripts.bench._race.task import ROUND, Run
+from scripts.bench._race.task import ROUND, UNSHAPED, Run
 
 
 @dataclasses.dataclass(frozen=True)
@@ -86,11 +86,12 @@ def _check(settings: Settings) -> None:
 
 def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Path) -> None:
     for turn in range(settings.turns):
-        for mbit in settings.speeds:
+        for mbit in (*settings.speeds, *([] if turn else [UNSHAPED])):
             for run in runs:
                 key = {"run": dataclasses.asdict(run), "mbit": mbit, "turn": turn}
                 if not any(key.items() <= done.items() for done in journal.read(timings)):
-                    timed = journal.add(timings, key | track.time(run, mbit, settings.most_secs[turn > 0]))
+                    most_secs = settings.most_secs[turn > 0 or mbit == UNSHAPED]
+                    timed = journal.add(timings, key | track.time(run, mbit, most_secs))
                     step, secs = timed["clock"][-1]
                     print(f"{run.contestant} at {mbit:g} Mbit/s: {step} steps in {secs:.0f} s", flush=True)
 

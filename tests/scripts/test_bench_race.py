@@ -36,6 +36,7 @@ def needing(times):
 def test_the_shortest_run_reaches_the_loss(tmp_path, times):
     run = plan.shortest(Study(tmp_path / "runs.jsonl", needing(times)), BASE, "onebit")
     assert times * BASE.steps <= run.steps <= max(times * BASE.steps + 30, 1.06 * times * BASE.steps)
+    assert len({x["point"]["steps"] for x in journal.read(tmp_path / "runs.jsonl")}) <= 5, "runs take minutes"
 
 
 def test_too_long_a_run_does_not_finish(tmp_path):
@@ -63,8 +64,8 @@ def test_the_table_is_made_from_the_journals(tmp_path):
             )
     race.main(race.Settings(tmp_path, speeds=(100,)))
     dense, ours = (list(row.values()) for row in json.loads((tmp_path / "tables.json").read_text())["race"])
-    assert dense == ["DDP", "1,020", "1,020* (1,020 to 2,040)", "1.00"]
-    assert ours == ["onebit", f"{run.steps:,}", f"{run.steps / 10:.0f}", f"{run.steps / 10200:.2f}"]
+    assert dense == ["DDP", "1,020", "1,020* (1,020 to 2,040)", "1.00", ""]
+    assert ours == ["onebit", f"{run.steps:,}", f"{run.steps / 10:.0f}", f"{run.steps / 10200:.2f}", ""]
     assert (tmp_path / "race.png").exists()
 
 

@@ -6,10 +6,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from scripts.bench._lib.english import on_grid
-from scripts.bench._lib.study import Study
+from scripts.bench._lib.study import Study, rank
 from scripts.bench._race.task import DENSITY_WARMUP, ROUND, Run
 
 LONGEST = 4  # times the baseline's steps; whoever needs more does not finish
+_SLOPE = 0.35  # about what the loss falls by when the logarithm of the steps grows by 1
+_CLOSE = _SLOPE / 20
 LADDERS: dict[str, Sequence[float]] = {
     "rate": [on_grid(0.00025 * 2 ** (i / 2)) for i in range(15)],
     "embedding_factor": (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0),
@@ -80,25 +82,21 @@ def shortest(study: Study[Run], base: Run, name: str) -> Run | None:
     first = tuned(study, base, name)
     if name == BASELINE:
         return first
-    goal = study.result(tuned(study, base, BASELINE))["loss"]
+    goal, most = study.result(tuned(study, base, BASELINE))["loss"], LONGEST * base.steps
 
     def excess(run: Run) -> float:
-        loss = study.result(run)["loss"]
-        return loss - goal if math.isfinite(loss) else math.inf
+        return rank(study.result(run)) - goal
 
-    short = long = first
-    while excess(long) > 0:
-        if long.steps >= LONGEST * base.steps:
-            return None
-        short, long = long, of_length(first, min(1.5 * long.steps, LONGEST * base.steps))
-    while excess(short) <= 0:
-        if (shorter := of_length(first, short.steps / 1.5)) == short:
-            return short
-        short, long = shorter, short
-    while long.steps - short.steps > (slack := max(ROUND, long.steps // 20)):
-        # The loss is about linear in the logarithm of the steps.
-        share = 1 + excess(long) / (excess(short) - excess(long))
-        guess = short.steps * (long.steps / short.steps) ** share
-        run = of_length(first, min(max(guess, short.steps + 1), long.steps - slack))
+    run, short, long = first, None, None  # the longest that misses the loss, and the shortest that reaches it
+    while True:
         short, long = (short, run) if excess(run) <= 0 else (run, long)
-    return long
+        fewest = short.steps + ROUND if short else ROUND
+        if long and (excess(long) >= -_CLOSE or long.steps <= max(fewest, 1.05 * (fewest - ROUND))):
+            return long
+        if fewest > most:
+            return None
+        slope = _SLOPE
+        if short and long and math.isfinite(excess(short)):
+            slope = (excess(short) - excess(long)) / math.log(long.steps / short.steps)
+        guess = run.steps * math.exp(min(max((excess(run) + _CLOSE / 2) / slope, -1), 1))
+        run = of_length(first, min(max(guess, fewest), long.steps - ROUND if long else most))

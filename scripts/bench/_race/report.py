@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from scripts.bench._lib.study import Row
 from scripts.bench._race.plan import BASELINE, CONTESTANTS, LONGEST
 from scripts.bench._race.run import steady_from
-from scripts.bench._race.task import Run
+from scripts.bench._race.task import UNSHAPED, Run
 
 Finishers = Mapping[str, Run | None]  # the shortest run of each contestant
 
@@ -48,7 +48,7 @@ def table(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float])
             row[f"of {BASELINE}'s at {_link(mbit)}"] = (
                 f"{np.median(own) / np.median(base):.2f}" if own and base else ""
             )
-        yield row
+        yield row | {"seconds without a slow link": "".join(f"{x:,.0f}*" for x in secs(run, UNSHAPED))}
 
 
 def picture(

@@ -90,7 +90,7 @@ class Track:
                     return records
             records = metrics.read(folder)
         # A run of ours that diverges ends with an error, and that is a result of tuning.
-        if code and (mbit or not any(record.get("skipped") for record in records)):
+        if code and (mbit is not None or not any(record.get("skipped") for record in records)):
             raise RuntimeError("\n".join([f"{run} failed: {cluster.failure}", *said]))
         return records
 
