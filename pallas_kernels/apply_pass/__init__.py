@@ -68,6 +68,7 @@ def apply_pass(
     finite: bool = False,
     update_dtype: Any = None,
     after: tuple[jax.Array, ...] = (),
+    next_k: jax.Array | tuple[int, int] | None = None,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> Applied:
@@ -101,6 +102,8 @@ def apply_pass(
       finite: off the mask, an entry of g that is not finite, or is beyond 2^40, counts as zero.
       update_dtype: write -eta (u + lam theta) in this dtype instead of the parameters; -0.0 if the step is skipped.
       after: arrays to be computed before, because they still read what is overwritten here.
+      next_k: int32 (2,), entries of a full row and of the last. With it the mask that is returned is the next step's, as
+        `select_moment` makes it for all rows, and h and g need not be read again. A skipped step then returns `words`.
       implementation: None, "xla", "pallas" or "triton", see `pallas_kernels`.
       interpret: run the named kernel on any device, slowly; for tests.
 
@@ -144,12 +147,24 @@ def apply_pass(
     theta = jnp.zeros((0,), jnp.float32) if theta is None else jnp.asarray(theta)
     if theta.size:
         check_entries("theta", theta, rows)
-    arrays = [reference.pack_scalars(scalars), *(x.reshape(-1) for x in (theta, h, g)), last, words, total]
+    if next_k is not None and np.shape(next_k) != (2,):
+        raise ValueError(
+            f"next_k must be int32 (2,), of a full row and of the last, got the shape {np.shape(next_k)}."
+        )
+    arrays = [
+        reference.pack_scalars(scalars, next_k),
+        *(x.reshape(-1) for x in (theta, h, g)),
+        last,
+        words,
+        total,
+    ]
     if age is not None:
         check_entries("age", age, rows, ("uint8",))
         tau = np.arange(1, MAX_AGE + 2, dtype=np.float32)
         arrays += [age.reshape(-1), jnp.asarray(tau**staleness_power, jnp.float32)]
-    settings = reference.Settings(bias_correction, clip_all, finite, update_dtype is not None)
+    settings = reference.Settings(
+        bias_correction, clip_all, finite, update_dtype is not None, next_k is not None
+    )
     dtype = jnp.dtype(theta.dtype if update_dtype is None else update_dtype)
     options: dict[str, Any] = {
         "rows": rows,

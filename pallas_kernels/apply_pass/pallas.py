@@ -11,11 +11,20 @@ from pallas_kernels import _pallas
 from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, new_entries, older, scalars_of
+from pallas_kernels.moment_pass.reference import semi_updated
+from pallas_kernels.select import pallas as select
 
 ENTRIES_A_THREAD = 8
 # Entries of a program. With whole rows only one program would fit on a multiprocessor, which would then load, compute and
 # store one after the other.
 PART = 1024
+
+
+def cut(rows: Rows, settings: Settings) -> tuple[int, int]:
+    """Entries and warps of a program. To select it needs a whole row; with the warps of `select`, two such programs fit."""
+    if settings.select:
+        return rows.block, _pallas.warps(rows.block, select.ENTRIES_A_THREAD)
+    return min(rows.block, PART), _pallas.warps(min(rows.block, PART), ENTRIES_A_THREAD)
 
 
 def update(
@@ -37,7 +46,7 @@ def update(
     """Updates one leaf from the sum over workers. Written in place: h, the last mask, theta, age.
 
     Args:
-      packed: float32 (12,), see `Scalars`.
+      packed: from `pack_scalars`.
       theta: float32 or bfloat16 (size,), or (0,) where an update without decay is asked for.
       h: float32 (size,).
       g: float32 or bfloat16 (size,).
@@ -54,7 +63,7 @@ def update(
       interpret: as in `_pallas.call`.
 
     Returns:
-      parameters or update, dtype (size,); h; the mask of this step (the last one's where it is skipped); age, if given.
+      parameters or update, dtype (size,); h; the mask, see `apply_pass`; age, if given.
     """
     ages, table, waits = aging[:1], aging[1:2], aging[2:]
     if after == len(aging):
@@ -67,8 +76,8 @@ def update(
     else:
         in_place, outputs = [*in_place, theta], [*outputs, (rows.size, dtype)]
 
-    part_words = min(rows.block, PART) // 32
-    parts = rows.row_words // part_words
+    part, num_warps = cut(rows, settings)
+    part_words, parts = part // 32, rows.block // part
 
     def kernel(packed_ref, g_ref, words_ref, total_ref, *refs):
         refs = list(refs)
@@ -104,6 +113,11 @@ def update(
         )
         plt.store(out_ref.at[at], out, mask=inside)
         plt.store(h_ref.at[at], new_h, mask=inside)
+        if settings.select:
+            score = semi_updated(old_h, g, had_m, s.rule.b1, s.rule.rest1, settings.finite)
+            k = packed_ref[NUM_SCALARS + (row == rows.count - 1).astype(jnp.int32)].astype(jnp.int32)
+            chosen = select.largest(score.reshape(part), inside.reshape(part), k)
+            last, words = words, _pallas.pack_bits(chosen.reshape(-1, 32))
         word = row * rows.row_words + start + lax.iota(jnp.int32, part_words)
         if not interpret:  # every warp reads the last mask, and the first alone writes over it
             plt.debug_barrier()
@@ -116,7 +130,7 @@ def update(
         reads,
         outputs,
         into=dict(enumerate(in_place)),
-        num_warps=_pallas.warps(part_words * 32, ENTRIES_A_THREAD),
+        num_warps=num_warps,
         interpret=interpret,
     )
     *new_age, out = new_age_and_out

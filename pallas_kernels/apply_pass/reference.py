@@ -12,6 +12,7 @@ from pallas_kernels.apply_pass.rule import Coefficients, adams
 from pallas_kernels.bits import pack, unpack
 from pallas_kernels.compact import reference as compact
 from pallas_kernels.moment_pass.reference import semi_updated
+from pallas_kernels.select.reference import select_words
 
 MAX_AGE = 255
 NUM_SCALARS = 12
@@ -46,12 +47,14 @@ class Settings:
       clip_all: the clip factor acts on what enters m and v. False: only on what enters v (the paper's listing).
       finite: off the mask, a gradient that is not finite, or is beyond 2^40, counts as zero.
       update: write -eta (u + lam theta), zero if the step is skipped, instead of the parameters.
+      select: write the mask of the next step instead of this one's.
     """
 
     bias_correction: str = "both"
     clip_all: bool = True
     finite: bool = False
     update: bool = False
+    select: bool = False
 
 
 def new_entries(
@@ -109,9 +112,10 @@ def scalars_of(packed: Iterable[jax.Array]) -> Scalars:
     return Scalars(ok > 0, scale, clip, eta, decay, Coefficients(*rule))
 
 
-def pack_scalars(s: Scalars) -> jax.Array:
-    """All numbers of a step in one array, float32 (12,)."""
-    return jnp.stack([jnp.asarray(x, jnp.float32) for x in (*s[:-1], *s.rule)])
+def pack_scalars(s: Scalars, next_k: Iterable[Any] | None = None) -> jax.Array:
+    """All numbers of a step in one array, float32 (12,); with the two of `next_k` behind them, if given."""
+    numbers = (*s[:-1], *s.rule, *(() if next_k is None else next_k))
+    return jnp.stack([jnp.asarray(x, jnp.float32) for x in numbers])
 
 
 def update(
@@ -130,7 +134,7 @@ def update(
     after: int,
 ) -> tuple[jax.Array, ...]:
     """(parameters or update, h, mask[, age]); arguments as those of the kernel."""
-    s = scalars_of(packed)
+    s = scalars_of(packed[:NUM_SCALARS])
     aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)
     kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
@@ -140,6 +144,11 @@ def update(
     age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)
     x = theta if theta.size or not settings.update else None
     out, new_h = new_entries(x, h, g.astype(jnp.float32), had_m, kept, spread, tau_power, s, settings, dtype)
-    new_last = pack(jnp.where(s.ok, mask, had_m))
+    if settings.select:
+        score = semi_updated(h, g.astype(jnp.float32), had_m, s.rule.b1, s.rule.rest1, settings.finite)
+        k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
+        new_last = jnp.where(s.ok, select_words(score, k, rows=rows, given_k=True), pack(mask))
+    else:
+        new_last = pack(jnp.where(s.ok, mask, had_m))
     new_age = [] if age is None else [older(age, kept, s.ok).astype(jnp.uint8)]
     return out, new_h, new_last, *new_age

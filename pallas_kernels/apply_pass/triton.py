@@ -11,12 +11,15 @@ import jax.numpy as jnp
 import triton
 import triton.language as tl
 
-from pallas_kernels import _pallas, _triton
+from pallas_kernels import _triton
 from pallas_kernels._rows import Rows
 from pallas_kernels._triton_rows import keeps, load_words, popcount, ranks, tile, unpack_bits
-from pallas_kernels.apply_pass.pallas import ENTRIES_A_THREAD, PART
-from pallas_kernels.apply_pass.reference import MAX_AGE, Settings
+from pallas_kernels.apply_pass.pallas import cut
+from pallas_kernels.apply_pass.reference import MAX_AGE, NUM_SCALARS, Settings
 from pallas_kernels.moment_pass.triton import semi_updated
+from pallas_kernels.select.triton import largest
+
+num_scalars = tl.constexpr(NUM_SCALARS)
 
 
 @triton.jit
@@ -50,6 +53,7 @@ def apply_pass(
     clip_all: tl.constexpr,
     finite: tl.constexpr,
     update: tl.constexpr,
+    select: tl.constexpr,
     has_theta: tl.constexpr,
     has_age: tl.constexpr,
     max_age: tl.constexpr,
@@ -112,6 +116,10 @@ def apply_pass(
         out = tl.where(ok, new.to(theta.dtype), theta)
     tl.store(out_ptr + at, out, mask=inside)
     tl.store(h_ptr + at, new_h, mask=inside)
+    if select:
+        next_k = tl.load(packed_ptr + num_scalars + (row == count - 1).to(tl.int32)).to(tl.int32)
+        last = words
+        words = largest(off_mask, inside, next_k, 31)
     at = word + tl.arange(0, part // 32)
     tl.debug_barrier()  # every warp reads the last mask, and the first alone writes over it
     tl.store(last_ptr + at, tl.where(ok, words, last), mask=at < (size + 31) // 32)
@@ -135,12 +143,13 @@ def update(
 ) -> tuple[jax.Array, ...]:
     """`pallas.update` by the Triton kernel."""
     ages, waits = aging[: len(aging) - after], aging[len(aging) - after :]
-    part = min(rows.block, PART)
+    part, num_warps = cut(rows, settings)
     constants: dict[str, Any] = {
         "bias_correction": settings.bias_correction,
         "clip_all": settings.clip_all,
         "finite": settings.finite,
         "update": settings.update,
+        "select": settings.select,
         "has_theta": bool(theta.size),
         "has_age": bool(ages),
         "max_age": MAX_AGE,
@@ -172,8 +181,8 @@ def update(
         constants=constants if ages else constants | {"age_ptr": None},
         into=into,
         after=waits,
-        num_warps=_pallas.warps(part, ENTRIES_A_THREAD),
-        registers=96,
+        num_warps=num_warps,
+        registers=255 if settings.select else 96,
         interpret=interpret,
     )
     return out, new_h, new_last, *new_age

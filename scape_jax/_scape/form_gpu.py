@@ -30,7 +30,7 @@ from scape_jax._core.worker_types import equal_on_workers, own_on_workers
 from scape_jax._scape import form_xla
 from scape_jax._scape.masks import gather_rows
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import owned_rows
+from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
 from scape_jax._scape.types import Form, Leaf, Step, Updated
 
 # Entries that all leaves keep together, with room for what travels behind them: positions in the payload are int32.
@@ -148,7 +148,7 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
     starts = [0, *itertools.accumulate(kept)]
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
-        return update_plainly(step, index, masks, selected)
+        return _selected_and_updated_plainly(step, index, masks, selected)
 
     dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _payload(step, index, masks, starts, dense)
@@ -184,6 +184,18 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
         emitted.append(out)
         buffers.append(new)
     return Updated(emitted, buffers, stats, ok)
+
+
+def is_alone(step: Step) -> bool:
+    """Whether this worker selects all rows in every step. It has no exchange to select in, so its last pass does that."""
+    return step.opts.mask_every == 1 and collectives.axis_size(step.opts.axis_name) == 1
+
+
+def _selected_and_updated_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
+    if not is_alone(step):
+        return update_plainly(step, index, masks, selected)
+    rows = next_masks(step, select)
+    return with_next_masks(step, update_plainly(step, index, masks, rows), rows)
 
 
 def update_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
@@ -263,7 +275,7 @@ def _applied(
     scalars: Scalars,
 ) -> tuple[jax.Array, dict[str, Any]]:
     """(result, new buffers) of sparse leaf number i, whose sums begin at `start`."""
-    opts, emit, leaf = step.opts, step.emit, step.leaves[i]
+    opts, emit, leaf, alone = step.opts, step.emit, step.leaves[i], is_alone(step)
     lam = 0.0 if emit.lam is None else emit.lam[i]
     scalars = scalars._replace(decay=lam if emit.update else emit.eta * lam)
     # An update without decay needs no parameters.
@@ -286,12 +298,22 @@ def _applied(
         clip_all=opts.clip_order == "before",
         finite=opts.drops_nonfinite,
         update_dtype=emit.dtypes[i] if emit.update else None,
-        after=_varying(step, selected),
+        after=() if alone else _varying(step, selected),
+        next_k=_varying(step, selected)[0] if alone else None,
         **_rows(step, leaf, index),
     )
     equal = functools.partial(equal_on_workers, axis_name=opts.axis_name)
     age = None if new.age is None else equal(new.age)
-    return equal(new.out).reshape(leaf.layout.shape), {"h": new.h, "mask": equal(new.last), "age": age}
+    buffers = {"h": new.h, "mask": equal(new.last), "age": age}
+    if alone:
+        whole_rows = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
+        buffers |= {"mask": equal(jnp.where(scalars.ok, words, mask)), "next_mask": whole_rows[None]}
+    return equal(new.out).reshape(leaf.layout.shape), buffers
 
 
-KERNELS = Form(gather, select, update)
+def _select_unless_alone(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+    """`select`, or for a worker that is alone the `next_k` of each leaf's last pass."""
+    return list(keeps) if is_alone(step) else select(step, keeps, worker)
+
+
+KERNELS = Form(gather, _select_unless_alone, update)

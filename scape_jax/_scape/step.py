@@ -26,7 +26,7 @@ from scape_jax._scape.form_owners_cpu import owners_kernels
 from scape_jax._scape.form_xla import PLAIN
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import next_masks
+from scape_jax._scape.selection import next_masks, with_next_masks
 from scape_jax._scape.state import init
 from scape_jax._scape.types import Emit, Form, Leaf, Step, Updated
 
@@ -112,13 +112,9 @@ def _run(
                 [functools.partial(warm_up_cpu.update, step, masks, selected)],
                 index // last,
             )
-        emitted, buffers, stats, ok = lax.switch(index, branches)
+        updated = lax.switch(index, branches)
     else:
-        emitted, buffers, stats, ok = at_level(last if level is None else level)
-    leaves = [
-        dataclasses.replace(
-            leaf, **new, next_mask=None if rows is None else jnp.where(ok, rows, leaf.next_mask)
-        )
-        for leaf, new, rows in zip(step.leaves, buffers, selected, strict=True)
-    ]
+        updated = at_level(last if level is None else level)
+    emitted, buffers, stats, ok = with_next_masks(step, updated, selected)
+    leaves = [dataclasses.replace(leaf, **new) for leaf, new in zip(step.leaves, buffers, strict=True)]
     return emitted, leaves, stats, ok

@@ -98,7 +98,8 @@ class Form(NamedTuple):
 
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
     gather: Callable[[Step, str], list[Kept]]
-    # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf.
+    # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
+    # unless `update` puts them into its buffers.
     select: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
     # (step, density level, M_{t-1} at that level, selected rows of M_t) -> exchange and update.
     update: Callable[[Step, int, list[Kept], list[Any]], Updated]

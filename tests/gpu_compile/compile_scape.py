@@ -38,7 +38,9 @@ UPDATES: dict[str, dict[str, Any]] = {
     "d=.01, plain XLA": {"density": 0.01, "implementation": "xla"},
     "d=.1, plain XLA": {"density": 0.1, "implementation": "xla"},
 }
-ALONE = {f"{name}, one worker": UPDATES[name] for name in ("d=.1", "d=.1, kept checked", "d=.01")}
+ALONE = {
+    f"{name}, one worker": UPDATES[name] for name in ("d=.1", "d=.1, kept checked", "d=.01", "d=.01, Triton")
+}
 TRAIN_STEPS = {"train step": 1, "train step, 2 micro-batches": 2}
 SECTOR = 8  # float32 entries that the memory moves together
 

@@ -61,6 +61,16 @@ def test_the_update_moves_little_more_than_it_must(reports, density):
     assert reports[f"{density}, plain XLA"]["kernel_bytes"] > 2 * floor, "else the kernels are not worth it"
 
 
+@pytest.mark.parametrize("name", compile_scape.ALONE)
+def test_one_worker_selects_without_a_pass_of_its_own(reports, name):
+    report = reports[name]
+    check = 0 if "kept checked" in name else 4 * report["entries"]
+    assert "select_moment" not in report["operations"]
+    assert report["kernel_bytes"] <= 1.2 * report["floor_bytes"] + check
+    assert report["alias_bytes"] >= report["state_bytes"]
+    assert not any(report["kernels"]["apply_pass"][x] for x in ("spill_stores", "stack", "races"))
+
+
 @pytest.mark.parametrize("name", compile_scape.UPDATES)
 def test_the_ledger_is_what_travels(reports, name):
     """Bytes and number of collectives: one all-gather, one all-reduce; a bfloat16 payload stays that."""

@@ -183,6 +183,24 @@ def test_the_default_block(form):
     check(form, rows, {}, had_m, mask)
 
 
+@every_form
+@pytest.mark.parametrize("ok", [1, 0])
+def test_the_next_mask_in_the_same_pass(form, ok):
+    """The largest |mt| of each row, whether sent or not; a skipped step goes on with the mask that it had."""
+    rows, next_k = CUTS[4], (5, 2)
+    (had_m, mask), arrays = some_masks(rows), arrays_of(rows, 0)
+    packed = numpy_pack(had_m), numpy_pack(mask)
+    got = run(form, rows, {"next_k": next_k}, arrays, *packed, ok)
+    without = run(form, rows, {}, arrays, *packed, ok)
+    assert_close((got.out, got.h), (without.out, without.h), terms=16)
+    h, g = (arrays[name].astype(np.float64) for name in "hg")
+    sizes, want = np.abs(np.where(had_m, NUMBERS["b1"] * h, h) + (1 - NUMBERS["b1"]) * g), np.zeros_like(mask)
+    for row in range(rows.count):
+        order = row * rows.block + np.argsort(-sizes[row * rows.block : (row + 1) * rows.block])
+        want[order[: next_k[row == rows.count - 1]]] = True
+    assert_bit_equal(np.asarray(got.last), numpy_pack(want if ok else mask))
+
+
 @both_kernels("apply_pass", "update")
 def test_the_kernel_stays_inside_its_buffers(kernel):
     """Behind every buffer stands what must not change, or must have no influence."""

@@ -91,17 +91,19 @@ def test_only_dense_leaves(on_gpu):
     assert_same(steps(2, 2, shapes), steps(2, 2, shapes, implementation="xla"))
 
 
-def test_one_worker(on_gpu):
-    """No collective is left, and nothing else is left out."""
-    assert_same(steps(1), steps(1, implementation="xla"))
+@pytest.mark.parametrize("settings", [{}, pytest.param({"density_warmup_steps": 3}, marks=long)], ids=str)
+def test_one_worker(on_gpu, settings):
+    """No collective is left, and the pass that writes the parameters also selects the next mask."""
+    assert_same(steps(1, 4, **settings), steps(1, 4, implementation="xla", **settings))
 
 
+@pytest.mark.parametrize("workers", [2, pytest.param(1, marks=long)])
 @pytest.mark.parametrize("kind", ["pallas", pytest.param("triton", marks=needs_triton)])
-def test_the_kernels_themselves(kind):
+def test_the_kernels_themselves(kind, workers):
     """Named and interpreted, through the whole step."""
     with _dispatch.interpreted():
-        got = steps(2, staleness_power=1.0, implementation=kind)
-    assert_same(got, steps(2, staleness_power=1.0, implementation="xla"))
+        got = steps(workers, staleness_power=1.0, implementation=kind)
+    assert_same(got, steps(workers, staleness_power=1.0, implementation="xla"))
 
 
 def test_bfloat16_parameters_and_gradients(on_gpu):
@@ -120,9 +122,9 @@ def test_bfloat16_parameters_and_gradients(on_gpu):
         assert_close(ours.h, theirs.h, "params")
 
 
-def updates_of(tx, check_vma=False, count=2):
+def updates_of(tx, check_vma=False, count=2, workers=2):
     """(updates, state) of optax' interface in a user's own shard_map."""
-    mesh, params = make_mesh(2), make_params(shapes=LEAVES)
+    mesh, params = make_mesh(workers), make_params(shapes=LEAVES)
     mapped = functools.partial(jax.shard_map, mesh=mesh, check_vma=check_vma)
     shapes = jax.eval_shape(
         jax.shard_map(tx.init, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False), params
@@ -135,7 +137,7 @@ def updates_of(tx, check_vma=False, count=2):
         return tx.update(grads, state, params)
 
     step = jax.jit(mapped(step, in_specs=(P(), specs, P("data")), out_specs=(P(), specs)))
-    for batch in make_batches(2, count, shapes=LEAVES):
+    for batch in make_batches(workers, count, shapes=LEAVES):
         updates, state = step(params, state, batch)
         params = optax.apply_updates(params, updates)
     return on_host((updates, state))
@@ -164,17 +166,26 @@ def test_updates_in_a_users_shard_map(on_gpu, name, check_vma):
     assert_bit_equal(state.mask, want_state.mask)
 
 
-@pytest.mark.parametrize("value", [np.inf])
-def test_a_bad_gradient_on_one_worker_changes_no_bit(on_gpu, value):
+@long
+def test_updates_of_one_worker_under_check_vma(on_gpu):
+    """Its dense and its sparse step select in different ways, and their results must have the same types."""
+    got, state = updates_of(UPDATES["scape"](), True, 3, workers=1)
+    want, want_state = updates_of(UPDATES["scape"](implementation="xla"), False, 3, workers=1)
+    assert_close(got, want, "params")
+    assert_bit_equal((state.mask, state.next_mask), (want_state.mask, want_state.next_mask))
+
+
+@pytest.mark.parametrize("workers", [4, 1])
+def test_a_bad_gradient_on_one_worker_changes_no_bit(on_gpu, workers):
     """In an entry that nobody keeps, of the last worker: everything stays, on all."""
     tx = one_program(scape_jax.scape(1e-2, **(SETTINGS | {"staleness_power": 1.0})))
-    step = scape_jax.make_train_step(linear_loss, tx, make_mesh(4))
+    step = scape_jax.make_train_step(linear_loss, tx, make_mesh(workers))
     params, state = make_params(shapes=LEAVES), step.init(make_params(shapes=LEAVES))
     *batches, bad = make_batches(8, 3, shapes=LEAVES)
     for batch in batches:
         params, state, _ = step(params, state, batch)
     before = on_host((params, state))
-    bad["w"][-1, 36, 18] = value
+    bad["w"][-1, 36, 18] = np.inf
     params, state, metrics = step(params, state, bad)
     assert int(metrics["skipped"]) == 1
     same = lambda state: state_of(state, scape_jax.ScaleByScapeState)._replace(stats=None)  # noqa: E731
