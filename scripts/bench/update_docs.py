@@ -221,6 +221,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
     "beside": _of("swarm/tables.json", "beside", "lost in a calm round, s", "steps of all"),
     "step": lambda: _beside_pytorch("step"),
+    "pretrained": lambda: _beside_pytorch("pretrained"),
     "exchange": lambda: _beside_pytorch("exchange", "psum alone"),
     "whitening_step": lambda: _beside_pytorch("whitening"),
     "swarm_exchange": lambda: _beside_pytorch("swarm"),

@@ -49,7 +49,7 @@ def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[tor
 def ddp(model: Llama, hook: str) -> Any:
     """hook: "", "bfloat16", or "PowerSGD" and a rank."""
     # PowerSGD takes three all-reduces for each bucket, so one bucket has the fewest round trips.
-    buckets = {"bucket_cap_mb": 1e4} if hook.startswith("PowerSGD") else {}
+    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if hook.startswith("PowerSGD") else {}
     wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, **buckets)
     if hook == "bfloat16":
         wrapped.register_comm_hook(None, in_bfloat16)
