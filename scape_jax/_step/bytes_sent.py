@@ -115,9 +115,7 @@ def _parts(eqn: Any, times: int, inner: set[str]) -> Iterator[list[Counter[str]]
         yield _counted(eqn.params["branches"][-1].jaxpr, times, inner)
     elif name == "cond":
         branches = [_counted(branch.jaxpr, times, inner) for branch in eqn.params["branches"]]
-        if all(
-            branch[-1] for branch in branches
-        ):  # the choice of the density level; a branch may choose among several
+        if all(branch[-1] for branch in branches):  # the choice of the density level, which may be nested
             yield [counts for branch in branches for counts in branch]
         else:  # the choice between gathering a mask and keeping the old one
             yield max(branches, key=lambda x: x[-1]["num_all_reduce"] + x[-1]["num_all_gather"])

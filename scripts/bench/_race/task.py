@@ -5,9 +5,7 @@ import dataclasses
 WORKERS = 4
 LENGTH = 64
 ROUND = 30  # local steps between two exchanges; every run is a whole number of them, and logs after each
-UNSHAPED = (
-    0.0  # in place of a speed: links without limit or delay, on which a run takes what its arithmetic does
-)
+UNSHAPED = 0.0  # in place of a speed: links without limit or delay
 CURVE = 6  # evaluations of a run
 WEIGHT_DECAY = 0.1
 DENSITY_WARMUP = 0.1  # of a run
