@@ -40,7 +40,7 @@ DTYPES = ("float32", "bfloat16")
 
 
 class Applied(NamedTuple):
-    """One leaf after a step: parameters (or their update), h, the packed mask, ages or None."""
+    """One leaf after a step: parameters (or their update), h, the packed mask (with `next_k` the next one), ages or None."""
 
     out: jax.Array
     h: jax.Array

@@ -141,14 +141,16 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     return rows
 
 
-def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """See `Form.update`."""
+def update(step: Step, index: int, masks: list[Kept], selected: list[Any], alone: bool = False) -> Updated:
+    """See `Form.update`. alone: it selects the next masks itself, and `selected` only says how many entries they keep."""
     opts = step.opts
     kept = [leaf.layout.kept(step.densities.levels[index])[2] for leaf in step.sparse]
     starts = [0, *itertools.accumulate(kept)]
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
-        return _selected_and_updated_plainly(step, index, masks, selected)
+        rows = next_masks(step, select) if alone else selected
+        updated = update_plainly(step, index, masks, rows)
+        return with_next_masks(step, updated, rows) if alone else updated
 
     dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _payload(step, index, masks, starts, dense)
@@ -175,7 +177,7 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
     for i, leaf in enumerate(step.leaves):
         if leaf.layout.sparse:
             mask, start = next(places)
-            out, new = _applied(step, index, i, mask, sums, start, selected[i], scalars)
+            out, new = _applied(step, index, i, mask, sums, start, selected[i], scalars, alone)
         else:
             ghat, m_prev = next(of_dense).reshape(-1), equal_on_workers(leaf.h.reshape(-1), opts.axis_name)
             m, u = form_xla.adams(opts, step.number, ghat, m_prev, stats.clip_factor, None)
@@ -184,18 +186,6 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
         emitted.append(out)
         buffers.append(new)
     return Updated(emitted, buffers, stats, ok)
-
-
-def is_alone(step: Step) -> bool:
-    """Whether this worker selects all rows in every step. It has no exchange to select in, so its last pass does that."""
-    return step.opts.mask_every == 1 and collectives.axis_size(step.opts.axis_name) == 1
-
-
-def _selected_and_updated_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    if not is_alone(step):
-        return update_plainly(step, index, masks, selected)
-    rows = next_masks(step, select)
-    return with_next_masks(step, update_plainly(step, index, masks, rows), rows)
 
 
 def update_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
@@ -273,9 +263,10 @@ def _applied(
     start: int,
     selected: jax.Array,
     scalars: Scalars,
+    alone: bool,
 ) -> tuple[jax.Array, dict[str, Any]]:
     """(result, new buffers) of sparse leaf number i, whose sums begin at `start`."""
-    opts, emit, leaf, alone = step.opts, step.emit, step.leaves[i], is_alone(step)
+    opts, emit, leaf = step.opts, step.emit, step.leaves[i]
     lam = 0.0 if emit.lam is None else emit.lam[i]
     scalars = scalars._replace(decay=lam if emit.update else emit.eta * lam)
     # An update without decay needs no parameters.
@@ -311,9 +302,8 @@ def _applied(
     return equal(new.out).reshape(leaf.layout.shape), buffers
 
 
-def _select_unless_alone(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
-    """`select`, or for a worker that is alone the `next_k` of each leaf's last pass."""
-    return list(keeps) if is_alone(step) else select(step, keeps, worker)
-
-
-KERNELS = Form(gather, _select_unless_alone, update)
+def kernels(opts: ScapeOptions) -> Form:
+    """The form. A single worker that selects in every step has no exchange to select in, so its last pass does that."""
+    if opts.mask_every > 1 or collectives.axis_size(opts.axis_name) > 1:
+        return Form(gather, select, update)
+    return Form(gather, lambda step, keeps, worker: list(keeps), functools.partial(update, alone=True))

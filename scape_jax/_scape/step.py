@@ -20,7 +20,7 @@ from scape_jax._core.layout import LeafLayout
 from scape_jax._core.worker_types import own_on_workers
 from scape_jax._scape import warm_up_cpu
 from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
-from scape_jax._scape.form_gpu import KERNELS, takes_kernels
+from scape_jax._scape.form_gpu import kernels, takes_kernels
 from scape_jax._scape.form_owners import owners_update
 from scape_jax._scape.form_owners_cpu import owners_kernels
 from scape_jax._scape.form_xla import PLAIN
@@ -85,7 +85,7 @@ def _form_for(
 ) -> tuple[Form, bool]:
     """The form of a step that is traced here, and whether it has kernels."""
     if not opts.owners_update and takes_kernels(opts):
-        return KERNELS, True
+        return kernels(opts), True
     if takes_cpu_kernels(opts, emit, layouts, grads):
         return owners_kernels(scale) if opts.owners_update else CPU_KERNELS, True
     return owners_update(scale) if opts.owners_update else PLAIN, False
