@@ -105,12 +105,13 @@ class ModelConfig(Settings):
                 **dict(zip(_SCALING, factors, strict=True)), original_length=round(length)
             )
         model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
-        # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile.
+        # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile,
+        # which the slow steps of a wide model repay sooner.
         if (
             model.dtype == "float32"
             and not model.remat
             and model.width >= 128
-            and model.scan_unroll < model.n_layers <= 12
+            and model.scan_unroll < model.n_layers <= (32 if model.width >= 512 else 12)
         ):
             return dataclasses.replace(model, scan_unroll=model.n_layers)
         return model

@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
+from scape_gasloc.config._model_section import section_for
 from scape_gasloc.evaluate.trained import hf_here
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
@@ -20,6 +21,15 @@ def model_of(task: Task) -> models.Config:
         name: getattr(task, name) for name in ("vocab_size", "n_layers", "width", "n_heads")
     }
     return ModelConfig("tiny_gpt", max_length=task.length, ff_width=4 * task.width, **shape).build()
+
+
+def _model_and_params(task: Task, sharding: NamedSharding) -> tuple[models.Config, Any]:
+    if not task.pretrained:
+        return model_of(task), models.init_params(model_of(task), sharding=sharding)
+    shape, params = models.import_hf(hf_here(task.pretrained))
+    return ModelConfig(**section_for(shape, "tiny"), dtype="float32").build(), jax.device_put(
+        params, sharding
+    )
 
 
 def linear_loss(params: Any, batch: Any) -> jax.Array:
@@ -41,8 +51,9 @@ def make_step(task: Task) -> Callable[[], float]:
             cluster_detection_method="deactivate",
             coordinator_bind_address=address,
         )
-    model, mesh = model_of(task), Mesh(np.array(jax.devices()), ("data",))
+    mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
+    model, params = _model_and_params(task, whole)
     if task.form == "psum":
         own = jax.make_array_from_process_local_data(split, np.zeros(models.num_params(model), np.float32))
         psum = jax.jit(
@@ -59,11 +70,6 @@ def make_step(task: Task) -> Callable[[], float]:
     tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
     if task.form.startswith("whitened"):
         tx = optax.chain(scape_jax.whiten(), tx)
-    if task.pretrained:
-        model, params = models.import_hf(hf_here(task.pretrained), dtype="float32")
-        params = jax.device_put(params, whole)
-    else:
-        params = models.init_params(model, sharding=whole)
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )

@@ -326,3 +326,19 @@ def test_wrong_types_and_unknown_names_are_told_together():
 def test_settings_are_frozen():
     with pytest.raises(dataclasses.FrozenInstanceError):
         settings.preset("scape-demo").run.steps = 3  # type: ignore[misc]
+
+
+@pytest.mark.parametrize(
+    ("layers", "width", "changes", "is_unrolled"),
+    [
+        (12, 128, {}, True),
+        (30, 576, {}, True),
+        (30, 256, {}, False),
+        (40, 576, {}, False),
+        (30, 576, {"remat": True}, False),
+        (30, 576, {"dtype": "bfloat16"}, False),
+    ],
+)
+def test_layers_are_unrolled_where_that_pays_on_a_cpu(layers, width, changes, is_unrolled):
+    model = settings.ModelConfig("tiny", n_layers=layers, width=width, **changes).build()
+    assert model.scan_unroll == (layers if is_unrolled else 1)
