@@ -144,6 +144,7 @@ class DataParallel(Method):
         self._setup = setup
         self._note: Callable[[str], Any] = print
         self._steps_to_compile_for = 0  # from `check` to the first step
+        self._steps_after_first = 0  # from the first step to the second, if that starts the other compilation
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
@@ -170,11 +171,12 @@ class DataParallel(Method):
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
         if left and self._has_time_after_first(left):
             self._note("compiling the step ...")
-            params, opt_state, measured = jax.block_until_ready(self._setup.step(params, opt_state, batch))
-            self._compile_final(params, opt_state, batch, left - 1)
-            return params, opt_state, measured
-        if left:
+            self._steps_after_first = left - 1
+        elif left:
             self.before_first(params, opt_state, batch, left)
+        elif self._steps_after_first:
+            self._compile_final(params, opt_state, batch, self._steps_after_first)
+            self._steps_after_first = 0
         return self._setup.step(params, opt_state, batch)
 
     def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:

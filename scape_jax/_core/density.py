@@ -4,10 +4,14 @@ Shapes follow from the density, so each level has a program of its own, or a bra
 """
 
 import dataclasses
-from typing import Any
+from typing import Any, Final, Literal
 
 import jax.numpy as jnp
 import numpy as np
+
+WARM_UP: Final = "warm-up"
+# What a step's caller promises of its density: the index of its level, that it is not the final one, or nothing.
+Level = int | Literal["warm-up"] | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,7 +47,13 @@ class DensityLevels:
         """After this many steps the final density holds for good."""
         if self.last == 0:
             return 0
-        return self.warmup_steps + self.mask_every if self.warmup_steps else 1
+        return 1 + self.mask_every * -(-max(self.warmup_steps - 1, 0) // self.mask_every)
+
+    def possible(self, level: Level) -> list[int]:
+        """The indices that a program needs a branch for."""
+        if level is None:
+            return list(range(self.last + 1))
+        return list(range(max(self.last, 1))) if isinstance(level, str) else [level]
 
     def index_after(self, count: Any) -> Any:
         """Index of the level of the step that follows `count` steps: an int, or int32 () from a traced count."""

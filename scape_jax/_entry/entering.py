@@ -13,6 +13,7 @@ from pallas_kernels.workers.replica import axes_in
 from pallas_kernels.workers.user_mesh import is_bound, mesh_with, typed_spec
 from scape_jax._core.boxes import annotated
 from scape_jax._core.chain import Optimizer
+from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.own_state import OwnState, own_state
 from scape_jax._core.worker_types import AxisName, axes_of
@@ -193,7 +194,7 @@ class Entry:
         placement: Placement,
         method: str,
         own: bool,
-        level: int | None,
+        level: Level,
         grads: Any,
         state: Any,
         params: Any,

@@ -125,13 +125,10 @@ def scale_by_onebit(
         return LingeringOneBitState(*state, steps_left=jnp.zeros((1, max(1, num_flags)), jnp.int32))
 
     def send(level, count, **arguments):
-        """`BitExchange.send` at a level of the density warm-up; None for the level of this step."""
-        branches = [
-            functools.partial(in_bits.send, turns, count=count, **arguments) for turns in levels.levels
-        ]
-        if level is None and levels.last > 0:
-            return lax.switch(levels.index_after(count), branches)
-        return branches[levels.last if level is None else level]()
+        """`BitExchange.send` at this step's level of the density warm-up, of which `level` says what is known."""
+        at = functools.partial(in_bits.send, count=count, **arguments)
+        branches = [functools.partial(at, levels.levels[i]) for i in levels.possible(level)]
+        return lax.switch(levels.index_after(count), branches) if branches[1:] else branches[0]()
 
     def surveyed(passes, gradients, sparse_leaves):
         """(gradients for `Exchange.clip_own`, which needs only the norms of leaves that travel in bits; their flags)."""

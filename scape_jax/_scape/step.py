@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats, control_of
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.worker_types import own_on_workers
@@ -91,9 +92,7 @@ def _form_for(
     return owners_update(scale) if opts.owners_update else PLAIN, False
 
 
-def _run(
-    form: Form, step: Step, level: int | None
-) -> tuple[list[jax.Array], list[Leaf], StepStats, jax.Array]:
+def _run(form: Form, step: Step, level: Level) -> tuple[list[jax.Array], list[Leaf], StepStats, jax.Array]:
     """(the result for each leaf, the leaves with new buffers, statistics, whether the step was taken)."""
     # Neither depends on the exchange, and the first not even on a gradient: XLA can gather the masks while forward and
     # backward run, and select the next ones during the all-reduce.
@@ -103,18 +102,12 @@ def _run(
     def at_level(index: int) -> Updated:
         return form.update(step, index, masks_at_level(step, index, masks, form.gather), selected)
 
-    last = step.densities.last
-    if level is None and last > 0:
-        branches = [functools.partial(at_level, i) for i in range(last + 1)]
-        index = step.densities.index_after(step.count)
-        if form is CPU_KERNELS and last > 1:
-            branches[:last], index = (
-                [functools.partial(warm_up_cpu.update, step, masks, selected)],
-                index // last,
-            )
-        updated = lax.switch(index, branches)
-    else:
-        updated = at_level(last if level is None else level)
+    branches = [functools.partial(at_level, i) for i in step.densities.possible(level)]
+    last, index = step.densities.last, step.densities.index_after(step.count)
+    if form is CPU_KERNELS and last > 1 and branches[1:]:
+        branches[:last] = [functools.partial(warm_up_cpu.update, step, masks, selected)]
+        index //= last
+    updated = lax.switch(index, branches) if branches[1:] else branches[0]()
     emitted, buffers, stats, ok = with_next_masks(step, updated, selected)
     leaves = [dataclasses.replace(leaf, **new) for leaf, new in zip(step.leaves, buffers, strict=True)]
     return emitted, leaves, stats, ok

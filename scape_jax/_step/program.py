@@ -9,6 +9,7 @@ from jax.sharding import PartitionSpec
 
 from pallas_kernels.workers.mapped import mapped
 from pallas_kernels.workers.replica import only
+from scape_jax._core.density import Level
 from scape_jax._core.worker_types import axes_of
 from scape_jax._scape.telemetry import telemetry
 from scape_jax._step.layout import StepLayout
@@ -19,7 +20,7 @@ def step_program(
     loss_fn: Callable[..., Any],
     layout: StepLayout,
     *,
-    level: int | None,
+    level: Level,
     accumulate: int,
     has_aux: bool,
     with_telemetry: bool,
@@ -28,7 +29,7 @@ def step_program(
 
     It donates the first two.
 
-    level: density level of all its steps; None for a program that chooses it by the step count.
+    level: what is known of the density of all its steps. The program chooses among the rest by the step count.
     """
     update = _update(layout, level, accumulate, with_telemetry)
     step = _on_workers(loss_fn, layout, update, accumulate=accumulate, has_aux=has_aux)
@@ -43,9 +44,7 @@ def step_program(
     return jax.jit(on_host_between, donate_argnums=(0, 1))
 
 
-def _update(
-    layout: StepLayout, level: int | None, accumulate: int, with_telemetry: bool
-) -> Callable[..., Any]:
+def _update(layout: StepLayout, level: Level, accumulate: int, with_telemetry: bool) -> Callable[..., Any]:
     """`optimizer_step` of one worker. If that has several devices, the optimizer runs on every device's own part."""
     whole, state, replica = PartitionSpec(), layout.state.specs, layout.replica
     step = functools.partial(

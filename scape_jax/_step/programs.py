@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 
+from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._step.ahead import Ahead
 
@@ -14,7 +15,7 @@ class Programs:
 
     Args:
       tx: the optimizer.
-      make: density level, or None for the choice by the step count -> the jitted program.
+      make: what is known of the density of its steps -> the jitted program.
 
     Attributes:
       made: the programs by their level.
@@ -22,12 +23,12 @@ class Programs:
         density is final.
     """
 
-    def __init__(self, tx: Any, make: Callable[[int | None], Any]):
+    def __init__(self, tx: Any, make: Callable[[Level], Any]):
         self._final, self._final_count = getattr(tx, "final_level", 0), getattr(tx, "final_count", 0)
         self._make = make
-        self.made: dict[int | None, Any] = {}
+        self.made: dict[Level, Any] = {}
         self.steps_taken = 0
-        self._ahead: dict[int | None, Ahead] = {}  # those that are being compiled in the background
+        self._ahead: dict[Level, Ahead] = {}  # those that are being compiled in the background
         self._last_count: Any = None
         self._steady = False
 
@@ -48,7 +49,7 @@ class Programs:
     ) -> bool:
         """See `TrainStep.compile_ahead`; arguments: those of `run`."""
         final = self._final
-        if final == 0 or final in self.made or self.level(arguments[1]) is not None:
+        if final == 0 or final in self.made or self.level(arguments[1]) == final:
             return False
         if steps is not None and self.steps_taken + steps <= self._final_count:
             return False
@@ -56,8 +57,8 @@ class Programs:
         self._ahead[final] = Ahead(self.made[final], arguments, on_wait)
         return True
 
-    def level(self, opt_state: Any) -> int | None:
-        """The final density level once it is reached. Before that None: the program chooses the level by the step count.
+    def level(self, opt_state: Any) -> Level:
+        """The final density level once it is reached. Before that the program chooses the level by the step count.
 
         After that point the program has no conditional, and no step reads from the device: a state that this object returned
         itself is known to be past it.
@@ -68,7 +69,10 @@ class Programs:
         if not (self._steady and count is self._last_count):
             self.steps_taken = min(map(int, _counts(opt_state)))
             self._steady = self.steps_taken >= self._final_count
-        return self._final if self._steady else None
+        if self._steady:
+            return self._final
+        # Of several optimizers, one may be at its final density before the others.
+        return WARM_UP if len(_counts(opt_state)) == 1 else None
 
 
 def _counts(opt_state: Any) -> list[Any]:

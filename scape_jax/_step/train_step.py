@@ -18,6 +18,7 @@ from pallas_kernels.workers.start import placed, unshared
 from pallas_kernels.workers.state import numbers_of
 from pallas_kernels.workers.trees import difference
 from scape_jax._core.checks import check_whole_number
+from scape_jax._core.density import Level
 from scape_jax._core.wire import WireBytes
 from scape_jax._core.worker_types import AxisName, axes_of
 from scape_jax._entry import slips
@@ -322,7 +323,7 @@ class TrainStep:
         whole = NamedSharding(self.mesh, PartitionSpec())
         return jax.tree.map(lambda x: placed(x, whole), rest)
 
-    def _program(self, level: int | None) -> Any:
+    def _program(self, level: Level) -> Any:
         """The jitted step, which compiles at its first call."""
         return step_program(
             self._loss_fn,

@@ -17,6 +17,7 @@ from pallas_kernels.workers.state import agreed, own_keys
 from pallas_kernels.workers.weights import share_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import applied, step_was_taken
+from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.layout import path_name
 from scape_jax._core.worker_types import AxisName, axes_of
@@ -123,14 +124,14 @@ def optimizer_step(
     grads: Any,
     loss: jax.Array,
     *,
-    level: int | None,
+    level: Level,
     parts: Parts | None = None,
     accumulate: int = 1,
 ) -> tuple[Any, Any, dict[str, jax.Array]]:
     """(params, opt_state, metrics) after a step on this worker's gradients and loss.
 
     Args:
-      level: density level of this step; None lets the program choose it by the step count.
+      level: what is known of the density of this step.
       parts: the devices of this worker, if it spans several; all arrays are then parts.
       accumulate: number of micro-batches that the gradients come from.
     """

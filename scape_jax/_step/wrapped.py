@@ -17,6 +17,7 @@ from jax import lax
 from pallas_kernels.workers.replica import Replica
 from pallas_kernels.workers.trees import named_leaves
 from scape_jax._core.chain import Optimizer, behind
+from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._core.worker_types import AxisName, axes_of
@@ -40,15 +41,15 @@ class _Call(NamedTuple):
 class _InStep:
     """What the step knows. calls: is filled with the optimizers that it reaches."""
 
-    final: bool
+    level: Level
     replica: Replica | None
     calls: list[_Call]
 
     def run(self, tx: Optimizer, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:
         """`tx.update`."""
         extra["value"] = extra.pop("own_value")
-        if self.final:
-            extra["level"] = tx.final_level
+        if self.level is not None:
+            extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
         update = functools.partial(tx.update, is_held=True)
         if self.replica is not None:
             replica = dataclasses.replace(self.replica, specs=_matching(self.replica.specs, grads))
@@ -95,7 +96,7 @@ def unwrapped(
         del parts  # each optimizer gets those of its own leaves
         # XLA drops this all-reduce unless a transformation reads the loss.
         mean = jnp.zeros((), jnp.float32) if value is None else lax.pmean(value, axes_of(axis_name))
-        in_step = _InStep(level is not None, replica, [] if calls is None else calls)
+        in_step = _InStep(level, replica, [] if calls is None else calls)
         return whole(grads, state, params, value=mean, own_value=value, in_step=in_step, **extra)
 
     made = Optimizer(tx.init, update)

@@ -17,13 +17,14 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
 from pallas_kernels.workers.model import WHOLE
+from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import SCAPE, avals, make_params
 from tests.scape_jax.side_by_side import bits, on_host
 
 WORKERS, STEPS, WARMUP = 4, 10, 2
-FINAL = WARMUP + 1  # finished steps after which the step no longer asks for the density
+FINAL = WARMUP  # finished steps after which the step no longer asks for the density
 
 
 def loss_fn(params: Any, batch: Any) -> jax.Array:
@@ -95,16 +96,24 @@ def test_density_falls_in_levels_to_its_final_value():
 
 
 def test_steady_program_is_the_one_without_a_choice():
-    """The program of the warm-up and that after it take the same step: the level is a promise, not another rule."""
+    """It takes the same step as the program for all densities: the level is a promise, not another rule."""
     r = warm_run()
     level = r.step._programs.level(r.last[1])
     assert level == r.step.tx.final_level == 2
     copy = functools.partial(jax.tree.map, jnp.copy)
-    results = [
-        r.step._programs.made[k](copy(r.last[0]), copy(r.last[1]), WHOLE, batch_of(99)) for k in (None, level)
-    ]
+    programs = r.step._program(None), r.step._programs.made[level]
+    results = [program(copy(r.last[0]), copy(r.last[1]), WHOLE, batch_of(99)) for program in programs]
     assert_close(results[0][0], results[1][0], "f32", terms=4)
     assert_bit_equal(results[0][1].mask, results[1][1].mask)
+
+
+@pytest.mark.parametrize("mask_every", [1, 2, 3])
+@pytest.mark.parametrize("warmup", [0, 1, 2, 6, 7])
+def test_each_program_has_the_densities_of_its_own_steps_and_no_others(warmup, mask_every):
+    levels = DensityLevels.of(0.25, warmup, mask_every)
+    indices = [levels.index_after(count) for count in range(20)]
+    assert set(indices[: levels.final_count]) <= set(levels.possible(WARM_UP)) == set(range(levels.last))
+    assert set(indices[levels.final_count :]) == {levels.last}
 
 
 def test_restart_with_a_fresh_state_goes_through_the_warm_up_again():
