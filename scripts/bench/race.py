@@ -8,14 +8,13 @@ is first tuned, and gets the shortest run that reaches the loss. These runs are 
 a link of its own and 20 ms of round trip. Compilation and evaluation do not count. A run that takes too long is cut short,
 and its other steps are counted at the measured pace.
 
-The second command only writes the table and the picture. The first resumes where it was stopped, and needs Linux
+The second command only writes the tables and the picture. The first resumes where it was stopped, and needs Linux
 with iproute2.
 """
 
 import dataclasses
 import functools
 import pathlib
-from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc.commands import _command
@@ -23,7 +22,7 @@ from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
 from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.processes import torchft_versions
-from scripts.bench._lib.study import Row, Study, finished, write_table
+from scripts.bench._lib.study import Study, finished, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import ROUND, UNSHAPED, Run
@@ -34,7 +33,7 @@ class Settings:
     """The race."""
 
     out: pathlib.Path
-    """Folder for the runs, the table and the picture."""
+    """Folder for the runs, the tables and the picture."""
     text: pathlib.Path | None = None
     """Folder with the token files of docs/benchmarks/loss.md. Without it nothing is trained."""
     peer_python: pathlib.Path | None = None
@@ -55,8 +54,6 @@ class Settings:
     """When a run is cut short, in the first turn and in the others."""
     compiled: bool = True
     """Whether the peers use torch.compile, which needs a C++ compiler."""
-    round_trips: bool = False
-    """In place of the race, count the round trips of a step of each contestant, with a tiny model."""
 
 
 class _NotRunError(Exception):
@@ -78,8 +75,6 @@ def _check(settings: Settings) -> None:
         raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
-    if settings.round_trips and not settings.text:
-        raise ValueError("--round-trips needs a text to train on, got none. Give --text.")
     if settings.text:
         torchft_versions(settings.peer_python)
 
@@ -96,26 +91,13 @@ def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Pa
                     print(f"{run.contestant} at {mbit:g} Mbit/s: {step} steps in {secs:.0f} s", flush=True)
 
 
-def _round_trips(settings: Settings, track: Track) -> Iterator[Row]:
-    def count(run: Run) -> dict[str, Any]:
-        return journal.add(counts, {"point": dataclasses.asdict(run), "round_trips": track.round_trips(run)})
-
-    counts = settings.out / "round_trips.jsonl"
-    for name in settings.contestants:
-        run = Run(name, size=0.1, rows=1, steps=2 * ROUND, **plan.CONTESTANTS[name].start)
-        found = finished(counts, Run).get(run) or count(run)
-        yield {"method": name, "round trips in a step": f"{found['round_trips']:.1f}"}
-
-
 def main(settings: Settings) -> None:
-    """Trains and times what the folder lacks, and writes the table and the picture."""
+    """Trains and times what the folder lacks, and writes the tables and the picture."""
     _check(settings)
     runs, timings = settings.out / "runs.jsonl", settings.out / "timings.jsonl"
     base = Run(plan.BASELINE, settings.size, settings.rows, settings.steps)
     if settings.text:
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
-        if settings.round_trips:
-            return write_table(settings.out, "round_trips", list(_round_trips(settings, track)))
         shortest = functools.partial(plan.shortest, Study(runs, track.train), base)
         chosen = map(shortest, dict.fromkeys((plan.BASELINE, *settings.contestants)))
         _time(settings, track, [run for run in chosen if run], timings)
@@ -128,6 +110,8 @@ def main(settings: Settings) -> None:
                 raise ValueError(f"{settings.out} lacks runs of {name}. Give --text to train them.") from None
     timed = journal.read(timings)
     write_table(settings.out, "race", list(report.table(finishers, timed, settings.speeds)))
+    if steps := list(report.steps(finishers, timed, settings.speeds)):
+        write_table(settings.out, "steps", steps)
     if timed:
         drawing = report.picture(finishers, finished(runs, Run), timed, settings.speeds)
         drawing.savefig(settings.out / "race.png", dpi=110)

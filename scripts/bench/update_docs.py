@@ -28,7 +28,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
 
-# The methods that the pages show, by their names in whitening.py, convergence.py, gossip.py and comm.py.
+# The methods that the pages show, by their names in whitening.py, convergence.py and gossip.py.
 HEADLINE = {
     "AdamW": "AdamW", "Muon": "Muon", "onebit": "`onebit`", "whitened onebit": "whitened `onebit`",
     "whitened onebit, density 0.25": "whitened `onebit`, density 0.25", "SCAPE, density 0.1": "SCAPE, density 0.1",
@@ -48,11 +48,6 @@ IN_ROUNDS = {
     "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers", "gasloc_1peer": "GASLoC, 1 peer",
     "local_gossip": "gossip without an outer step", "noloco": "NoLoCo", "diloco_int2": "DiLoCo, 2 bits",
     "diloco_int1": "DiLoCo, 1 bit",
-}  # fmt: skip
-TIMED = {
-    "adamw": "AdamW", "scape_d0.1_bitmap": "SCAPE, density 0.1", "scape_d0.01_index": "SCAPE, density 0.01",
-    "onebit": "`onebit`", "onebit_d0.25": "`onebit`, density 0.25", "diloco": "DiLoCo", "gasloc_2peer": "GASLoC, 2 peers",
-    "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_int8": "GASLoC, 1 peer, int8",
 }  # fmt: skip
 # The pages' words for those of the benches' own tables.
 WORDS = {
@@ -81,11 +76,6 @@ def in_rounds(point: str, figure: str = "loss") -> list[Any]:
     return [run[figure] for run in read("gossip/gossip.json")["points"].get(point, {}).values()]
 
 
-def timed(method: str) -> Row:
-    """The cell of comm.py at 100 Mbit/s."""
-    return next(c for c in read("comm/comm.json")["cells"] if (c["method"], c["bandwidth"]) == (method, 1e8))
-
-
 def _times_fewer(method: str) -> float:
     dense = best("adamw")["runs"][0]["bytes_per_step"]
     own = (
@@ -94,10 +84,6 @@ def _times_fewer(method: str) -> float:
         else best(method)["runs"][0]["bytes_per_step"]
     )
     return dense / own
-
-
-def _step_secs(method: str) -> float:
-    return timed(method)["step_secs"] / timed(method)["steps"]
 
 
 def _headline() -> list[Row]:
@@ -139,17 +125,6 @@ def gossip() -> Iterator[Row]:
     yield row("AdamW, all-reduce in every step", loss("ddp_adamw:1"), loss("ddp_adamw:1"), "1")
     for method, name in IN_ROUNDS.items():
         yield row(name, loss(f"{method}:10"), loss(f"{method}:30"), f"{_times_fewer(method):.0f}")
-
-
-def links() -> Iterator[Row]:
-    for method, name in TIMED.items():
-        cell = timed(method)
-        yield {
-            "method": name,
-            "ms per step": f"{1e3 * _step_secs(method):,.0f}",
-            "KB per step": f"{cell['bytes_per_step'] / cell['steps'] / 1e3:,.0f}",
-            "relative to the ideal": f"{cell['step_secs'] / cell['ideal_secs']:.2f}",
-        }
 
 
 def update() -> Iterator[Row]:
@@ -196,7 +171,9 @@ def _of(file: str, name: str, *without: str, only: str = "") -> Callable[[], Ite
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
-    **{table.__name__: table for table in (methods, loss_for_bytes, gossip, links, update, shared_memory)},
+    **{table.__name__: table for table in (methods, loss_for_bytes, gossip, update, shared_memory)},
+    "race": _of("race/tables.json", "race"),
+    "race_steps": _of("race/tables.json", "steps"),
     "gaps": _of("ladder/tables.json", "gaps", "tokens per parameter"),
     "whitening": _of("whitening/tables.json", "methods"),
     "whitening_settings": _of("whitening/tables.json", "settings"),

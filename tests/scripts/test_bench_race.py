@@ -69,6 +69,15 @@ def test_the_table_is_made_from_the_journals(tmp_path):
     assert (tmp_path / "race.png").exists()
 
 
+def test_what_a_link_adds_to_a_step():
+    timings = [
+        {"run": dataclasses.asdict(BASE), "mbit": mbit, "clock": [(x, pace * x) for x in (30, 60)]}
+        for mbit, pace in ((0, 0.1), (100, 0.5), (100, 0.6), (100, 0.9))
+    ]
+    (row,) = report.steps({plan.BASELINE: BASE, "onebit": None}, timings, (100,))
+    assert list(row.values()) == ["DDP", "100", "500"]
+
+
 @pytest.mark.parametrize(
     ("settings", "said"),
     [({"contestants": ("x",)}, "must be among"), ({"steps": 100}, "multiple of 30"), ({}, "Give --text")],

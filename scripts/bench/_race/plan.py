@@ -38,7 +38,7 @@ BASELINE = "DDP"
 CONTESTANTS = {
     BASELINE: Contestant(False, "", {}, ("rate", "embedding_factor", "b1")),
     "DDP, bfloat16": Contestant(False, "bfloat16", {}),
-    "DDP, PowerSGD of rank 4": Contestant(False, "PowerSGD 4", {}),
+    # It waits for round trips, not for bytes, so a lower rank would only need more steps.
     "DDP, PowerSGD of rank 16": Contestant(False, "PowerSGD 16", {}),
     "torchft's DiLoCo": Contestant(False, "DiLoCo", _OUTER, ("rate", "outer_rate", "outer_momentum")),
     "onebit": Contestant(

@@ -1,4 +1,4 @@
-"""The table and the picture of race.py."""
+"""The tables and the picture of race.py."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -26,6 +26,10 @@ def _turns(timings: Sequence[Row], run: Run | None, mbit: float) -> list[Row]:
     return [x for x in timings if Run(**x["run"]) == run and x["mbit"] == mbit]
 
 
+def _secs(timings: Sequence[Row], run: Run | None, mbit: float) -> list[float]:
+    return [float(secs_at(run.steps, run, x["clock"])) for x in _turns(timings, run, mbit) if run]
+
+
 def _link(mbit: float) -> str:
     return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
 
@@ -33,22 +37,31 @@ def _link(mbit: float) -> str:
 def table(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float]) -> Iterator[Row]:
     """Seconds to the baseline's loss: the median and the range of the turns, with a star if no turn ran to the end."""
 
-    def secs(run: Run | None, mbit: float) -> list[float]:
-        return [float(secs_at(run.steps, run, x["clock"])) for x in _turns(timings, run, mbit) if run]
-
     baseline = finishers[BASELINE]
     assert baseline is not None
     for name, run in finishers.items():
         row = {"method": name, "steps": f"{run.steps:,}" if run else f"over {LONGEST * baseline.steps:,}"}
         for mbit in speeds:
-            own, base = secs(run, mbit), secs(baseline, mbit)
+            own, base = _secs(timings, run, mbit), _secs(timings, baseline, mbit)
             star = "" if any(x["loss"] is not None for x in _turns(timings, run, mbit)) else "*"
             spread = f" ({min(own):,.0f} to {max(own):,.0f})" if len(own) > 1 else ""
             row[f"seconds at {_link(mbit)}"] = f"{np.median(own):,.0f}{star}{spread}" if own else ""
             row[f"of {BASELINE}'s at {_link(mbit)}"] = (
                 f"{np.median(own) / np.median(base):.2f}" if own and base else ""
             )
-        yield row | {"seconds without a slow link": "".join(f"{x:,.0f}*" for x in secs(run, UNSHAPED))}
+        yield row | {
+            "seconds without a slow link": "".join(f"{x:,.0f}*" for x in _secs(timings, run, UNSHAPED))
+        }
+
+
+def steps(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float]) -> Iterator[Row]:
+    """The mean time of a step without a slow link, and what each link adds to it."""
+    for name, run in finishers.items():
+        secs = {mbit: _secs(timings, run, mbit) for mbit in (UNSHAPED, *speeds)}
+        if run and all(secs.values()):
+            ms = {mbit: 1e3 * np.median(x) / run.steps for mbit, x in secs.items()}
+            added = {f"ms more at {_link(mbit)}": f"{ms[mbit] - ms[UNSHAPED]:.0f}" for mbit in speeds}
+            yield {"method": name, "ms per step without a slow link": f"{ms[UNSHAPED]:.0f}"} | added
 
 
 def picture(
@@ -63,9 +76,9 @@ def picture(
                 continue
             steps, losses = np.array(results[run]["curve"]).T
             secs = np.median([secs_at(steps, run, x["clock"]) for x in turns], 0)
-            style = "-" if CONTESTANTS[name].is_ours else "--"
-            color = f"C{list(CONTESTANTS).index(name)}"
-            axes.plot(secs, losses, style, color=color, marker="o", markevery=[-1], label=name)
+            style, label = ("-", f"{name} (ours)") if CONTESTANTS[name].is_ours else ("--", name)
+            color = f"C{list(reversed(CONTESTANTS)).index(name)}"
+            axes.plot(secs, losses, style, color=color, marker="o", markevery=[-1], label=label)
             if name == BASELINE:
                 axes.axhline(losses[-1], color="grey", linewidth=0.8)
         axes.set(title=_link(mbit), xlabel="seconds of training", xlim=(0, None))

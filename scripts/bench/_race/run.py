@@ -33,7 +33,6 @@ from scripts.bench._race.task import (
 )
 
 _HELD_OUT_ROWS = 512
-_FURTHER_SECS = 0.08
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,13 +62,6 @@ class Track:
         records = self._records(run, mbit, most_secs)
         final = _series(records, "validation_loss")
         return {"clock": clock_of(run, records), "loss": final[-1][1] if final else None}
-
-    def round_trips(self, run: Run) -> float:
-        """Those that a step waits for: how its time grows with the round trip, on links so fast that bytes do not count."""
-        far = dataclasses.replace(self, round_trip_secs=self.round_trip_secs + _FURTHER_SECS)
-        clocks = (track.time(run, 1000, np.inf)["clock"] for track in (self, far))
-        near_secs, far_secs = (np.diff(clock[-2:], axis=0)[0, 1] / ROUND for clock in clocks)
-        return float(far_secs - near_secs) / _FURTHER_SECS
 
     def _records(self, run: Run, mbit: float | None, most_secs: float) -> list[dict[str, Any]]:
         links: dict[str, Any] = {"bandwidth": mbit * 1e6, "latency": self.round_trip_secs / 2} if mbit else {}
