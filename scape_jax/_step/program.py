@@ -1,7 +1,6 @@
 """The program of a step: gradients and optimizer in one jit, so that XLA can hide the gather of masks behind the former."""
 
 import functools
-import os
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,6 @@ from pallas_kernels.workers.replica import only
 from scape_jax._core.density import Level
 from scape_jax._core.worker_types import axes_of
 from scape_jax._scape.telemetry import telemetry
-from scape_jax._step.late_trial import late_step
 from scape_jax._step.layout import StepLayout
 from scape_jax._step.worker_step import optimizer_step, worker_step
 
@@ -34,8 +32,6 @@ def step_program(
     level: what is known of the density of all its steps. The program chooses among the rest by the step count.
     """
     update = _update(layout, level, accumulate, with_telemetry)
-    if os.environ.get("SCAPE_LATE_TRIAL"):
-        return late_step(loss_fn, layout, update)
     step = _on_workers(loss_fn, layout, update, accumulate=accumulate, has_aux=has_aux)
     if not layout.offload:
         return jax.jit(step, donate_argnums=(0, 1))
