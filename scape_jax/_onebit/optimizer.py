@@ -128,7 +128,7 @@ def scale_by_onebit(
         """`BitExchange.send` at this step's level of the density warm-up, of which `level` says what is known."""
         at = functools.partial(in_bits.send, count=count, **arguments)
         branches = [functools.partial(at, levels.levels[i]) for i in levels.possible(level)]
-        return lax.switch(levels.index_after(count), branches) if branches[1:] else branches[0]()
+        return lax.switch(levels.index_after(count), branches)
 
     def surveyed(passes, gradients, sparse_leaves):
         """(gradients for `Exchange.clip_own`, which needs only the norms of leaves that travel in bits; their flags)."""

@@ -107,7 +107,7 @@ def _run(form: Form, step: Step, level: Level) -> tuple[list[jax.Array], list[Le
     if form is CPU_KERNELS and last > 1 and branches[1:]:
         branches[:last] = [functools.partial(warm_up_cpu.update, step, masks, selected)]
         index //= last
-    updated = lax.switch(index, branches) if branches[1:] else branches[0]()
+    updated = lax.switch(index, branches)
     emitted, buffers, stats, ok = with_next_masks(step, updated, selected)
     leaves = [dataclasses.replace(leaf, **new) for leaf, new in zip(step.leaves, buffers, strict=True)]
     return emitted, leaves, stats, ok
