@@ -29,7 +29,7 @@ import numpy as np
 
 from pallas_kernels.workers.shared_map import is_shared
 
-_HEADER = Path(__file__).with_suffix(".h")
+_HEADERS = Path(__file__).parent
 _FLAGS = ("-std=gnu11", "-fno-math-errno", "-shared", "-fPIC")
 
 _logger = logging.getLogger("pallas_kernels")
@@ -150,7 +150,7 @@ def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
             *compiler,
             *_flags(own_flags),
             f"-I{jax.ffi.include_dir()}",
-            f"-I{_HEADER.parent}",
+            f"-I{_HEADERS}",
             str(source),
             "-o",
             str(made),
@@ -171,9 +171,8 @@ def _flags(own: tuple[str, ...]) -> list[str]:
 
 def _kept(source: Path, own_flags: tuple[str, ...]) -> Path:
     """The library's file in the cache."""
-    texts = [
-        path.read_bytes() for path in (source, _HEADER, Path(jax.ffi.include_dir()) / "xla/ffi/api/c_api.h")
-    ]
+    headers = *sorted(_HEADERS.glob("*.h")), Path(jax.ffi.include_dir()) / "xla/ffi/api/c_api.h"
+    texts = [path.read_bytes() for path in (source, *headers)]
     key = hashlib.sha256(repr((texts, _flags(own_flags), platform.machine(), platform.libc_ver())).encode())
     cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
     return cache / f"{source.parent.name}-{key.hexdigest()[:16]}.so"

@@ -25,11 +25,11 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from pallas_kernels._gram import gram
 from scape_jax._core.checks import check_number, check_whole_number
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.worker_types import AxisName, varying_like
 from scape_jax._entry.in_front import in_front
-from scape_jax._whiten.gram import gram
 from scape_jax._whiten.matrices import Matrices, matrices_of
 from scape_jax._whiten.roots import inverse_root
 
@@ -170,10 +170,9 @@ def _whitened(
     """
     g = grads.astype(jnp.float32)
     short = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
-    squares = jnp.sum(g * g, short)
+    products, squares = gram(g)
     total = squares.sum(1)[:, None, None]
     usable = (total > 0) & jnp.isfinite(total)
-    products = gram(g, short)
     factor = jnp.where(usable, decay * factor + products / total, factor).astype(jnp.float32)
     old_root = varying_like(root, factor)
     root = lax.cond(renews, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)

@@ -9,7 +9,7 @@ from flax import nnx
 
 import scape_jax
 from scape_jax import plain, reference_whiten
-from scape_jax._whiten import cost, gram, matrices, roots
+from scape_jax._whiten import cost, matrices, roots
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -108,16 +108,6 @@ def test_matrices_are_decomposed_one_at_a_time_also_for_workers_that_share_a_dev
     of_workers = jax.jit(jax.vmap(roots.by_eigenvalues)).trace(jnp.ones((3, 2, 160, 160)))
     (call,) = (line for line in of_workers.lower().as_text().splitlines() if "syev" in line)
     assert "(tensor<160x160xf32>) ->" in call
-
-
-@pytest.mark.parametrize(("shape", "axis"), [((2, 515, 9), 1), ((1, 7, 512), 2)])
-def test_the_symmetric_product_by_blocks_is_the_whole_one(shape, axis):
-    stack = uneven(0, *shape)
-    rows = np.moveaxis(np.float64(stack), axis, 1)
-    product = jax.jit(gram.gram, static_argnums=1)
-    assert error(product(stack, axis), rows @ rows.transpose(0, 2, 1)) < 1e-6
-    lowered = (product.trace(stack, axis).lower(lowering_platforms=(x,)) for x in ("cpu", "cuda"))
-    assert [x.as_text().count("stablehlo.dot_general") for x in lowered] == [10, 1]
 
 
 def test_odd_gradients_do_no_harm():

@@ -10,8 +10,13 @@ _PARTS = 4
 _WIDE = 512  # below it, the smaller products lose what they save
 
 
-def gram(stack: jax.Array, axis: int) -> jax.Array:
-    """(K, n, n) from K matrices whose `axis`, 1 or 2, has n entries."""
+def gram(stack: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """G G^T, (K, n, n), and the diagonal of G^T G, (K, m), of K matrices G of n <= m. A tall one is read as G^T."""
+    axis = 2 if stack.shape[1] > stack.shape[2] else 1
+    return _products(stack, axis), jnp.sum(stack * stack, axis)
+
+
+def _products(stack: jax.Array, axis: int) -> jax.Array:
     whole = functools.partial(_by_blocks, axis=axis, parts=1)
     if stack.shape[axis] < _WIDE:
         return whole(stack)
