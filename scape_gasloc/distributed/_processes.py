@@ -6,13 +6,17 @@ the run's folder and writes its files, and it tells the others what it found the
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Callable
 
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
+
+from pallas_kernels.workers import few_trips
 
 _MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
 
@@ -71,5 +75,21 @@ def require_same(what: str, text: str) -> None:
 
 def gathered(mine: NDArray) -> NDArray:
     """The arrays of all processes, joined along the first axis. Takes 4-byte numbers; every process must call it."""
-    found = np.asarray(multihost_utils.process_allgather(mine.view(np.int32)))
-    return found.reshape(-1, *mine.shape[1:]).view(mine.dtype)
+    if jax.process_count() == 1:
+        return mine.copy()
+    by_process, gather = _gather()
+    with jax.set_mesh(by_process.mesh):  # in place of the caller's
+        found = gather(jax.make_array_from_process_local_data(by_process, mine.view(np.int32)[None]))
+    return np.asarray(found.addressable_data(0)).reshape(-1, *mine.shape[1:]).view(mine.dtype)
+
+
+@functools.cache
+def _gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
+    """For a row of each process. On CPUs JAX's `process_allgather` waits a round trip for each process, and this for one."""
+    devices = sorted(jax.devices(), key=lambda device: device.process_index)
+    mesh = Mesh(np.array(devices).reshape(jax.process_count(), -1), ("process", "device"))
+    gather = functools.partial(few_trips.all_gather, axis_name="process")
+    rows, whole = PartitionSpec("process"), PartitionSpec()
+    return NamedSharding(mesh, rows), jax.jit(
+        jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=whole, check_vma=False)
+    )
