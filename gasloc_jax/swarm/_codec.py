@@ -52,8 +52,10 @@ class Codec:
         self._pieces = Pieces(None, 1, payload.granularity, flat=not payload.lossless)
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
         self._parts = jax.eval_shape(self._pieces.cut, self._fragment)
-        self._offer, self._pull = jax.jit(self._offered, donate_argnames="residual"), jax.jit(self._pulled)
-        self._distance = jax.jit(self._distance_of)
+        # A compiled program would copy the arrays that travel as they are.
+        is_plain = payload.lossless and fragments.count == 1
+        self._offer = self._offered if is_plain else jax.jit(self._offered, donate_argnames="residual")
+        self._pull, self._distance = jax.jit(self._pulled), jax.jit(self._distance_of)
         residual = None if payload.lossless else self._parts
         message = jax.eval_shape(self._offered, params, params, residual, np.int32(0), True).message
         leaves, self._treedef = jax.tree.flatten(message)
