@@ -30,6 +30,7 @@ from scripts.bench._race.task import (
     WEIGHT_DECAY,
     WORKERS,
     Run,
+    threads,
 )
 
 _HELD_OUT_ROWS = 512
@@ -104,7 +105,8 @@ class Track:
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
-        return [*train, *flags, *CONTESTANTS[run.contestant].form.split()], {"JAX_PLATFORMS": "cpu"}
+        environment = {"JAX_PLATFORMS": "cpu", "PJRT_NPROC": str(threads())}
+        return [*train, *flags, *CONTESTANTS[run.contestant].form.split()], environment
 
     def _peer(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
         model, rows = ModelConfig(**self._shape(run)).build(), WORKERS * run.rows
@@ -157,9 +159,9 @@ def clock_of(run: Run, records: list[dict[str, Any]]) -> list[tuple[int, float]]
 
 
 def steady_from(run: Run) -> int:
-    """The first logged step after which all take equally long."""
+    """The first logged step after which all take equally long. What a line reports is compiled after the first one."""
     warms_up = "density_warmup" in CONTESTANTS[run.contestant].form
-    return ROUND * (1 + warms_up * (int(DENSITY_WARMUP * run.steps) // ROUND + 1))
+    return ROUND * (2 + warms_up * int(DENSITY_WARMUP * run.steps) // ROUND)
 
 
 def _has_enough(run: Run, records: list[dict[str, Any]], most_secs: float) -> bool:

@@ -1,6 +1,7 @@
 """What all contestants of race.py share, and what tells their runs apart. No JAX, no torch."""
 
 import dataclasses
+import os
 
 WORKERS = 4
 LENGTH = 64
@@ -9,6 +10,11 @@ UNSHAPED = 0.0  # in place of a speed: links without limit or delay
 CURVE = 6  # evaluations of a run
 WEIGHT_DECAY = 0.1
 DENSITY_WARMUP = 0.1  # of a run
+
+
+def threads() -> int:
+    """A worker's share of the cores. By default both frameworks would take all of them in every process."""
+    return max(1, len(os.sched_getaffinity(0)) // WORKERS)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from scripts.bench._lib.torch_llama import Llama
-from scripts.bench._race.task import ROUND, WEIGHT_DECAY, WORKERS, Run
+from scripts.bench._race.task import ROUND, WEIGHT_DECAY, WORKERS, Run, threads
 
 _LIGHTHOUSE_PORT = 29510
 _TIMEOUT = datetime.timedelta(minutes=10)  # The first worker evaluates while the others wait.
@@ -102,7 +102,7 @@ def main(folder: pathlib.Path) -> None:
     task = json.loads((folder / "task.json").read_text())
     run, rank = Run(**task["run"]), int(os.environ["JAX_PROCESS_ID"])
     address = os.environ["JAX_COORDINATOR_ADDRESS"]
-    torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // WORKERS))
+    torch.set_num_threads(threads())
     dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, WORKERS, rank)
     model, text = (
         Llama(dict(np.load(folder / "weights.npz")), task["model"], split=True),
