@@ -78,6 +78,7 @@ def gathered(mine: NDArray) -> NDArray:
     if jax.process_count() == 1:
         return mine.copy()
     by_process, gather = _gather()
+    assert isinstance(by_process.mesh, Mesh)
     with jax.set_mesh(by_process.mesh):  # in place of the caller's
         found = gather(jax.make_array_from_process_local_data(by_process, mine.view(np.int32)[None]))
     return np.asarray(found.addressable_data(0)).reshape(-1, *mine.shape[1:]).view(mine.dtype)
