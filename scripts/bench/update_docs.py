@@ -152,12 +152,16 @@ def shared_memory() -> Iterator[Row]:
             }
 
 
+def _time(secs: list[float], in_secs: bool) -> str:
+    least, median, most = (f"{x:.1f}" if in_secs else f"{1e3 * x:,.0f}" for x in secs)
+    return f"{median} {'s' if in_secs else 'ms'} ({least} to {most})"
+
+
 def _beside_pytorch(part: str, *without: str) -> Iterator[Row]:
-    """Median times in ms, or in s for the start."""
+    """The median and the range of each time."""
     cases = read("peers.json")[part]
     for name in (name for name in next(iter(cases.values())) if name not in without):
-        secs = {case: figures[name]["secs"][1] for case, figures in cases.items()}
-        shown = {case: f"{x:.1f} s" if part == "start" else f"{1e3 * x:,.0f} ms" for case, x in secs.items()}
+        shown = {case: _time(figures[name]["secs"], part == "start") for case, figures in cases.items()}
         yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
 
