@@ -31,7 +31,8 @@ def test_members_are_killed_stopped_and_joined(tmp_path):
     ends_in_stop = lambda rows: sum(at["stop"] + 0.1 < row["end"] < at["continue"] for row in rows)  # noqa: E731
     assert ends_in_stop(stopped) == 0 and ends_in_stop(other) >= 3
     assert not joined[0]["kept"] and joined[0]["round"] > 15
-    assert run["curve"][-1]["loss"] < run["curve"][0]["loss"]
+    # The loss begins at 5.3. From round 15 on it swings between 3.3 and 3.9 if a busy machine shortens some rounds.
+    assert [point["loss"] < 4.5 for point in run["curve"]] == [True, True]
     assert run["sent_bytes"][1] > 400_000 * sum(row["on_time"] for row in other) / 2
     assert set(json.loads((tmp_path / "tables.json").read_text())) == {"faults", "faults_loss"}
     assert (tmp_path / "swarm.png").stat().st_size > 10_000
