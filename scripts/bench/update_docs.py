@@ -206,7 +206,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "exchange": lambda: _beside_pytorch("exchange", "psum alone"),
     "whitening_step": lambda: _beside_pytorch("whitening"),
     "swarm_exchange": lambda: _beside_pytorch("swarm"),
-    "start": lambda: _beside_pytorch("start", "imports of the dependencies alone"),
+    "start": lambda: _beside_pytorch("start"),
 }
 
 
