@@ -10,6 +10,7 @@
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
+    _whiten       whitening                   CPU            the whole step of a small matrix
     decoder       the trainer's models        CPU            attention, norms, products and the loss
     workers       scape_jax and gasloc_jax    none           meshes, shared devices, and users' models and steps
 

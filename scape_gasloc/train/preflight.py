@@ -11,7 +11,7 @@ from platform import python_version
 import jax
 import numpy as np
 
-from pallas_kernels import _gram, decoder, dense_pass, masked, one_bit
+from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._files import place
 from scape_gasloc._here import here, quoted
@@ -95,7 +95,7 @@ def missing_kernel(config: Config) -> str | None:
 def agree_on_kernels(config: Config) -> None:
     """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
     if jax.process_count() > 1:
-        libraries = (_gram.LIBRARY, decoder.LIBRARY, dense_pass.LIBRARY, masked.LIBRARY, one_bit.LIBRARY)
+        libraries = [x.LIBRARY for x in (_gram, _whiten, decoder, dense_pass, masked, one_bit)]
         found = gathered(np.array([x.is_available() for x in libraries], np.int32)[None])
         if (found != found[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"

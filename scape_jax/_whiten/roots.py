@@ -19,8 +19,8 @@ from scape_jax._core.worker_types import varying_like
 # Of a factor's Frobenius norm, added to its eigenvalues. It bounds the condition number, and with it the number of steps and
 # the rounding errors, however wide the matrix and however low its rank.
 FLOOR = 1e-5
-_MARGIN = 1.01  # for rounding: a stretched step throws an eigenvalue above the bound to the wrong side of 0
-_NARROW = 128  # up to which LAPACK is no faster, and loading it only delays the start
+MARGIN = 1.01  # for rounding: a stretched step throws an eigenvalue above the bound to the wrong side of 0
+NARROW = 128  # up to which LAPACK is no faster, and loading it only delays the start
 
 
 @functools.cache
@@ -38,8 +38,8 @@ def inverse_root(factor: jax.Array, eps: Any) -> jax.Array:
     identity = jnp.broadcast_to(jnp.eye(factor.shape[-1], dtype=factor.dtype), factor.shape)
     norm = jnp.linalg.norm(factor, axis=(1, 2), keepdims=True)
     damping = eps * jnp.sum(factor * identity, (1, 2), keepdims=True) / factor.shape[-1] + FLOOR * norm
-    start = jnp.where(norm > 0, (factor + damping * identity) / (_MARGIN * (norm + damping)), identity)
-    if factor.shape[-1] <= _NARROW:
+    start = jnp.where(norm > 0, (factor + damping * identity) / (MARGIN * (norm + damping)), identity)
+    if factor.shape[-1] <= NARROW:
         return by_products(start)
     return lax.platform_dependent(start, cpu=by_eigenvalues, default=by_products)
 

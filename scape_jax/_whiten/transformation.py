@@ -25,13 +25,15 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from pallas_kernels import _whiten as kernel
+from pallas_kernels._either import run_on_own_device
 from pallas_kernels._gram import gram
 from scape_jax._core.checks import check_number, check_whole_number
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.worker_types import AxisName, varying_like
 from scape_jax._entry.in_front import in_front
 from scape_jax._whiten.matrices import Matrices, matrices_of
-from scape_jax._whiten.roots import inverse_root
+from scape_jax._whiten.roots import FLOOR, MARGIN, NARROW, inverse_root, stretches
 
 EVERY = 10
 FIRST_STEPS = 4  # in which the factors change too fast to wait
@@ -141,13 +143,13 @@ def _init(params: Any) -> WhitenState:
     def each(make: Any) -> Any:
         return jax.tree.structure(params).unflatten([kind and make(kind) for kind in matrices_of(params)])
 
-    def squares(kind: Matrices, diagonal: float, dtype: Any) -> jax.Array:
-        return jnp.tile(diagonal * jnp.eye(kind.short, dtype=dtype), (1, kind.count, 1, 1))
+    def squares(kind: Matrices, entries: jax.Array) -> jax.Array:
+        return jnp.broadcast_to(entries, (1, kind.count, kind.short, kind.short))
 
     return WhitenState(
         count=jnp.zeros((), jnp.int32),
-        factor=each(lambda kind: squares(kind, 0.0, jnp.float32)),
-        root=each(lambda kind: squares(kind, 1.0, ROOT_DTYPE)),
+        factor=each(lambda kind: squares(kind, jnp.zeros((), jnp.float32))),
+        root=each(lambda kind: squares(kind, jnp.eye(kind.short, dtype=ROOT_DTYPE))),
         columns=each(
             lambda kind: None if kind.is_embedding else jnp.zeros((1, kind.count, kind.long), jnp.float32)
         ),
@@ -156,7 +158,29 @@ def _init(params: Any) -> WhitenState:
 
 @jax.jit  # layers that are not stacked are traced once
 def _whitened(
-    grads: jax.Array,
+    grads: jax.Array, renews: jax.Array, decay: Any, eps: Any, *state: jax.Array
+) -> tuple[jax.Array, ...]:
+    """(G', F, P) and perhaps c, from those of K matrices, each with either side first."""
+    arguments = grads.astype(jnp.float32), renews, decay, eps, *state
+    has_own_types = all(
+        x.dtype == y for x, y in zip(state, (jnp.float32, ROOT_DTYPE, jnp.float32), strict=False)
+    )
+    if has_own_types and min(grads.shape[1:]) <= NARROW and kernel.takes(grads):
+        return run_on_own_device(_by_kernel, _by_xla, *map(jnp.asarray, arguments))
+    return _by_xla(*arguments)
+
+
+def _by_kernel(
+    g: jax.Array, renews: jax.Array, decay: Any, eps: Any, *state: jax.Array
+) -> tuple[jax.Array, ...]:
+    settings = kernel.Settings(renews, decay, eps, COLUMN_DECAY, COLUMN_EPS, FLOOR, MARGIN, stretches())
+    # An embedding has no c, and zeros scale no column.
+    columns = state[2] if len(state) == 3 else jnp.zeros((len(g), max(g.shape[1:])), jnp.float32)
+    return kernel.step(g, state[0], state[1], columns, settings)[: 1 + len(state)]
+
+
+def _by_xla(
+    g: jax.Array,
     renews: jax.Array,
     decay: Any,
     eps: Any,
@@ -164,11 +188,7 @@ def _whitened(
     root: jax.Array,
     columns: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
-    """(G', F, P) and perhaps c, from those of K matrices, each with either side first.
-
-    G is neither transposed nor divided by its norm, since each would be a copy. The small arrays are scaled instead.
-    """
-    g = grads.astype(jnp.float32)
+    """G is neither transposed nor divided by its norm, since each would be a copy. The small arrays are scaled instead."""
     short = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
     products, squares = gram(g)
     total = squares.sum(1)[:, None, None]

@@ -1,0 +1,40 @@
+"""A whole step of whitening in one CPU kernel, for small matrices. Its plain form is in scape_jax/_whiten.
+
+The plain form has XLA compile a dozen kernels for each shape of matrix, which delays the first step of a small model by seconds.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from pallas_kernels._native import Library, numbers
+
+LIBRARY = Library(Path(__file__).with_name("native.c"), ("-O2", "-ffp-contract=fast"), needs_avx2=True)
+_MOST_ENTRIES = 2**18  # of a matrix, which one thread takes and keeps in its cache
+
+
+class Settings(NamedTuple):
+    """As in native.c. The last three are those of the inverse root."""
+
+    renews: Any
+    decay: Any
+    eps: Any
+    column_decay: float
+    column_eps: float
+    floor: float
+    margin: float
+    stretches: Sequence[float]
+
+
+def takes(stack: jax.Array) -> bool:
+    return LIBRARY.takes(stack) and stack.shape[1] * stack.shape[2] <= _MOST_ENTRIES
+
+
+def step(
+    stack: jax.Array, factor: jax.Array, root: jax.Array, columns: jax.Array, settings: Settings
+) -> tuple[jax.Array, ...]:
+    """The four arrays after the step: (K, n, m) or (K, m, n), twice (K, n, n), and (K, m); float32, but bfloat16 roots."""
+    arrays = stack, factor, root, columns
+    return LIBRARY.kernel("step", arrays, {0: 0})(*arrays, numbers(*settings[:-1], *settings.stretches))
