@@ -1,6 +1,6 @@
 """A whole step of whitening in one CPU kernel, for small matrices. Its plain form is in scape_jax/_whiten.
 
-The plain form has XLA compile a dozen kernels for each shape of matrix, which delays the first step of a small model by seconds.
+For the plain form XLA compiles a dozen kernels for each shape, which delays the first step of a small model by seconds.
 """
 
 from collections.abc import Sequence
