@@ -87,6 +87,12 @@ typedef union {
   uint32_t bits;
 } Word;
 
+/* To the nearest, and ties to even. */
+INLINE uint32_t to_bfloat16(float x) {
+  uint32_t bits = (Word){.number = x}.bits;
+  return x != x ? 0x7FC0 : (bits + 0x7FFF + (bits >> 16 & 1)) >> 16;
+}
+
 /* Buffers ----------------------------------------------------------------------------------------------------------- */
 
 typedef XLA_FFI_CallFrame Call;

@@ -100,10 +100,7 @@ static void write_root(uint16_t *into, const float *factor, int64_t n, const Set
     y = change, change = spare;
   }
   for (int64_t i = 0; i < n; i++)
-    for (int64_t j = 0; j < n; j++) {
-      uint32_t bits = (Word){inverse.at[i * inverse.down + j]}.bits;
-      into[i * n + j] = (bits + 0x7fff + (bits >> 16 & 1)) >> 16; /* to the nearest, and ties to even */
-    }
+    for (int64_t j = 0; j < n; j++) into[i * n + j] = to_bfloat16(inverse.at[i * inverse.down + j]);
   release_scratch(y.at), release_scratch(inverse.at), release_scratch(change.at);
 }
 

@@ -97,11 +97,6 @@ static void signs_of_bits(const uint8_t *bytes, int64_t k, int8_t *restrict sign
 static float scale_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] & 0xFFFF0000}.number; }
 static float first_of(const uint32_t *message, int64_t k) { return (Word){.bits = message[k / 32] << 16}.number; }
 
-static uint32_t to_bfloat16(float x) {
-  uint32_t bits = (Word){.number = x}.bits;
-  return x != x ? 0x7FC0 : (bits + 0x7FFF + (bits >> 16 & 1)) >> 16;
-}
-
 /* Vector number i of a message: `size` where the bit is set, else -size. */
 INLINE f8 unpacked(const uint32_t *message, int64_t i, float size) {
   i8 is_negative = (LANE_BITS & (int32_t)((const uint8_t *)message)[i]) == 0;
