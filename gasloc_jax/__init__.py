@@ -36,9 +36,9 @@ from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
 from pallas_kernels import _moved
-from pallas_kernels.workers.heap import keep_heap
-from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
-from pallas_kernels.workers.traffic import traffic
+from pallas_kernels.workers._links.traffic import traffic
+from pallas_kernels.workers._memory.heap import keep_heap
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, shared_mesh
 
 __all__ = [
     "STATIC_ARGS",

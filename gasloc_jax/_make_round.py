@@ -15,9 +15,9 @@ from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import WorkerRound
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._swarm import Swarm
-from pallas_kernels.workers.host_memory import has_host_memory
-from pallas_kernels.workers.replica import Replica
-from pallas_kernels.workers.shared_mesh import SharedMesh, as_workers, check_unshared
+from pallas_kernels.workers._memory.host_memory import has_host_memory
+from pallas_kernels.workers._mesh.replica import Replica
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, as_workers, check_unshared
 
 
 @overload

@@ -1,10 +1,10 @@
 """AdamS and SCAPE for optax: sparse data-parallel training with one small all-reduce a step (arXiv 2607.01678)."""
 
 from pallas_kernels import _moved
-from pallas_kernels.workers.heap import keep_heap
-from pallas_kernels.workers.replica import make_replica
-from pallas_kernels.workers.shared_mesh import SharedMesh, shared_mesh
-from pallas_kernels.workers.traffic import traffic
+from pallas_kernels.workers._links.traffic import traffic
+from pallas_kernels.workers._memory.heap import keep_heap
+from pallas_kernels.workers._mesh.replica import make_replica
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, shared_mesh
 from scape_jax._baselines.all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
 from scape_jax._baselines.demo import DemoState, demo
 from scape_jax._baselines.distributed_lion import DistributedLionState, distributed_lion

@@ -25,8 +25,8 @@ from gasloc_jax._gossip.pieces import Pieces, piece_sizes
 from gasloc_jax._gossip.spice import Sparse, sparse
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
-from pallas_kernels.workers import few_trips, gloo
-from pallas_kernels.workers.axis import is_simulated
+from pallas_kernels.workers._links import few_trips, gloo
+from pallas_kernels.workers._mesh.axis import is_simulated
 
 
 def is_typed(tree: Any, axis_name: str | None) -> bool:

@@ -26,8 +26,8 @@ from pallas_kernels import masked
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
-from pallas_kernels.workers.shared_map import is_shared
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.shared_map import is_shared
 
 CHUNK = 4096  # entries, which 12 bits number
 

@@ -16,8 +16,8 @@ from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.pieces import piece_sizes
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_positions
 from pallas_kernels.compact.reference import materialize
-from pallas_kernels.workers import finite
-from pallas_kernels.workers.trees import difference
+from pallas_kernels.workers._arrays import finite
+from pallas_kernels.workers._arrays.trees import difference
 
 # For optax.inject_hyperparams with any factory here: arguments that are not numbers which may change while training.
 # Add payload_density if you give it.

@@ -17,8 +17,8 @@ import jax
 import jax.numpy as jnp
 
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers.resized import resized
-from pallas_kernels.workers.state import is_key, own_keys
+from pallas_kernels.workers._arrays.resized import resized
+from pallas_kernels.workers._models.state import is_key, own_keys
 
 
 def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "drop"]) -> RoundState:

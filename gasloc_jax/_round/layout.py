@@ -8,9 +8,9 @@ from typing import Any
 from jax.sharding import NamedSharding, PartitionSpec
 
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import Replica, only, state_specs
-from pallas_kernels.workers.shared_mesh import Workers, devices_of
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import Replica, only, state_specs
+from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,9 +11,9 @@ from jax.tree_util import Partial
 
 from gasloc_jax._checks import check_whole_number, reads_loss
 from gasloc_jax._round.preflight import NO_GRADIENTS
-from pallas_kernels.workers.gradients import Evaluated, evaluate
-from pallas_kernels.workers.model import WHOLE, Rest, replaced
-from pallas_kernels.workers.weights import share_of, weighted
+from pallas_kernels.workers._models.gradients import Evaluated, evaluate
+from pallas_kernels.workers._models.model import WHOLE, Rest, replaced
+from pallas_kernels.workers._models.weights import share_of, weighted
 
 _island: ContextVar[tuple[str, ...]] = ContextVar(
     "island", default=()

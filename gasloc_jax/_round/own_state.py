@@ -11,8 +11,8 @@ import numpy as np
 
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers.model import WHOLE, Rest
-from pallas_kernels.workers.trees import difference, kind_of, named_leaves
+from pallas_kernels.workers._arrays.trees import difference, kind_of, named_leaves
+from pallas_kernels.workers._models.model import WHOLE, Rest
 
 
 class OwnState:

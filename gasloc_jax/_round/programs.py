@@ -16,12 +16,12 @@ from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.preflight import check_collectives
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
-from pallas_kernels.workers.axis import alike
-from pallas_kernels.workers.host_memory import HOST
-from pallas_kernels.workers.model import Rest
-from pallas_kernels.workers.replica import is_spec
-from pallas_kernels.workers.shared_mesh import SharedMesh, result_sharding
-from pallas_kernels.workers.state import own_keys
+from pallas_kernels.workers._memory.host_memory import HOST
+from pallas_kernels.workers._mesh.axis import alike
+from pallas_kernels.workers._mesh.replica import is_spec
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, result_sharding
+from pallas_kernels.workers._models.model import Rest
+from pallas_kernels.workers._models.state import own_keys
 
 
 class Programs:

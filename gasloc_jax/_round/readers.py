@@ -12,8 +12,8 @@ from jax.sharding import PartitionSpec
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState, without_axis
-from pallas_kernels.workers.replica import Parts
-from pallas_kernels.workers.state import agreed, exact_mean, of_one
+from pallas_kernels.workers._mesh.replica import Parts
+from pallas_kernels.workers._models.state import agreed, exact_mean, of_one
 
 
 class Readers:

@@ -21,11 +21,11 @@ from gasloc_jax._round.own_state import OwnState, one_worker
 from gasloc_jax._round.programs import Programs
 from gasloc_jax._round.readers import Readers
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
-from pallas_kernels.workers.model import Rest, divided
-from pallas_kernels.workers.replica import Replica, is_spec
-from pallas_kernels.workers.shared_mesh import Workers, devices_of
-from pallas_kernels.workers.start import check_start, place, placed, unshared
-from pallas_kernels.workers.state import numbers_of
+from pallas_kernels.workers._mesh.replica import Replica, is_spec
+from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
+from pallas_kernels.workers._models.model import Rest, divided
+from pallas_kernels.workers._models.start import check_start, place, placed, unshared
+from pallas_kernels.workers._models.state import numbers_of
 
 
 class Round:

@@ -16,9 +16,9 @@ from gasloc_jax._checks import path_name
 from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, once_on_cpu
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.local_step import InnerState, LocalStep
-from pallas_kernels.workers.model import Rest
-from pallas_kernels.workers.trees import named_leaves
-from pallas_kernels.workers.weights import share_of
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._models.model import Rest
+from pallas_kernels.workers._models.weights import share_of
 
 
 class RoundState(NamedTuple):

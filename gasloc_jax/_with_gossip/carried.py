@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers.trees import path_name
+from pallas_kernels.workers._arrays.trees import path_name
 
 _ATTRIBUTE = "gossip"
 

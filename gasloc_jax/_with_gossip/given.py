@@ -10,10 +10,10 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gasloc_jax._with_gossip.carried import is_object, nodes_of
-from pallas_kernels.workers.replica import axes_in
-from pallas_kernels.workers.start import place, placed
-from pallas_kernels.workers.state import is_raw_key
-from pallas_kernels.workers.trees import path_name
+from pallas_kernels.workers._arrays.trees import path_name
+from pallas_kernels.workers._mesh.replica import axes_in
+from pallas_kernels.workers._models.start import place, placed
+from pallas_kernels.workers._models.state import is_raw_key
 
 
 def is_array(x: Any) -> bool:

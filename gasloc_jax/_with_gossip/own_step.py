@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from gasloc_jax._round.worker_round import check_same_types
 from gasloc_jax._with_gossip.carried import Form, children_of, is_object, split
 from gasloc_jax._with_gossip.given import Given, is_array
-from pallas_kernels.workers.state import is_key
+from pallas_kernels.workers._models.state import is_key
 
 
 @jax.tree_util.register_static

@@ -12,10 +12,10 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
 from gasloc_jax._with_gossip.given import is_array, spec_of
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import axes_in, only
-from pallas_kernels.workers.start import placed
-from pallas_kernels.workers.state import agreed, own_key
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import axes_in, only
+from pallas_kernels.workers._models.start import placed
+from pallas_kernels.workers._models.state import agreed, own_key
 
 
 def mesh_of(leaves: Sequence[Any], axis_name: str) -> Mesh:

@@ -14,10 +14,10 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._round.worker_round import with_axis, without_axis
 from gasloc_jax._with_gossip.own_step import OwnStep
-from pallas_kernels.workers.replica import axes_in, only
-from pallas_kernels.workers.retraced import constant_specs, in_workers
-from pallas_kernels.workers.state import agreed, is_key, is_raw_key, own_key
-from pallas_kernels.workers.user_mesh import on_mesh, over_workers
+from pallas_kernels.workers._mesh.replica import axes_in, only
+from pallas_kernels.workers._mesh.retraced import constant_specs, in_workers
+from pallas_kernels.workers._mesh.user_mesh import on_mesh, over_workers
+from pallas_kernels.workers._models.state import agreed, is_key, is_raw_key, own_key
 
 
 class _Communicates(ValueError):

@@ -22,9 +22,9 @@ from gasloc_jax._with_gossip import carried as _carried
 from gasloc_jax._with_gossip.carried import Form, GossipState
 from gasloc_jax._with_gossip.given import spec_of
 from gasloc_jax._with_gossip.spread import Spread, as_array, inner_spec, mesh_of
-from pallas_kernels.workers.replica import make_replica
-from pallas_kernels.workers.start import placed, unshared
-from pallas_kernels.workers.trees import difference
+from pallas_kernels.workers._arrays.trees import difference
+from pallas_kernels.workers._mesh.replica import make_replica
+from pallas_kernels.workers._models.start import placed, unshared
 
 # The user's step takes the local steps, and keeps their state.
 _NO_STEP = LocalStep(lambda params: (), lambda params, state, batch: (params, state, {}))

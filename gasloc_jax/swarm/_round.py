@@ -34,8 +34,8 @@ from gasloc_jax.swarm._swarm import Swarm
 from gasloc_jax.swarm._terms import check_fits, terms_of
 from gasloc_jax.swarm._transfers import Form, Parcel
 from gasloc_jax.swarm._whole import Whole, like_mean
-from pallas_kernels.workers.replica import Replica
-from pallas_kernels.workers.shared_mesh import Workers
+from pallas_kernels.workers._mesh.replica import Replica
+from pallas_kernels.workers._mesh.shared_mesh import Workers
 
 _LARGE = 64  # members
 

@@ -13,7 +13,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.start import place
+from pallas_kernels.workers._models.start import place
 
 T = TypeVar("T")
 _DECISION_BYTES = 4096

@@ -15,7 +15,7 @@ from jax import lax
 
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._mesh.shared_map import is_shared
 
 # Fills a row's list of columns behind its last kept entry; no row is so long.
 NO_COLUMN = 0xFFFF

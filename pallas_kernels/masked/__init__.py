@@ -17,7 +17,7 @@ from pallas_kernels._either import run_on_own_device
 from pallas_kernels._native import Library, numbers
 from pallas_kernels._rows import Rows, no_kernel
 from pallas_kernels.masked import reference
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._mesh.shared_map import is_shared
 
 LIBRARY = Library(Path(__file__).with_name("native.c"))
 

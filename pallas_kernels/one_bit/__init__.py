@@ -14,7 +14,7 @@ from pallas_kernels._dispatch import divided_by_xla
 from pallas_kernels._either import run_on_own_device
 from pallas_kernels._native import Library
 from pallas_kernels.one_bit import reference
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._mesh.shared_map import is_shared
 
 MAX_ROW = 16384
 SOURCE = Path(__file__).with_name("native.c")

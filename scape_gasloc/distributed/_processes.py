@@ -16,7 +16,7 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
-from pallas_kernels.workers import few_trips
+from pallas_kernels.workers._links import few_trips
 
 _MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
 

@@ -15,8 +15,8 @@ from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.shared_mesh import SharedMesh, Workers, devices_of
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, Workers, devices_of
 from scape_gasloc import models
 
 

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from pallas_kernels.workers.heap import keep_heap
+from pallas_kernels.workers._memory.heap import keep_heap
 from scape_gasloc.distributed import join
 from scape_gasloc.launch.workers import answer, commands
 

@@ -15,7 +15,7 @@ import numpy as np
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers.heap import return_gaps
+from pallas_kernels.workers._memory.heap import return_gaps
 from scape_gasloc.config import to_dict
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.report.members import as_record

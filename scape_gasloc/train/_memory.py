@@ -12,7 +12,7 @@ from typing import Any
 import jax
 
 from pallas_kernels import decoder
-from pallas_kernels.workers.replica import make_replica
+from pallas_kernels.workers._mesh.replica import make_replica
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update

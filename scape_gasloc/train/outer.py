@@ -10,7 +10,7 @@ import optax
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers.shared_mesh import Workers, devices_of
+from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of, update
 from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP

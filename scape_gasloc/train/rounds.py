@@ -20,7 +20,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers.mapped import mapped
+from pallas_kernels.workers._mesh.mapped import mapped
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader

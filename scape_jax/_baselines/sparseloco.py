@@ -18,7 +18,7 @@ from jax import lax
 
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
-from pallas_kernels.workers.resized import resized
+from pallas_kernels.workers._arrays.resized import resized
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters, check_number, check_rates, decays, usable_decay

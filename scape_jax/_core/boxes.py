@@ -10,7 +10,7 @@ from typing import Any
 import jax
 from jax.sharding import NamedSharding
 
-from pallas_kernels.workers.replica import axes_in
+from pallas_kernels.workers._mesh.replica import axes_in
 
 
 def _is_variable(x: Any) -> bool:

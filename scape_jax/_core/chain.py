@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from pallas_kernels.workers.finite import any_nonfinite
+from pallas_kernels.workers._arrays.finite import any_nonfinite
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_rates, decays
 from scape_jax._core.exchange import communicates, communicating_states

@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.workers import axis, few_trips, gloo, shared_map
+from pallas_kernels.workers._links import few_trips, gloo
+from pallas_kernels.workers._mesh import axis, shared_map
 from scape_jax._core.worker_types import AxisName, axes_of, equal_on_workers
 
 

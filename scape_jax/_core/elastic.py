@@ -16,8 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers.resized import resized
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.resized import resized
+from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_jax._core.boxes import unboxed
 from scape_jax._core.checks import check_one_of, check_whole_number
 from scape_jax._core.exchange import communicates, is_in_front

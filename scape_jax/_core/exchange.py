@@ -14,8 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.workers.finite import any_nonfinite
-from pallas_kernels.workers.replica import Parts
+from pallas_kernels.workers._arrays.finite import any_nonfinite
+from pallas_kernels.workers._mesh.replica import Parts
 from scape_jax._core import collectives
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_optional

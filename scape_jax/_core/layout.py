@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers.trees import path_name
+from pallas_kernels.workers._arrays.trees import path_name
 
 BLOCK_SIZE = 4096
 DENSITY = 0.1

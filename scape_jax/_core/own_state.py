@@ -11,8 +11,8 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers.replica import Replica, axes_in, is_spec, state_specs
-from pallas_kernels.workers.trees import difference, kind_of
+from pallas_kernels.workers._arrays.trees import difference, kind_of
+from pallas_kernels.workers._mesh.replica import Replica, axes_in, is_spec, state_specs
 from scape_jax._core.worker_types import AxisName, axes_of
 
 _OWN = "Use what init(params) or the step before returned."

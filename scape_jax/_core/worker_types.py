@@ -8,7 +8,7 @@ Under check_vma=False, or without an axis, these functions do nothing.
 import jax
 from jax import lax
 
-from pallas_kernels.workers.axis import alike
+from pallas_kernels.workers._mesh.axis import alike
 
 AxisName = str | tuple[str, ...] | None
 

@@ -9,8 +9,8 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers.replica import axes_in
-from pallas_kernels.workers.user_mesh import is_bound, mesh_with, typed_spec
+from pallas_kernels.workers._mesh.replica import axes_in
+from pallas_kernels.workers._mesh.user_mesh import is_bound, mesh_with, typed_spec
 from scape_jax._core.boxes import annotated
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level

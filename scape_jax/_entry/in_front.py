@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import optax
 
-from pallas_kernels.workers.user_mesh import is_bound
+from pallas_kernels.workers._mesh.user_mesh import is_bound
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.worker_types import AxisName, axes_of
 from scape_jax._entry import neighbours, slips

@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import axes_in, is_spec
-from pallas_kernels.workers.start import check_start, placed
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import axes_in, is_spec
+from pallas_kernels.workers._models.start import check_start, placed
 from scape_jax._core.worker_types import AxisName, axes_of, own_on_workers, varying_axes
 
 

@@ -14,8 +14,8 @@ import numpy as np
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from pallas_kernels.workers.replica import axes_in
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.replica import axes_in
 from scape_jax._entry.own_gradient import is_averaged, is_own, mixes_workers
 
 

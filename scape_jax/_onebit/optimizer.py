@@ -38,8 +38,8 @@ from jax import lax
 
 from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
-from pallas_kernels.workers.finite import any_nonfinite
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._arrays.finite import any_nonfinite
+from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import (

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from pallas_kernels import IMPLEMENTATIONS, divided_by_xla, one_bit, touched
 from pallas_kernels.one_bit import gpu, reference
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._core.exchange import Exchange
 
 _logger = logging.getLogger("scape_jax")

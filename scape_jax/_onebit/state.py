@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers.resized import resized
+from pallas_kernels.workers._arrays.resized import resized
 from scape_jax._core.elastic import redistributed
 from scape_jax._core.exchange import StepStats
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from pallas_kernels import masked
 from pallas_kernels._rows import MAX_KERNEL_SIZE, Rows
 from pallas_kernels.bits import unpack
-from pallas_kernels.workers.finite import flag_of_squares
+from pallas_kernels.workers._arrays.finite import flag_of_squares
 from scape_jax._core.exchange import all_reduce_mean
 from scape_jax._core.kept import Kept
 from scape_jax._core.layout import LeafLayout

@@ -20,8 +20,8 @@ from pallas_kernels import divided_by_xla
 from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
-from pallas_kernels.workers.finite import flag_of_squares
-from pallas_kernels.workers.shared_map import is_shared
+from pallas_kernels.workers._arrays.finite import flag_of_squares
+from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, control_of
 from scape_jax._core.kept import Kept

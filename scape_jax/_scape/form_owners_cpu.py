@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from pallas_kernels import masked
 from pallas_kernels._rows import Rows
-from pallas_kernels.workers.finite import any_nonfinite, flag_of_squares
+from pallas_kernels.workers._arrays.finite import any_nonfinite, flag_of_squares
 from scape_jax._core.kept import Kept
 from scape_jax._scape import form_cpu, form_owners
 from scape_jax._scape.selection import owned_rows

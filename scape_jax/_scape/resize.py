@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from pallas_kernels.bits import unpack
-from pallas_kernels.workers.resized import resized
+from pallas_kernels.workers._arrays.resized import resized
 from scape_jax._core.elastic import redistributed
 
 

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from pallas_kernels.bits import popcount, unpack
-from pallas_kernels.workers.replica import Parts
+from pallas_kernels.workers._mesh.replica import Parts
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.worker_types import AxisName

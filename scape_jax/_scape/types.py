@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers.replica import Parts
+from pallas_kernels.workers._mesh.replica import Parts
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.kept import Kept

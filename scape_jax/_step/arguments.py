@@ -8,8 +8,8 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
-from pallas_kernels.workers.state import is_key, is_raw_key
-from pallas_kernels.workers.trees import path_name
+from pallas_kernels.workers._arrays.trees import path_name
+from pallas_kernels.workers._models.state import is_key, is_raw_key
 from scape_jax._core.boxes import is_box
 
 Role = Literal["batch", "shared", "node", "static"]

@@ -10,9 +10,9 @@ import jax.numpy as jnp
 from jax.extend.core import jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from pallas_kernels.workers.gradients import UNWEIGHTED
-from pallas_kernels.workers.model import WHOLE, Changes, Rest, divided, divided_together
-from pallas_kernels.workers.state import is_key, is_raw_key, own_key, own_keys
+from pallas_kernels.workers._models.gradients import UNWEIGHTED
+from pallas_kernels.workers._models.model import WHOLE, Changes, Rest, divided, divided_together
+from pallas_kernels.workers._models.state import is_key, is_raw_key, own_key, own_keys
 from scape_jax._step.arguments import Arguments
 
 

@@ -9,13 +9,13 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from pallas_kernels.workers import replica as replicas
-from pallas_kernels.workers.host_memory import HOST
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import Parts, Replica, axes_in, is_spec, make_replica
-from pallas_kernels.workers.shared_mesh import Workers, devices_of, for_tracing, result_sharding
-from pallas_kernels.workers.start import placed
-from pallas_kernels.workers.trees import kind_of
+from pallas_kernels.workers._arrays.trees import kind_of
+from pallas_kernels.workers._memory.host_memory import HOST
+from pallas_kernels.workers._mesh import replica as replicas
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import Parts, Replica, axes_in, is_spec, make_replica
+from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of, for_tracing, result_sharding
+from pallas_kernels.workers._models.start import placed
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.own_state import OwnState, own_state
 from scape_jax._core.worker_types import AxisName, axes_of

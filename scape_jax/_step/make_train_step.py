@@ -6,7 +6,7 @@ from typing import Any, Literal
 import optax
 from jax.sharding import Mesh
 
-from pallas_kernels.workers.shared_mesh import SharedMesh
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh
 from scape_jax._core.worker_types import AxisName
 from scape_jax._step.train_step import TrainStep
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers import replica as devices
+from pallas_kernels.workers._mesh import replica as devices
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.wire import of_all_devices
 

@@ -7,8 +7,8 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import only
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import only
 from scape_jax._core.density import Level
 from scape_jax._core.worker_types import axes_of
 from scape_jax._scape.telemetry import telemetry

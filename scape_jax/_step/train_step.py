@@ -11,12 +11,12 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.host_memory import has_host_memory
-from pallas_kernels.workers.model import Rest, divided, replaced
-from pallas_kernels.workers.shared_mesh import Workers, as_workers, check_unshared, devices_of
-from pallas_kernels.workers.start import placed, unshared
-from pallas_kernels.workers.state import numbers_of
-from pallas_kernels.workers.trees import difference
+from pallas_kernels.workers._arrays.trees import difference
+from pallas_kernels.workers._memory.host_memory import has_host_memory
+from pallas_kernels.workers._mesh.shared_mesh import Workers, as_workers, check_unshared, devices_of
+from pallas_kernels.workers._models.model import Rest, divided, replaced
+from pallas_kernels.workers._models.start import placed, unshared
+from pallas_kernels.workers._models.state import numbers_of
 from scape_jax._core.checks import check_whole_number
 from scape_jax._core.density import Level
 from scape_jax._core.wire import WireBytes

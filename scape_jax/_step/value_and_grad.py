@@ -11,11 +11,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.gradients import Evaluated, evaluate
-from pallas_kernels.workers.model import replaced
-from pallas_kernels.workers.retraced import constant_specs, in_workers
-from pallas_kernels.workers.state import agreed
-from pallas_kernels.workers.user_mesh import (
+from pallas_kernels.workers._mesh.retraced import constant_specs, in_workers
+from pallas_kernels.workers._mesh.user_mesh import (
     by_workers,
     is_bound,
     mesh_with,
@@ -23,6 +20,9 @@ from pallas_kernels.workers.user_mesh import (
     over_workers,
     typed_spec,
 )
+from pallas_kernels.workers._models.gradients import Evaluated, evaluate
+from pallas_kernels.workers._models.model import replaced
+from pallas_kernels.workers._models.state import agreed
 from scape_jax._core.checks import check_whole_number
 from scape_jax._core.worker_types import AxisName, axes_of, own_on_workers
 from scape_jax._entry import slips

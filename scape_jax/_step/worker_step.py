@@ -9,12 +9,12 @@ import numpy as np
 import optax
 from jax import lax
 
-from pallas_kernels.workers.finite import any_nonfinite
-from pallas_kernels.workers.gradients import evaluate
-from pallas_kernels.workers.model import WHOLE, Changes
-from pallas_kernels.workers.replica import Parts
-from pallas_kernels.workers.state import agreed, own_keys
-from pallas_kernels.workers.weights import share_of
+from pallas_kernels.workers._arrays.finite import any_nonfinite
+from pallas_kernels.workers._mesh.replica import Parts
+from pallas_kernels.workers._models.gradients import evaluate
+from pallas_kernels.workers._models.model import WHOLE, Changes
+from pallas_kernels.workers._models.state import agreed, own_keys
+from pallas_kernels.workers._models.weights import share_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import applied, step_was_taken
 from scape_jax._core.density import Level

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from pallas_kernels.workers.replica import Replica
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.replica import Replica
 from scape_jax._core.chain import Optimizer, behind
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states

@@ -7,7 +7,7 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_jax._core.layout import is_named_dense
 
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from pallas_kernels.workers.resized import resized
+from pallas_kernels.workers._arrays.resized import resized
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 

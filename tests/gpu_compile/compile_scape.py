@@ -16,8 +16,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers.mapped import mapped as on_workers
-from pallas_kernels.workers.model import WHOLE
+from pallas_kernels.workers._mesh.mapped import mapped as on_workers
+from pallas_kernels.workers._models.model import WHOLE
 from scape_gasloc import models
 from scape_jax._core.layout import LeafLayout, leaf_layouts
 from scripts.bench import round as bench_round

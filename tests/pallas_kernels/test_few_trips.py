@@ -7,7 +7,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from pallas_kernels.workers import few_trips, gloo
+from pallas_kernels.workers._links import few_trips, gloo
 from tests.pallas_kernels.test_gloo import assert_same_bits, over_workers, values
 
 

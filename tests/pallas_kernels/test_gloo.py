@@ -8,7 +8,7 @@ from jax import lax
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
-from pallas_kernels.workers import gloo
+from pallas_kernels.workers._links import gloo
 
 
 def over_workers(function, num_workers, *args):

@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers import hlo_text
-from pallas_kernels.workers.traffic import traffic
+from pallas_kernels.workers._links import hlo_text
+from pallas_kernels.workers._links.traffic import traffic
 from tests.helpers import long, make_mesh, marked_long
 
 N = 4 * 64 * 4  # bytes of a device's part in the programs below

@@ -7,7 +7,7 @@ import pytest
 
 import scape_jax
 from pallas_kernels.bits import unpack
-from pallas_kernels.workers.resized import resized
+from pallas_kernels.workers._arrays.resized import resized
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, one_program

@@ -8,7 +8,7 @@ import pytest
 
 import scape_jax
 from pallas_kernels._dispatch import interpreted
-from pallas_kernels.workers.shared_mesh import shared_mesh
+from pallas_kernels.workers._mesh.shared_mesh import shared_mesh
 from scape_jax._onebit import passes
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton

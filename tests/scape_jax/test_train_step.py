@@ -16,7 +16,7 @@ from flax import nnx
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers.model import WHOLE
+from pallas_kernels.workers._models.model import WHOLE
 from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401

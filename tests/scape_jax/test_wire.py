@@ -196,7 +196,7 @@ def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int) -> None:
     _, gather = hand_counted(num_workers)
     entries = (tx.wire(params, num_workers=num_workers, step=None).all_reduce_operand - 8) // 2
     whole = 2 * -(-entries // num_workers) * num_workers
-    # The all-to-all is a swap in pairs with each of the others, of a part in whole words (pallas_kernels/workers/gloo.py).
+    # The all-to-all is a swap in pairs with each of the others, of a part in whole words (gloo.py).
     part = 4 * -(-whole // num_workers // 4)
     assert sorted(result_bytes(text, "all-reduce")) == [8, *[part] * (num_workers - 1)]
     assert result_bytes(text, "all-to-all") == []

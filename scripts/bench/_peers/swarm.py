@@ -12,7 +12,7 @@ import optax
 import gasloc_jax
 import scape_jax
 from gasloc_jax.swarm._network import waited
-from pallas_kernels.workers.heap import return_gaps
+from pallas_kernels.workers._memory.heap import return_gaps
 from scape_gasloc import models
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import LEARNING_RATE, Task, Timed, serve

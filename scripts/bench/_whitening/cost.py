@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Iterator
 
-from pallas_kernels.workers.hlo_text import _called, _computations
+from pallas_kernels.workers._links.hlo_text import _called, _computations
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler

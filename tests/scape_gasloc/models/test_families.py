@@ -13,7 +13,7 @@ import pytest
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.sharding import AxisType, NamedSharding
 
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.config import _muon, _stored_settings

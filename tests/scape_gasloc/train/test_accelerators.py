@@ -10,9 +10,9 @@ import pytest
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.sharding import NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.model import divided
-from pallas_kernels.workers.shared_map import one_by_one, shared_map
-from pallas_kernels.workers.shared_mesh import shared_mesh
+from pallas_kernels.workers._mesh.shared_map import one_by_one, shared_map
+from pallas_kernels.workers._mesh.shared_mesh import shared_mesh
+from pallas_kernels.workers._models.model import divided
 from scape_gasloc import models
 from scape_gasloc.models import _layers
 from scape_gasloc.train._setup import batch_axes, make_step, mesh_of

@@ -15,7 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
-from pallas_kernels.workers.hlo_text import (
+from pallas_kernels.workers._links.hlo_text import (
     IN_PAIRS,
     Choice,
     Exchange,

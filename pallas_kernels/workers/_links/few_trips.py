@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.workers.axis import alike, is_simulated
+from pallas_kernels.workers._mesh.axis import alike, is_simulated
 
 AxisName = str | tuple[str, ...]
 # Smaller arrays are joined. The copy of a larger one would show on a fast link.

@@ -18,9 +18,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.axis import alike
-from pallas_kernels.workers.replica import axes_in, is_spec
-from pallas_kernels.workers.shared_mesh import SharedMesh
+from pallas_kernels.workers._mesh.axis import alike
+from pallas_kernels.workers._mesh.replica import axes_in, is_spec
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh
 
 
 class _Place(NamedTuple):

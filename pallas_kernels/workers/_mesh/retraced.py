@@ -15,8 +15,8 @@ from jax.extend import source_info_util
 from jax.extend.core import Literal, jaxprs_in_params
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.replica import axes_in
-from pallas_kernels.workers.user_mesh import on_mesh, typed_spec
+from pallas_kernels.workers._mesh.replica import axes_in
+from pallas_kernels.workers._mesh.user_mesh import on_mesh, typed_spec
 
 
 def in_workers(

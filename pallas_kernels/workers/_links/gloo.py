@@ -16,7 +16,7 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels.compact.reference import is_computed
-from pallas_kernels.workers import few_trips
+from pallas_kernels.workers._links import few_trips
 
 Pairs = tuple[tuple[int, int], ...]
 

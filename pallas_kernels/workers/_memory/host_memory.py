@@ -3,7 +3,7 @@
 import logging
 from typing import Literal
 
-from pallas_kernels.workers.shared_mesh import SharedMesh, Workers, check_unshared
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, Workers, check_unshared
 
 HOST = "pinned_host"
 

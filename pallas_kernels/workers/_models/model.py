@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers.state import is_key, split_keys
+from pallas_kernels.workers._models.state import is_key, split_keys
 
 Changes = list[Any]  # for each leaf of the rest its new value, None if the loss function left it alone
 

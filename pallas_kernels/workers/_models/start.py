@@ -12,11 +12,11 @@ import numpy as np
 from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers.digest import digest
-from pallas_kernels.workers.mapped import mapped
-from pallas_kernels.workers.replica import is_spec
-from pallas_kernels.workers.state import is_key
-from pallas_kernels.workers.trees import named_leaves
+from pallas_kernels.workers._arrays.digest import digest
+from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.mapped import mapped
+from pallas_kernels.workers._mesh.replica import is_spec
+from pallas_kernels.workers._models.state import is_key
 
 _REMEDY = "Initialise from one seed, or broadcast worker 0's parameters."
 

@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.workers.model import Changes, Rest, replaced
-from pallas_kernels.workers.shared_map import one_by_one
-from pallas_kernels.workers.weights import weighted
+from pallas_kernels.workers._mesh.shared_map import one_by_one
+from pallas_kernels.workers._models.model import Changes, Rest, replaced
+from pallas_kernels.workers._models.weights import weighted
 
 # The name of auxiliary values that are no means, such as counts and predictions.
 UNWEIGHTED = "(unweighted)"

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.workers import few_trips
+from pallas_kernels.workers._links import few_trips
 
 
 def is_key(x: Any) -> bool:

@@ -12,7 +12,7 @@ from jax.extend.mlir.dialects import sdy
 from jax.interpreters import mlir
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
-from pallas_kernels.workers.replica import only
+from pallas_kernels.workers._mesh.replica import only
 
 
 def is_bound(axes: tuple[str, ...]) -> bool:

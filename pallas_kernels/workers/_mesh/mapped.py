@@ -6,9 +6,9 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 
-from pallas_kernels.workers.replica import is_spec
-from pallas_kernels.workers.shared_map import shared_map
-from pallas_kernels.workers.shared_mesh import SharedMesh
+from pallas_kernels.workers._mesh.replica import is_spec
+from pallas_kernels.workers._mesh.shared_map import shared_map
+from pallas_kernels.workers._mesh.shared_mesh import SharedMesh
 
 
 def mapped(

@@ -1,0 +1,1 @@
+"""Small functions of arrays and trees, which know nothing of a mesh."""

@@ -1,0 +1,1 @@
+"""The memory of the host: the heap of a process, and pinned buffers."""
