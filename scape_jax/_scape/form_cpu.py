@@ -13,16 +13,14 @@ from pallas_kernels import masked
 from pallas_kernels._rows import MAX_KERNEL_SIZE, Rows
 from pallas_kernels.bits import unpack
 from pallas_kernels.workers._arrays.finite import flag_of_squares
-from scape_jax._core.exchange import all_reduce_mean
 from scape_jax._core.kept import Kept
 from scape_jax._core.layout import LeafLayout
-from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.worker_types import equal_on_workers
 from scape_jax._scape import form_xla
-from scape_jax._scape.form_gpu import gather_packed, update_plainly
+from scape_jax._scape.form_gpu import gather_packed, plain_passes
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import owned_rows
-from scape_jax._scape.types import Emit, Form, Leaf, Step, Updated
+from scape_jax._scape.types import Emit, Form, Leaf, Passes, Step, Verdict, Written
 
 
 def takes_cpu_kernels(
@@ -53,10 +51,10 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     return [of_leaf(*pair)[None] for pair in zip(step.sparse, keeps, strict=True)]
 
 
-def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """See `Form.update`."""
+def passes(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+    """See `Form.passes`."""
     if index == 0:
-        return update_plainly(step, index, masks, selected)
+        return plain_passes(step, index, masks, selected)
     opts, control, of_sparse = step.opts, step.control, iter(masks)
     words = [next(of_sparse).words if leaf.layout.sparse else None for leaf in step.leaves]
     m_prevs, payload, squares = zip(
@@ -67,16 +65,13 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
             nonfinite=flag_of_squares(jnp.concatenate(squares).sum() if opts.checks_all else jnp.zeros(()))
         )
 
-    ghats, control = all_reduce_mean(list(payload), control, opts.axis_name, opts.payload_dtype, bundle=True)
-    stats, ok = opts.decide_step(sum_of_squares(ghats, step.copies), control, step.stats, step.parts)
+    def write(ghats: list[jax.Array], verdict: Verdict) -> list[Written]:
+        return [
+            _applied(step, index, i, *of_leaf, verdict.clip_factor, verdict.write)
+            for i, of_leaf in enumerate(zip(words, ghats, m_prevs, strict=True))
+        ]
 
-    # h is overwritten in place, after the selection has read it.
-    write = form_xla.next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
-    applied = [
-        _applied(step, index, i, *of_leaf, stats.clip_factor, write)
-        for i, of_leaf in enumerate(zip(words, ghats, m_prevs, strict=True))
-    ]
-    return Updated([out for out, _ in applied], [buffers for _, buffers in applied], stats, ok)
+    return Passes(functools.partial(form_xla.averaged, step, payload, control, bundle=True), write)
 
 
 def rows_of(step: Step, index: int, leaf: Leaf) -> Rows:
@@ -114,15 +109,13 @@ def _applied(
     m_prev: jax.Array,
     clip_factor: jax.Array,
     ok: jax.Array,
-) -> tuple[jax.Array, dict[str, Any]]:
-    """(result, new buffers) of leaf number i."""
-    opts, emit, leaf = step.opts, step.emit, step.leaves[i]
+) -> Written:
+    opts, leaf = step.opts, step.leaves[i]
+    if words is None:
+        return form_xla.written_whole(step, i, ghat, clip_factor, ok)
     rule = functools.partial(
         form_xla.adams, opts, step.number, ghat, equal_on_workers(m_prev, opts.axis_name), clip_factor
     )
-    if words is None:
-        m, u = rule(None)
-        return emit.leaf(i, Kept(), u, ok), {"h": Kept().put(leaf.h, m, ok), "mask": None, "age": None}
     rows, age = rows_of(step, index, leaf), leaf.age
     m, u = rule(None if age is None else masked.take_bytes(age, words, rows))
     out = moved(step, i, words, u, rows, ok)
@@ -133,4 +126,4 @@ def _applied(
     return out, {"h": h, "mask": jnp.where(ok, words, leaf.mask), "age": age}
 
 
-CPU_KERNELS = Form(functools.partial(gather_packed, masked.index_rows, masked.mask_rows), select, update)
+CPU_KERNELS = Form(functools.partial(gather_packed, masked.index_rows, masked.mask_rows), select, passes)

@@ -31,7 +31,7 @@ from scape_jax._scape import form_xla
 from scape_jax._scape.masks import gather_rows
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
-from scape_jax._scape.types import Form, Leaf, Step, Updated
+from scape_jax._scape.types import Form, Leaf, Passes, Step, Verdict, Written
 
 # Entries that all leaves keep together, with room for what travels behind them: positions in the payload are int32.
 MAX_KEPT = 1 << 30
@@ -141,59 +141,54 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     return rows
 
 
-def update(step: Step, index: int, masks: list[Kept], selected: list[Any], alone: bool = False) -> Updated:
-    """See `Form.update`. alone: it selects the next masks itself, and `selected` only says how many entries they keep."""
+def passes(step: Step, index: int, masks: list[Kept], selected: list[Any], alone: bool = False) -> Passes:
+    """See `Form.passes`. alone: it selects the next masks itself, and `selected` only says how many entries they keep."""
     opts = step.opts
     kept = [leaf.layout.kept(step.densities.levels[index])[2] for leaf in step.sparse]
     starts = [0, *itertools.accumulate(kept)]
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
-        rows = next_masks(step, select) if alone else selected
-        updated = update_plainly(step, index, masks, rows)
-        return with_next_masks(step, updated, rows) if alone else updated
+        if not alone:
+            return plain_passes(step, index, masks, selected)
+        rows = next_masks(step, select)
+        plain = plain_passes(step, index, masks, rows)
+
+        def with_rows(means: Any, verdict: Verdict) -> list[Written]:
+            after = form_xla.next_turn(step, verdict.write, verdict.ok, *[x for x in rows if x is not None])
+            return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
+
+        return plain._replace(write=with_rows)
+
+    def write(means: tuple[jax.Array, list[jax.Array]], verdict: Verdict) -> list[Written]:
+        sums, ok = means[0], verdict.ok
+        scalars = Scalars(
+            ok=ok,
+            scale=1.0 / collectives.axis_size(opts.axis_name),
+            clip=verdict.clip_factor,
+            eta=step.emit.eta,
+            decay=0.0,
+            rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
+        )
+        written, places, of_dense = [], iter(zip(masks, starts[:-1], strict=True)), iter(means[1])
+        for i, leaf in enumerate(step.leaves):
+            if leaf.layout.sparse:
+                mask, start = next(places)
+                written.append(_applied(step, index, i, mask, sums, start, selected[i], scalars, alone))
+            else:
+                written.append(form_xla.written_whole(step, i, next(of_dense), verdict.clip_factor, ok))
+        return written
 
     dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _payload(step, index, masks, starts, dense)
-    sums, dense_means, control = _exchanged(step, payload, starts[-1], dense, control)
-    num_workers = collectives.axis_size(opts.axis_name)
-    kept_means = sums[: starts[-1]].astype(jnp.float32) / num_workers
-    means = [kept_means, *dense_means]
-    if step.parts is not None:  # leaf by leaf, since they lie on different numbers of devices
-        of_sparse = iter([kept_means[start:end] for start, end in itertools.pairwise(starts)])
-        of_dense = iter(dense_means)
-        means = [next(of_sparse if leaf.layout.sparse else of_dense) for leaf in step.leaves]
-    stats, ok = opts.decide_step(sum_of_squares(means, step.copies), control, step.stats, step.parts)
-
-    scalars = Scalars(
-        ok=ok,
-        scale=1.0 / num_workers,
-        clip=stats.clip_factor,
-        eta=step.emit.eta,
-        decay=0.0,
-        rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
-    )
-    emitted, buffers = [], []
-    places, of_dense = iter(zip(masks, starts[:-1], strict=True)), iter(dense_means)
-    for i, leaf in enumerate(step.leaves):
-        if leaf.layout.sparse:
-            mask, start = next(places)
-            out, new = _applied(step, index, i, mask, sums, start, selected[i], scalars, alone)
-        else:
-            ghat, m_prev = next(of_dense).reshape(-1), equal_on_workers(leaf.h.reshape(-1), opts.axis_name)
-            m, u = form_xla.adams(opts, step.number, ghat, m_prev, stats.clip_factor, None)
-            out = step.emit.leaf(i, Kept(), u, ok)
-            new = {"h": Kept().put(leaf.h, m, ok), "mask": None, "age": leaf.age}
-        emitted.append(out)
-        buffers.append(new)
-    return Updated(emitted, buffers, stats, ok)
+    return Passes(functools.partial(_exchanged, step, payload, starts, dense, control), write)
 
 
-def update_plainly(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """The plain form's update, in a step that has left it to kernels to widen and check the gradients."""
+def plain_passes(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+    """Those of the plain form, in a step that has left it to kernels to widen and check the gradients."""
     leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
     control = control_of([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
     plain = dataclasses.replace(step, leaves=leaves, control=control)
-    return form_xla.update(plain, index, masks, selected)
+    return form_xla.passes(plain, index, masks, selected)
 
 
 def _in_one_vector(opts: ScapeOptions) -> bool:
@@ -233,9 +228,9 @@ def _payload(
 
 
 def _exchanged(
-    step: Step, payload: jax.Array, num_kept: int, dense: list[jax.Array], control: Control
-) -> tuple[jax.Array, list[jax.Array], Control]:
-    """ONE psum of one vector: (its sum over workers, means of the dense leaves, the scalars after the exchange).
+    step: Step, payload: jax.Array, starts: list[int], dense: list[jax.Array], control: Control
+) -> tuple[tuple[jax.Array, list[jax.Array]], jax.Array, Control]:
+    """`Passes.exchange` by ONE psum of one vector. Its means are that vector's sum, and the means of the dense leaves.
 
     The rest is written behind the kept entries: XLA would copy arrays of their own into one.
     """
@@ -244,14 +239,20 @@ def _exchanged(
     rest = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
     if rest:
         (tail,) = _varying(step, jnp.concatenate(rest))
-        payload = lax.dynamic_update_slice(payload, tail, (num_kept,))
+        payload = lax.dynamic_update_slice(payload, tail, (starts[-1],))
     sums, alone = collectives.all_sum((payload, None if one_vector else scalars), step.opts.axis_name)
     scalars = sums[-2:] if one_vector else alone
-    scale, means, start = 1.0 / num_workers, [], num_kept
+    scale, means, start = 1.0 / num_workers, [], starts[-1]
     for g in dense:
         means.append((sums[start : start + g.size].astype(jnp.float32) * scale).reshape(g.shape))
         start += g.size
-    return sums, means, Control(scalars[0], scalars[1] * scale)
+    control = Control(scalars[0], scalars[1] * scale)
+    kept_means = sums[: starts[-1]].astype(jnp.float32) / num_workers
+    all_means = [kept_means, *means]
+    if step.parts is not None:  # leaf by leaf, since they lie on different numbers of devices
+        of_sparse, of_dense = iter([kept_means[a:b] for a, b in itertools.pairwise(starts)]), iter(means)
+        all_means = [next(of_sparse if leaf.layout.sparse else of_dense) for leaf in step.leaves]
+    return (sums, means), sum_of_squares(all_means, step.copies), control
 
 
 def _applied(
@@ -264,8 +265,8 @@ def _applied(
     selected: jax.Array,
     scalars: Scalars,
     alone: bool,
-) -> tuple[jax.Array, dict[str, Any]]:
-    """(result, new buffers) of sparse leaf number i, whose sums begin at `start`."""
+) -> Written:
+    """Sparse leaf number i, whose sums begin at `start`."""
     opts, emit, leaf = step.opts, step.emit, step.leaves[i]
     lam = 0.0 if emit.lam is None else emit.lam[i]
     scalars = scalars._replace(decay=lam if emit.update else emit.eta * lam)
@@ -305,5 +306,5 @@ def _applied(
 def kernels(opts: ScapeOptions) -> Form:
     """The form. A single worker that selects in every step has no exchange to select in, so its last pass does that."""
     if opts.mask_every > 1 or collectives.axis_size(opts.axis_name) > 1:
-        return Form(gather, select, update)
-    return Form(gather, lambda step, keeps, worker: list(keeps), functools.partial(update, alone=True))
+        return Form(gather, select, passes)
+    return Form(gather, lambda step, keeps, worker: list(keeps), functools.partial(passes, alone=True))

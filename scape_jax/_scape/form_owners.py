@@ -50,10 +50,10 @@ from scape_jax._scape.form_xla import adams, next_turn, older
 from scape_jax._scape.masks import gather_masks, own_columns
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import owned_part, owned_rows, select_by
-from scape_jax._scape.types import Form, Leaf, Step, Updated
+from scape_jax._scape.types import Form, Leaf, Passes, Step, Verdict, Written
 
 # (step, number of a sparse leaf, its mask, what the owners sent of it, whether to write) -> (result, new h, packed mask)
-Written = Callable[[Step, int, Kept, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
+SparsePass = Callable[[Step, int, Kept, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
 
 
 class Owned(NamedTuple):
@@ -77,11 +77,11 @@ class Owned(NamedTuple):
 
 def owners_update(scale: Any = None) -> Form:
     """This form of a step. scale: s after the step, if parameters are sharded; see `sharded.py`."""
-    return Form(gather_masks, select_by(score), functools.partial(update, 1.0 if scale is None else scale))
+    return Form(gather_masks, select_by(score), functools.partial(passes, 1.0 if scale is None else scale))
 
 
-def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """See `Form.update`."""
+def passes(scale: Any, step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+    """See `Form.passes`."""
     columns: list[Any] = [None] * len(step.sparse)
     if index > 0:
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
@@ -91,19 +91,15 @@ def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list
     for leaf, kept in zip(step.sparse, masks, strict=True):
         unsent.append(in_turn(turn, functools.partial(_unsent, leaf, 1 - step.opts.b1), kept))
         turn = next_turn(step, turn, unsent[-1])
-    return exchange(scale, step, masks, owned_entries(step, index, columns), unsent, _written, selected)
+    owned = owned_entries(step, index, columns)
+    return Passes(
+        functools.partial(exchanged, step, owned, unsent),
+        functools.partial(written, scale, step, masks, owned, _written),
+    )
 
 
-def exchange(
-    scale: Any,
-    step: Step,
-    masks: list[Kept],
-    owned: list[Owned],
-    unsent: list[jax.Array],
-    written: Written,
-    selected: list[Any],
-) -> Updated:
-    """Exchange and update, from g^n + e^n / (1-b1) on the mask of each sparse leaf."""
+def exchanged(step: Step, owned: list[Owned], unsent: list[jax.Array]) -> tuple[Any, jax.Array, Control]:
+    """`Passes.exchange`, from g^n + e^n / (1-b1) on the mask of each sparse leaf."""
     opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
     worker = collectives.worker_index(opts.axis_name)
     means = _means_for_owners(step, unsent, owned)
@@ -126,14 +122,23 @@ def exchange(
     dense, scalars = collectives.all_sum((dense, scalars), opts.axis_name)
     dense = [x.astype(jnp.float32) / num_workers for x in dense]
     squares = scalars[2] + sum_of_squares(dense, _copies(step, sparse=False))
-    control = Control(scalars[0], scalars[1] / num_workers)
-    stats, ok = opts.decide_step(squares, control, step.stats, step.parts)
+    return (ghats, m_prevs, had_ms, dense), squares, Control(scalars[0], scalars[1] / num_workers)
 
-    # The buffers are overwritten in place, after everything else has read them.
-    write = next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
+
+def written(
+    scale: Any,
+    step: Step,
+    masks: list[Kept],
+    owned: list[Owned],
+    of_leaf: SparsePass,
+    means: Any,
+    verdict: Verdict,
+) -> list[Written]:
+    """`Passes.write`: the owners update their rows, and tell all workers."""
+    (ghats, m_prevs, had_ms, dense), write = means, verdict.write
     numbers = [i for i, leaf in enumerate(step.leaves) if leaf.layout.sparse]
     updated = [
-        _update_own(step, scale, i, own, ghat, m_prev, had_m, stats.clip_factor, write)
+        _update_own(step, scale, i, own, ghat, m_prev, had_m, verdict.clip_factor, write)
         for i, own, ghat, m_prev, had_m in zip(numbers, owned, ghats, m_prevs, had_ms, strict=True)
     ]
 
@@ -141,22 +146,21 @@ def exchange(
     news = iter(())
     if updated:
         values = [value for _, value in updated]
-        gathered = collectives.all_gather(jnp.concatenate(values), opts.axis_name)
+        gathered = collectives.all_gather(jnp.concatenate(values), step.opts.axis_name)
         news = iter(split_rows(gathered, [x.size for x in values], axis=1))
-    emitted, buffers = [], []
+    results = []
     of_sparse, of_dense = iter(zip(masks, owned, updated, strict=True)), iter(dense)
     for i, leaf in enumerate(step.leaves):
         if leaf.layout.sparse:
             kept, own, (new, _) = next(of_sparse)
-            out, h, words = written(step, i, kept, next(news), write)
+            out, h, words = of_leaf(step, i, kept, next(news), write)
             new |= {"h": h, "mask": jnp.where(write, words, leaf.mask)}
             if leaf.age is not None:
                 new["age"] = own.put(older(leaf.age, write), jnp.zeros((own.exists.size,), jnp.uint8), write)
         else:
-            out, new = _update_dense(step, i, next(of_dense), stats.clip_factor, write)
-        emitted.append(out)
-        buffers.append(new)
-    return Updated(emitted, buffers, stats, ok)
+            out, new = _update_dense(step, i, next(of_dense), verdict.clip_factor, write)
+        results.append((out, new))
+    return results
 
 
 def owned_entries(step: Step, index: int, columns: list[Any]) -> list[Owned]:
@@ -229,7 +233,7 @@ def _update_own(
 def _written(
     step: Step, i: int, kept: Kept, gathered: jax.Array, write: jax.Array
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """See `Written`."""
+    """See `SparsePass`."""
     opts, leaf = step.opts, step.leaves[i]
     num_kept = kept.count(leaf.layout)
     kept = dataclasses.replace(kept, words=kept.packed(leaf.layout))
@@ -243,10 +247,8 @@ def _written(
     return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
-def _update_dense(
-    step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, write: jax.Array
-) -> tuple[jax.Array, dict[str, Any]]:
-    """(result, new buffers) of dense leaf number i, which all workers update alike."""
+def _update_dense(step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, write: jax.Array) -> Written:
+    """Dense leaf number i, which all workers update alike."""
     opts, leaf = step.opts, step.leaves[i]
     m_prev, second = equal_on_workers(leaf.h[0], opts.axis_name), None
     if leaf.second is None:

@@ -16,13 +16,13 @@ from pallas_kernels.workers._arrays.finite import any_nonfinite, flag_of_squares
 from scape_jax._core.kept import Kept
 from scape_jax._scape import form_cpu, form_owners
 from scape_jax._scape.selection import owned_rows
-from scape_jax._scape.types import Form, Leaf, Step, Updated
+from scape_jax._scape.types import Form, Leaf, Passes, Step
 
 
 def owners_kernels(scale: Any = None) -> Form:
     """See `form_owners.owners_update`."""
     return Form(
-        form_cpu.CPU_KERNELS.gather, select, functools.partial(update, 1.0 if scale is None else scale)
+        form_cpu.CPU_KERNELS.gather, select, functools.partial(passes, 1.0 if scale is None else scale)
     )
 
 
@@ -36,12 +36,12 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     return [of_leaf(*pair)[None] for pair in zip(step.sparse, keeps, strict=True)]
 
 
-def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """See `Form.update`."""
+def passes(scale: Any, step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+    """See `Form.passes`."""
     checks = step.control.nonfinite is None and step.opts.checks_all
     if index == 0:
         flag = any_nonfinite([leaf.g for leaf in step.leaves if checks])
-        return form_owners.update(scale, _flagged(step, flag), index, masks, selected)
+        return form_owners.passes(scale, _flagged(step, flag), index, masks, selected)
     rows = [form_cpu.rows_of(step, index, leaf) for leaf in step.sparse]
     _, unsent, squares = zip(
         *(
@@ -53,8 +53,9 @@ def update(scale: Any, step: Step, index: int, masks: list[Kept], selected: list
     dense = [jnp.sum(leaf.g * leaf.g)[None] for leaf in step.leaves if checks and not leaf.layout.sparse]
     step = _flagged(step, flag_of_squares(jnp.concatenate([*squares, *dense]).sum()))
     owned = form_owners.owned_entries(step, index, [*map(_own_columns, step.sparse, rows)])
-    return form_owners.exchange(
-        scale, step, masks, owned, list(unsent), functools.partial(_written, index), selected
+    return Passes(
+        functools.partial(form_owners.exchanged, step, owned, list(unsent)),
+        functools.partial(form_owners.written, scale, step, masks, owned, functools.partial(_written, index)),
     )
 
 
@@ -79,7 +80,7 @@ def _own_columns(leaf: Leaf, rows: Rows) -> jax.Array:
 def _written(
     index: int, step: Step, i: int, kept: Kept, gathered: jax.Array, write: jax.Array
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """See `form_owners.Written`."""
+    """See `form_owners.SparsePass`."""
     opts, leaf = step.opts, step.leaves[i]
     rows = form_cpu.rows_of(step, index, leaf)
     new, nothing = gathered.reshape(-1)[: rows.kept], jnp.zeros(rows.kept)

@@ -1,10 +1,11 @@
-"""Exchange and update of a SCAPE step in plain JAX: the form that runs on every device.
+"""The passes of a SCAPE step in plain JAX: the form that runs on every device.
 
 Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. Only the kept entries are computed with; the full-size
 work is one pass over h and, in the caller's `emit`, one over the parameters.
 """
 
 import functools
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -15,18 +16,18 @@ from pallas_kernels.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core.adams import adams_rule
-from scape_jax._core.exchange import all_reduce_mean
+from scape_jax._core.exchange import Control, all_reduce_mean
 from scape_jax._core.kept import Kept, kept_in_turn, located
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.worker_types import equal_on_workers
 from scape_jax._scape.masks import gather_masks
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import owned_part, select_by
-from scape_jax._scape.types import Form, Leaf, Step, Updated
+from scape_jax._scape.types import Form, Leaf, Passes, Step, Verdict, Written
 
 
-def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Updated:
-    """See `Form.update`."""
+def passes(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+    """See `Form.passes`."""
     opts, turn = step.opts, is_computed(step.count)
     if index > 0:
         layouts = [leaf.layout for leaf in step.sparse]
@@ -45,25 +46,43 @@ def update(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Up
         m_prevs.append(equal_on_workers(m_prev, opts.axis_name))
         payload.append(g)
 
-    ghats, control = all_reduce_mean(
-        payload, step.control, opts.axis_name, opts.payload_dtype, bundle=index > 0
-    )
-    stats, ok = opts.decide_step(sum_of_squares(ghats, step.copies), control, step.stats, step.parts)
+    exchange = functools.partial(averaged, step, payload, step.control, bundle=index > 0)
+    return Passes(exchange, functools.partial(_written, step, kept_of, m_prevs))
 
-    # The buffers are overwritten in place, after everything else has read them.
-    write = next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
-    emitted, buffers = [], []
-    rule = functools.partial(adams, opts, step.number)
+
+def averaged(
+    step: Step, payload: Sequence[jax.Array], control: Control, bundle: bool
+) -> tuple[list[jax.Array], jax.Array, Control]:
+    """`Passes.exchange` by one all-reduce of an array for each leaf."""
+    ghats, control = all_reduce_mean(
+        list(payload), control, step.opts.axis_name, step.opts.payload_dtype, bundle
+    )
+    return ghats, sum_of_squares(ghats, step.copies), control
+
+
+def _written(
+    step: Step, kept_of: list[Kept], m_prevs: list[jax.Array], ghats: list[jax.Array], verdict: Verdict
+) -> list[Written]:
+    written, write = [], verdict.write
+    rule = functools.partial(adams, step.opts, step.number)
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, kept_of, m_prevs, ghats, strict=True)):
         kept = kept_in_turn(write, kept, leaf.layout)
-        values = ghat, m_prev, stats.clip_factor, None if leaf.age is None else kept.take(leaf.age)
+        values = ghat, m_prev, verdict.clip_factor, None if leaf.age is None else kept.take(leaf.age)
         m, u = rule(*values) if kept.at is None else in_turn(write, rule, *values)
-        emitted.append(step.emit.leaf(i, kept, u, write))
+        out = step.emit.leaf(i, kept, u, write)
         h, age = _new_h(step, leaf, kept, m, write), _new_age(leaf, kept, write)
-        write = next_turn(step, write, emitted[-1], h)
+        write = next_turn(step, write, out, h)
         mask = None if kept.words is None else jnp.where(write, kept.words, leaf.mask)
-        buffers.append({"h": h, "mask": mask, "age": age})
-    return Updated(emitted, buffers, stats, ok)
+        written.append((out, {"h": h, "mask": mask, "age": age}))
+    return written
+
+
+def written_whole(step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, ok: jax.Array) -> Written:
+    """Dense leaf number i, which no kernel takes."""
+    leaf, ghat = step.leaves[i], ghat.reshape(-1)
+    m_prev = equal_on_workers(leaf.h.reshape(-1), step.opts.axis_name)
+    m, u = adams(step.opts, step.number, ghat, m_prev, clip_factor, None)
+    return step.emit.leaf(i, Kept(), u, ok), {"h": Kept().put(leaf.h, m, ok), "mask": None, "age": leaf.age}
 
 
 def adams(
@@ -139,4 +158,4 @@ def _score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
     return semi_updated_moment(step, h, g, owned_part(leaf.mask, leaf.layout, worker, 32))
 
 
-PLAIN = Form(gather_masks, select_by(_score), update)
+PLAIN = Form(gather_masks, select_by(_score), passes)

@@ -200,7 +200,7 @@ def scape(
       rule: "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
         docs/rationale.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
         to them and updates come back, which sends what the all-reduce did, with filling if rows do not divide among the
-        workers. "replay" does so with AdamS, 4/W bytes less. Plain JAX only.
+        workers. "replay" does so with AdamS, 4/W bytes less. Neither has GPU kernels.
       staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
         better at small densities (docs/benchmarks/loss.md).
       skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. "kept" looks only at
@@ -214,7 +214,7 @@ def scape(
         both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them give axis_name.
       sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32: float32 parameters and first moments lie with their
         owners, 8/W bytes a parameter on each worker, and the step takes and returns a copy of the parameters in this type
-        (Algorithm 2). Use it through make_train_step; step.weights(params, opt_state) gives the parameters. Plain JAX only.
+        (Algorithm 2). Use it through make_train_step; step.weights(params, opt_state) gives the parameters. No GPU kernels.
 
     Returns:
       An ordinary optax transformation. With an axis_name it takes each worker's own gradients: under `jax.set_mesh` those of

@@ -13,7 +13,7 @@ from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.kept import split_rows
 from scape_jax._core.layout import LeafLayout, grouped
-from scape_jax._scape.types import Leaf, Step, Updated
+from scape_jax._scape.types import Leaf, Step, Written
 
 
 def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -58,15 +58,12 @@ def next_masks(
     return [next(rows) if leaf.layout.sparse else None for leaf in step.leaves]
 
 
-def with_next_masks(step: Step, updated: Updated, selected: list[Any]) -> Updated:
+def with_next_masks(step: Step, written: list[Written], selected: list[Any], ok: jax.Array) -> list[Written]:
     """Adds the selected rows to the buffers of the sparse leaves that lack them; the old ones if the step is skipped."""
-    buffers = [
-        new
-        if rows is None or "next_mask" in new
-        else new | {"next_mask": jnp.where(updated.ok, rows, leaf.next_mask)}
-        for leaf, new, rows in zip(step.leaves, updated.buffers, selected, strict=True)
-    ]
-    return updated._replace(buffers=buffers)
+    for leaf, (_, new), rows in zip(step.leaves, written, selected, strict=True):
+        if rows is not None and "next_mask" not in new:
+            new["next_mask"] = jnp.where(ok, rows, leaf.next_mask)
+    return written
 
 
 def select_by(

@@ -1,8 +1,7 @@
-"""One SCAPE step on one worker, from state to state: masks first, then exchange and update, in one of five forms.
+"""One SCAPE step on one worker, from state to state: masks first, then exchange, decision and update.
 
-Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. The forms are plain JAX (`form_xla.py`), GPU kernels
-(`form_gpu.py`), CPU kernels (`form_cpu.py`) and updates by the owners of the entries (`form_owners.py`, and
-`form_owners_cpu.py` with kernels). What they share is here: the order of things.
+Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. The order of things is here, in `_run` and `_update`. The
+`form_*.py` and `warm_up_cpu.py` supply the passes over the leaves, each for its devices and settings.
 """
 
 import dataclasses
@@ -24,12 +23,12 @@ from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
 from scape_jax._scape.form_gpu import kernels, takes_kernels
 from scape_jax._scape.form_owners import owners_update
 from scape_jax._scape.form_owners_cpu import owners_kernels
-from scape_jax._scape.form_xla import PLAIN
+from scape_jax._scape.form_xla import PLAIN, next_turn
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, with_next_masks
 from scape_jax._scape.state import init
-from scape_jax._scape.types import Emit, Form, Leaf, Step, Updated
+from scape_jax._scape.types import Emit, Form, Leaf, Passes, Step, Verdict, Written
 
 
 def take_step(
@@ -69,8 +68,9 @@ def take_step(
         for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
     ]
     step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
-    emitted, leaves, stats, ok = _run(form, step, extra_args.get("level"))
+    written, stats, ok = _run(form, step, extra_args.get("level"))
 
+    leaves = [dataclasses.replace(leaf, **new) for leaf, (_, new) in zip(leaves, written, strict=True)]
     new = {
         name: None if tree is None else treedef.unflatten([getattr(leaf, name) for leaf in leaves])
         for name, tree in buffers.items()
@@ -78,7 +78,7 @@ def take_step(
     if scale is not None:
         new["scale"] = jnp.where(ok, scale, state.scale)
     count = jnp.where(ok, optax.safe_increment(state.count), state.count)
-    return treedef.unflatten(emitted), state._replace(count=count, stats=stats, **new)
+    return treedef.unflatten([out for out, _ in written]), state._replace(count=count, stats=stats, **new)
 
 
 def _form_for(
@@ -92,22 +92,29 @@ def _form_for(
     return owners_update(scale) if opts.owners_update else PLAIN, False
 
 
-def _run(form: Form, step: Step, level: Level) -> tuple[list[jax.Array], list[Leaf], StepStats, jax.Array]:
-    """(the result for each leaf, the leaves with new buffers, statistics, whether the step was taken)."""
+def _run(form: Form, step: Step, level: Level) -> tuple[list[Written], StepStats, jax.Array]:
+    """(each leaf after the step, statistics, whether the step was taken)."""
     # Neither depends on the exchange, and the first not even on a gradient: XLA can gather the masks while forward and
     # backward run, and select the next ones during the all-reduce.
     masks = current_masks(step, form.gather)
     selected = next_masks(step, form.select)
 
-    def at_level(index: int) -> Updated:
-        return form.update(step, index, masks_at_level(step, index, masks, form.gather), selected)
+    def at_level(index: int) -> Any:
+        at_this = masks_at_level(step, index, masks, form.gather)
+        return _update(step, form.passes(step, index, at_this, selected), selected)
 
-    branches = [functools.partial(at_level, i) for i in step.densities.possible(level)]
+    branches: list[Any] = [functools.partial(at_level, i) for i in step.densities.possible(level)]
     last, index = step.densities.last, step.densities.index_after(step.count)
     if form is CPU_KERNELS and last > 1 and branches[1:]:
-        branches[:last] = [functools.partial(warm_up_cpu.update, step, masks, selected)]
+        branches[:last] = [lambda: _update(step, warm_up_cpu.passes(step, masks), selected)]
         index //= last
-    updated = lax.switch(index, branches)
-    emitted, buffers, stats, ok = with_next_masks(step, updated, selected)
-    leaves = [dataclasses.replace(leaf, **new) for leaf, new in zip(step.leaves, buffers, strict=True)]
-    return emitted, leaves, stats, ok
+    written, stats, ok = lax.switch(index, branches)
+    return with_next_masks(step, written, selected, ok), stats, ok
+
+
+def _update(step: Step, passes: Passes, selected: list[Any]) -> tuple[list[Written], StepStats, jax.Array]:
+    """Exchange, decide, write: the same for every form and density."""
+    means, squares, control = passes.exchange()
+    stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
+    write = next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
+    return passes.write(means, Verdict(ok, write, stats.clip_factor)), stats, ok

@@ -84,13 +84,28 @@ class Step:
         return None if self.parts is None else self.parts.copies
 
 
-class Updated(NamedTuple):
-    """Results of exchange and update."""
+class Verdict(NamedTuple):
+    """What all workers have decided after the exchange."""
 
-    emitted: list[jax.Array]  # the result for each leaf
-    buffers: list[dict[str, Any]]  # new fields of each `Leaf`, by name
-    stats: StepStats
-    ok: jax.Array  # bool (), whether the step is taken; if not, everything else is as it was
+    ok: jax.Array  # bool (), whether the step is taken; if not, everything stays as it was
+    write: (
+        jax.Array
+    )  # the same, but known only once the buffers have been read, so that they are overwritten in place
+    clip_factor: jax.Array
+
+
+Written = tuple[
+    jax.Array, dict[str, Any]
+]  # of one leaf: what `Emit` asks for, and the new fields of its `Leaf` by name
+
+
+class Passes(NamedTuple):
+    """What a form does to the leaves, on either side of the decision."""
+
+    # () -> (the mean gradients, the sum of their squares, the scalars after the exchange)
+    exchange: Callable[[], tuple[Any, jax.Array, Control]]
+    # (those means, the verdict) -> each leaf
+    write: Callable[[Any, Verdict], list[Written]]
 
 
 class Form(NamedTuple):
@@ -99,7 +114,7 @@ class Form(NamedTuple):
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
     gather: Callable[[Step, str], list[Kept]]
     # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
-    # unless `update` puts them into its buffers.
+    # unless `passes` put them into its buffers.
     select: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
-    # (step, density level, M_{t-1} at that level, selected rows of M_t) -> exchange and update.
-    update: Callable[[Step, int, list[Kept], list[Any]], Updated]
+    # (step, density level, M_{t-1} at that level, selected rows of M_t) -> the passes; it takes the kept entries.
+    passes: Callable[[Step, int, list[Kept], list[Any]], Passes]

@@ -20,24 +20,28 @@ from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.worker_types import equal_on_workers
 from scape_jax._scape import form_cpu, form_xla
 from scape_jax._scape.masks import masks_at_level
-from scape_jax._scape.types import Leaf, Step, Updated
+from scape_jax._scape.types import Leaf, Passes, Step, Verdict, Written
 
 
-def update(step: Step, masks: list[Kept], selected: list[Any]) -> Updated:
-    """`Form.update` at the level of this step, which is not the last; masks: M_{t-1} as gathered for the last."""
-    opts = step.opts
-    control = control_of([leaf.g.astype(jnp.float32) for leaf in step.leaves], *step.control, opts.checks_all)
+def passes(step: Step, masks: list[Kept]) -> Passes:
+    """`Form.passes` at the level of this step, which is not the last; masks: M_{t-1} as gathered for the last."""
+    grads = [leaf.g.astype(jnp.float32) for leaf in step.leaves]
+    control = control_of(grads, *step.control, step.opts.checks_all)
     exchanges = [functools.partial(_exchanged, step, i, masks, control) for i in range(step.densities.last)]
-    words, ghats, control = lax.switch(step.densities.index_after(step.count), exchanges)
-    stats, ok = opts.decide_step(sum_of_squares(ghats, step.copies), control, step.stats, step.parts)
 
-    # The buffers are overwritten in place, after everything else has read them.
-    write = form_xla.next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
-    emitted, buffers = [], []
-    for i, (leaf, mask, ghat) in enumerate(zip(step.leaves, words, ghats, strict=True)):
+    def exchange() -> tuple[Any, jax.Array, Control]:
+        words, ghats, control = lax.switch(step.densities.index_after(step.count), exchanges)
+        return (words, ghats), sum_of_squares(ghats, step.copies), control
+
+    return Passes(exchange, functools.partial(_written, step))
+
+
+def _written(step: Step, means: tuple[list[Any], list[jax.Array]], verdict: Verdict) -> list[Written]:
+    opts, write, written = step.opts, verdict.write, []
+    for i, (leaf, mask, ghat) in enumerate(zip(step.leaves, *means, strict=True)):
         m_prev = equal_on_workers(_whole(step, leaf)[0], opts.axis_name)
         age = None if leaf.age is None else leaf.age.reshape(-1)
-        m, u = form_xla.adams(opts, step.number, ghat, m_prev, stats.clip_factor, age)
+        m, u = form_xla.adams(opts, step.number, ghat, m_prev, verdict.clip_factor, age)
         if mask is not None:
             on = unpack(mask, leaf.layout.size)
             waiting = form_xla.semi_updated_moment(step, leaf.h, leaf.g.astype(jnp.float32), leaf.mask)
@@ -45,9 +49,9 @@ def update(step: Step, masks: list[Kept], selected: list[Any]) -> Updated:
             mask = jnp.where(write, mask, leaf.mask)
         if age is not None:
             age = jnp.where(on.reshape(leaf.age.shape) & write, 0, form_xla.older(leaf.age, write))
-        emitted.append(step.emit.leaf(i, Kept(), u, write))
-        buffers.append({"h": Kept().put(leaf.h, m, write), "mask": mask, "age": age})
-    return Updated(emitted, buffers, stats, ok)
+        out = step.emit.leaf(i, Kept(), u, write)
+        written.append((out, {"h": Kept().put(leaf.h, m, write), "mask": mask, "age": age}))
+    return written
 
 
 def _whole(step: Step, leaf: Leaf) -> tuple[jax.Array, jax.Array]:
