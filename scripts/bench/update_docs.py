@@ -33,7 +33,7 @@ HEADLINE = {
     "AdamW": "AdamW", "Muon": "Muon", "onebit": "`onebit`", "whitened onebit": "whitened `onebit`",
     "whitened onebit, density 0.25": "whitened `onebit`, density 0.25", "SCAPE, density 0.1": "SCAPE, density 0.1",
     "whitened SCAPE, density 0.1": "whitened SCAPE, density 0.1", "GASLoC": "GASLoC",
-    "GASLoC, whitened AdamW inside": "GASLoC with whitening",
+    "GASLoC, whitened AdamW inside": "GASLoC with whitening", "DiLoCo": "DiLoCo", "MuLoCo": "MuLoCo",
 }  # fmt: skip
 EVERY_STEP = {
     "adamw": "AdamW", "adams": "AdamS", "scape_d0.1": "SCAPE, density 0.1",
@@ -94,7 +94,7 @@ def _headline() -> list[Row]:
 def methods() -> Iterator[Row]:
     """Bytes and loss of the main methods, for the README."""
     for row in _headline():
-        gaps = {size: cell.partition(" ")[0] for size, cell in row.items() if size.endswith(" M")}
+        gaps = {size: cell for size, cell in row.items() if size.endswith(" M")}
         if row["method"] == "AdamW":
             gaps = dict.fromkeys(gaps, "0")
         named = {f"loss minus AdamW's, {size} parameters": gap for size, gap in gaps.items()}
@@ -224,7 +224,9 @@ def picture() -> Figure:
     for name, place in places.items():
         axes.plot(*place, "o", color="black" if place[0] == 1 else "C0" if "whitened" in name else "C1")
         label = HEADLINE[name].replace("`", "").replace(", ", ",\n")
-        axes.annotate(label, place, (7, 0), textcoords="offset points", va="center")
+        left = name.startswith("GASLoC")  # DiLoCo lies right beside it
+        side: dict[str, Any] = {"xytext": (-7 if left else 7, 0), "ha": "right" if left else "left"}
+        axes.annotate(label, place, textcoords="offset points", va="center", **side)
         if better := places.get(f"whitened {name}") or places.get(f"{name}, whitened AdamW inside"):
             axes.annotate("", better, place, arrowprops={"arrowstyle": "->", "color": "gray"})
     axes.set(xscale="log", xlim=(0.8, 400), xlabel="times fewer bytes than dense training")

@@ -69,6 +69,17 @@ def test_the_table_is_made_from_the_journals(tmp_path):
     assert (tmp_path / "race.png").exists()
 
 
+def test_the_legend_says_what_only_ours_do_and_which_times_are_counted():
+    runs = {name: Run(name) for name in (plan.BASELINE, "GASLoC")}
+    timings = [
+        {"run": dataclasses.asdict(run), "mbit": 100, "clock": [(30, 3.0), (60, 6.0)], "loss": loss}
+        for run, loss in zip(runs.values(), (None, 3.0), strict=True)
+    ]
+    (axes,) = report.picture(runs, {run: needing(1)(run) for run in runs.values()}, timings, (100,)).axes
+    labels = [text.get_text() for text in axes.get_legend().get_texts()]
+    assert labels == ["DDP (plain AdamW)*", "GASLoC (ours, whitened, int8)"]
+
+
 def test_what_a_link_adds_to_a_step():
     timings = [
         {"run": dataclasses.asdict(BASE), "mbit": mbit, "clock": [(x, pace * x) for x in (30, 60)]}

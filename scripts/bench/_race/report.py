@@ -30,6 +30,19 @@ def _secs(timings: Sequence[Row], run: Run | None, mbit: float) -> list[float]:
     return [float(secs_at(run.steps, run, x["clock"])) for x in _turns(timings, run, mbit) if run]
 
 
+def _star(timings: Sequence[Row], run: Run | None, mbit: float) -> str:
+    """Marks a time of which no turn ran to the end."""
+    return "" if any(x["loss"] is not None for x in _turns(timings, run, mbit)) else "*"
+
+
+def _label(name: str) -> str:
+    """Says what only our contestants do, since a part of their lead comes from it."""
+    contestant = CONTESTANTS[name]
+    if not contestant.is_ours:
+        return f"{name} (plain AdamW)"
+    return f"{name} (ours, whitened{', int8' * ('int8' in contestant.form)})"
+
+
 def _link(mbit: float) -> str:
     return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
 
@@ -43,7 +56,7 @@ def table(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float])
         row = {"method": name, "steps": f"{run.steps:,}" if run else f"over {LONGEST * baseline.steps:,}"}
         for mbit in speeds:
             own, base = _secs(timings, run, mbit), _secs(timings, baseline, mbit)
-            star = "" if any(x["loss"] is not None for x in _turns(timings, run, mbit)) else "*"
+            star = _star(timings, run, mbit)
             spread = f" ({min(own):,.0f} to {max(own):,.0f})" if len(own) > 1 else ""
             row[f"seconds at {_link(mbit)}"] = f"{np.median(own):,.0f}{star}{spread}" if own else ""
             row[f"of {BASELINE}'s at {_link(mbit)}"] = (
@@ -76,13 +89,14 @@ def picture(
                 continue
             steps, losses = np.array(results[run]["curve"]).T
             secs = np.median([secs_at(steps, run, x["clock"]) for x in turns], 0)
-            style, label = ("-", f"{name} (ours)") if CONTESTANTS[name].is_ours else ("--", name)
+            style = "-" if CONTESTANTS[name].is_ours else "--"
+            label = _label(name) + _star(timings, run, mbit)
             color = f"C{list(reversed(CONTESTANTS)).index(name)}"
             axes.plot(secs, losses, style, color=color, marker="o", markevery=[-1], label=label)
             if name == BASELINE:
                 axes.axhline(losses[-1], color="grey", linewidth=0.8)
         axes.set(title=_link(mbit), xlabel="seconds of training", xlim=(0, None))
         axes.grid(alpha=0.3)
+        axes.legend(fontsize=8, title="* timed in part; the rest is counted, not run", title_fontsize=8)
     panels[0].set_ylabel("validation loss, nats per token")
-    panels[0].legend(fontsize=8)
     return drawing
