@@ -1,4 +1,4 @@
-"""Programs written for commits c301b51 and 5ab42f5 keep working: their names, parameters, settings and scripts are there."""
+"""Programs written for commits c301b51, 5ab42f5 and 95c9835 keep working: their names, settings and scripts are there."""
 
 import importlib
 import json
@@ -71,12 +71,20 @@ def test_settings_presets_and_commands(kind: str):
         "scape_jax._scape.ScaleByScapeState _scape_state.ScaleByScapeState _owner_step.ShardedScapeState",
         "gasloc_jax._baselines.NoLoCoState _gasloc.GaslocState _gasloc.NesterovGossipState _local_step.InnerState",
         "gasloc_jax._worker_round.RoundState _graphs.Graph _topology.Topology",
+        "scape_jax._core.adams.ScaleByAdamSState _core.exchange.StepStats _whiten.transformation.WhitenState",
+        "scape_jax._scape.state.ScaleByScapeState _scape.state.ShardedScapeState _baselines.topk.TopKState",
+        "scape_jax._onebit.state.OneBitState _onebit.state.LingeringOneBitState _baselines.demo.DemoState",
+        "scape_jax._baselines.all_reduce.AllReduceState _baselines.distributed_lion.DistributedLionState",
+        "scape_jax._baselines.sparseloco.SparseLoCoState _core.wire.WireBytes",
+        "gasloc_jax._outer.gasloc.GaslocState _outer.gasloc.NesterovGossipState _outer.baselines.NoLoCoState",
+        "gasloc_jax._round.worker_round.RoundState _round.local_step.InnerState _with_gossip.carried.GossipState",
+        "gasloc_jax._gossip.graphs.Graph _gossip.topology.Topology",
     ],
 )
 def test_a_pickled_state_finds_its_class(names: str):
     """People keep optimizer states by pickle, which names the private module that a class had in their release."""
     package, _, rest = names.partition(".")
-    for module, name in (word.split(".") for word in rest.split()):
+    for module, name in (word.rsplit(".", 1) for word in rest.split()):
         assert pickle.loads(f"c{package}.{module}\n{name}\n.".encode()).__name__ == name
 
 

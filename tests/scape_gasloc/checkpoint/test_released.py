@@ -1,6 +1,6 @@
 """What the releases stored goes on to the losses that they reached themselves.
 
-Each archive holds a prepared text, and runs of 12 steps as they were after step 6. Those of released-5ab42f5.tar.xz name
+Each archive holds a prepared text, and runs of 12 steps as they were after step 6. Those with a commit in their name have
 their commands in config.json. released.tar.xz is of commit c301b51, and has the configuration tiny with
 --data.source data --model.vocab_size 257 --model.n_layers 1 --model.width 4 --model.n_heads 2 --model.n_kv_heads 1
 --model.ff_width 16 --data.length 32 --data.global_batch 8 --run.steps 12 --checkpoint.every 6 --eval.batches 2
@@ -10,6 +10,8 @@ their commands in config.json. released.tar.xz is of commit c301b51, and has the
 import io
 import json
 import socket
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
 
@@ -19,15 +21,18 @@ from scape_gasloc.checkpoint import runs
 from scape_gasloc.report import metrics
 from scape_gasloc.train import build, train
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import pretrain
+from tests.scape_gasloc.runs_for_tests import environment, pretrain
+
+
+def unpacked(name, folder):
+    with tarfile.open(Path(__file__).with_name(f"{name}.tar.xz")) as archive:
+        archive.extractall(folder, filter="data")
+    return folder
 
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("released")
-    with tarfile.open(Path(__file__).with_name("released.tar.xz")) as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    return unpacked("released", tmp_path_factory.mktemp("released"))
 
 
 @pytest.mark.sampled
@@ -42,13 +47,22 @@ def test_a_stored_run_goes_on(name, stored, monkeypatch):
     assert found[-1]["validation_loss"] == pytest.approx(expected["validation_loss"], rel=2e-5)
 
 
+LATER = {
+    "5ab42f5": ("scape", "onebit", "lion", "spice", "member"),
+    "95c9835": ("whitened-onebit", "whitened-scape", "muon-gossip", "chat"),
+}
+
+
 @pytest.mark.parametrize(
-    "name", ["diloco", *(pytest.param(x, marks=long) for x in ("scape", "onebit", "lion", "spice", "member"))]
+    ("commit", "name"),
+    [
+        ("5ab42f5", "diloco"),
+        *(pytest.param(commit, x, marks=long) for commit in LATER for x in LATER[commit]),
+    ],
 )
-def test_a_run_of_the_second_release_goes_on(name, tmp_path):
+def test_a_run_of_a_later_release_goes_on(commit, name, tmp_path):
     """By the command, since their workers shared one device, which only a new process can restore."""
-    with tarfile.open(Path(__file__).with_name("released-5ab42f5.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpacked(f"released-{commit}", tmp_path)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
@@ -57,3 +71,15 @@ def test_a_run_of_the_second_release_goes_on(name, tmp_path):
     expected = json.loads((tmp_path / "expected.json").read_text())[name]
     summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
     assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5)
+
+
+@long
+def test_a_users_own_step_goes_on_from_its_stored_state(tmp_path):
+    """The script chains whitening and SCAPE, and restores by Flax's serialization, which goes by the names of fields."""
+    folder = unpacked("released-95c9835", tmp_path)
+    command = [sys.executable, "own_step.py"]
+    ended = subprocess.run(
+        command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=120
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert float(ended.stdout) == pytest.approx(0.977935, rel=2e-5)
