@@ -78,7 +78,7 @@ LONG = {
         "what_they_lose[int4", "parameters_alone[int4", "its_anchor[noloco", "its_anchor[local", "its_anchor[diloco bf16",
         "and_models[late fragments", "and_models[diloco in int8", "ways_to_share[scape in islands",
     ),
-    "scripts": ("committed_runs[scripts.bench.gasloc_paper", "hides_no_other[<lambda>-1 of"),
+    "scripts": ("hides_no_other[<lambda>-1 of",),
     "models": (
         "weights[gpt", "differences[gpt", "float32[gpt", "over_layers[gpt", "test_remat",
     ),

@@ -56,7 +56,7 @@ def _optimizers() -> dict[str, OptimizerConfig]:
     # Decay is multiplied by the learning rate. At a third or a tenth of the others' rate, these decay as much as they do.
     for decay in (0.3, 1.0):
         methods[f"distributed_lion_wd{decay:g}"] = lion(weight_decay=decay)
-    # The published betas remember a hundred steps, which is too long for a run of this length (scripts/bench/lion.py).
+    # The published betas remember a hundred steps, which is too long for a run of this length.
     methods["distributed_lion_tuned"] = lion(b1=0.5, b2=0.9, weight_decay=0.3)
     for density in (0.017, 0.0023):
         methods[f"topk_adamw_d{density:g}"] = OptimizerConfig(name="topk_adamw", density=density)

@@ -181,7 +181,7 @@ METHODS: dict[str, Callable[[int], gasloc_jax.OuterOptimizer]] = {
     "diloco_int2": lambda seed: gasloc_jax.diloco(axis_name="worker", payload_dtype="int2"),
     "diloco_int1": lambda seed: gasloc_jax.diloco(axis_name="worker", payload_dtype="int1"),
 }
-# DAdam, Local-DAdam and rounds of one step need rates of their own, which scripts/bench/gasloc_paper.py tunes.
+# DAdam, Local-DAdam and rounds of one step need rates of their own.
 POINTS = ("ddp_adamw:1", "local_gossip:1") + tuple(
     f"{m}:{h}" for h in (10, 30) for m in list(METHODS)[2:] if m != "local_dadam"
 )

@@ -5,7 +5,6 @@
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
 pretrained: the same with a model from the hub, beside transformers.
-update: the optimizer alone, beside optax's clipping and AdamW as people run them.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
 whitening: a step with and without it.
 swarm: an exchange between two members over loopback, with the outer step, beside a copy of as many bytes over plain TCP.
@@ -41,7 +40,7 @@ from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "pretrained", "update", "exchange", "whitening", "swarm", "start"]
+Part = Literal["step", "pretrained", "exchange", "whitening", "swarm", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,7 +58,7 @@ class Settings:
 
 
 class Contestant(NamedTuple):
-    side: Literal["torch", "ours", "update", "swarm"]
+    side: Literal["torch", "ours", "swarm"]
     form: str
     environment: dict[str, str] | None = None
     is_base: bool = False  # ratios are to the fastest of these
@@ -78,14 +77,6 @@ CONTESTANTS = {
         "transformers": Contestant("torch", "eager", is_base=True),
         "transformers, heap kept": Contestant("torch", "eager", HEAP_KEPT),
         "ours": Contestant("ours", "adamw"),
-    },
-    "update": {
-        "optax": Contestant("update", "optax", is_base=True),
-        "optax, heap kept": Contestant("update", "optax", HEAP_KEPT),
-        **{form: Contestant("update", form) for form in ("adamw", "adams", "onebit d=1", "onebit d=0.25")},
-        **{
-            form: Contestant("update", form) for form in ("scape d=0.1", "scape d=0.01", "scape d=0.1, alone")
-        },
     },
     "exchange": {
         "PyTorch DDP": Contestant("torch", "eager", is_base=True),
@@ -114,7 +105,6 @@ CASES: dict[str, dict[str, Any]] = {
             1, 64, 257, length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M"
         )
     },
-    "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
     "exchange": {
         "2 processes": Task(6, 384, 257, length=8, batch=1, processes=2, is_linear=True),
         "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),

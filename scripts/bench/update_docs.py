@@ -54,8 +54,7 @@ WORDS = {
     "diloco": "DiLoCo", "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_adapt": "with adaptive steps",
     "gasloc_1peer_int8_adapt": "with adaptive steps and int8", "s to DiLoCo's loss": "seconds to DiLoCo's loss",
     "idle, fast": "fast workers idle", "steps, fast": "steps of a fast worker", "steps, slow": "steps of the slow worker",
-    "outer rate, momentum": "outer learning rate, momentum", "s": "seconds", "to DiLoCo": "ours",
-    "paper: to DiLoCo": "paper",
+    "s": "seconds",
 }  # fmt: skip
 
 
@@ -165,12 +164,11 @@ def _beside_pytorch(part: str, *without: str) -> Iterator[Row]:
         yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
 
-def _of(file: str, name: str, *without: str, only: str = "") -> Callable[[], Iterable[Row]]:
-    """A table that a bench has written, without some columns, and only the rows in which the pattern `only` occurs."""
+def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
+    """A table that a bench has written, without some columns."""
     return lambda: (
         {WORDS.get(key, key): WORDS.get(cell, cell) for key, cell in row.items() if key not in without}
         for row in read(file)[name]
-        if re.search(only, " ".join(map(str, row.values())))
     )
 
 
@@ -184,20 +182,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_forms": _of("whitening/tables.json", "forms"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
     "finetune": _of("finetune/tables.json", "methods"),
-    "swarm_memory": _of("swarm_memory/memory.json", "rows", only=r"^(alone|swarm) "),
     "whitening_cost": _of("whitening/cost.json", "cost"),
-    "repeated_text": _of(
-        "scape_paper/tables.json", "repeated_text", "after 21 epochs", "after 56 epochs", only="dense|SCAPE"
-    ),
-    "rounds": _of(
-        "gasloc_paper/tables.json",
-        "rounds",
-        "rates",
-        "loss",
-        "paper: loss",
-        only=r"^(8|32) (?!DiLoCo|.*DAdam, 1)",
-    ),
-    "ratio": _of("gasloc_paper/tables.json", "ratio"),
     "slow_link": _of("swarm/tables.json", "slow_link", "of its time", "idle, slow"),
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
     "beside": _of("swarm/tables.json", "beside", "lost in a calm round, s", "steps of all"),

@@ -5,7 +5,7 @@ import functools
 import math
 import pathlib
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -15,7 +15,7 @@ from scripts.bench._lib import journal as _journal
 from scripts.bench._lib.common import save
 
 Row = dict[str, Any]
-Point = TypeVar("Point", bound=Any)  # a frozen dataclass with a field `seed`, which says all about a run
+Point = TypeVar("Point", bound=Any)  # a frozen dataclass, which says all about a run
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,12 +25,10 @@ class Study(Generic[Point]):
     Attributes:
       journal: a file with a line of JSON for each run.
       train: from a point to its results, which include "loss".
-      seeds: the first one tunes.
     """
 
     journal: pathlib.Path
     train: Callable[[Point], dict[str, Any]]
-    seeds: Sequence[int] = (0, 1, 2)
 
     def result(self, point: Point) -> dict[str, Any]:
         """The results of a run, from the journal if it has them."""
@@ -45,22 +43,12 @@ class Study(Generic[Point]):
         )
         return run
 
-    def over_seeds(self, point: Point, figure: str = "loss") -> np.ndarray:
-        """A figure of the point's runs with each seed."""
-        return np.array([self.result(dataclasses.replace(point, seed=seed))[figure] for seed in self.seeds])
-
-    def gap(self, point: Point, other: Point, figure: str = "loss") -> str:
-        """How far a point ends above another with the same seed."""
-        gaps = self.over_seeds(point, figure) - self.over_seeds(other, figure)
-        return "" if point == other else with_error(gaps, "+")
-
     def tuned(self, point: Point, ladders: Mapping[str, Sequence[float]]) -> Point:
         """Moves one setting after the other along its ladder, until neither neighbour has a lower loss."""
 
         def loss(point: Point) -> float:
             return rank(self.result(point))
 
-        point = dataclasses.replace(point, seed=self.seeds[0])
         for name, ladder in ladders.items():
             for direction in (1, -1):
                 while 0 <= (place := ladder.index(getattr(point, name)) + direction) < len(ladder):
@@ -69,17 +57,6 @@ class Study(Generic[Point]):
                         break
                     point = neighbour
         return point
-
-    def write(
-        self, tables: Mapping[str, Callable[..., Iterable[Row]]], names: Sequence[str], base: Point
-    ) -> None:
-        """Prints these tables, each a function of (study, base), and keeps their rows in tables.json."""
-        if unknown := sorted(set(names) - set(tables)):
-            raise ValueError(f"tables must be among {', '.join(tables)}, got {', '.join(unknown)}.")
-        if not self.seeds:
-            raise ValueError("seeds must be at least one, got none.")
-        for name in names:
-            write_table(self.journal.parent, name, list(tables[name](self, base)))
 
 
 def rank(result: Row) -> float:
