@@ -8,7 +8,7 @@ The first command takes minutes, the second more than a year of a CPU core, and 
 come first. A command resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at
 once, one for each core or GPU; each takes the next run that no other has.
 
-runs.jsonl has a line for each run. tables.json, limits.json and ladder.png show the runs that are there.
+runs.jsonl has a line for each run. tables.json and ladder.png show the runs that are there.
 """
 
 import dataclasses
@@ -20,13 +20,11 @@ from scripts.bench._ladder import plan
 from scripts.bench._ladder.picture import picture
 from scripts.bench._ladder.results import Results
 from scripts.bench._ladder.run import Run, train
-from scripts.bench._ladder.tables import LIMITS, SCALING
+from scripts.bench._ladder.tables import TABLES
 from scripts.bench._lib.common import save
 from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.folder import bind_to_text, fill
 from scripts.bench._lib.study import Row, Study, finished, markdown
-
-TABLES = {"tables.json": SCALING, "limits.json": LIMITS}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,7 +42,7 @@ class Settings:
     sizes: tuple[float, ...] = plan.SIZES
     """Millions of parameters. There are also 134 and 500, the sizes of the recipes."""
     seeds: tuple[int, ...] = (0, 1, 2)
-    """Seeds of parameters and text; the parts rates, tuning and memory have only seed 0."""
+    """Seeds of parameters and text; the part rates has only seed 0."""
 
 
 def check(settings: Settings) -> None:
@@ -56,19 +54,15 @@ def check(settings: Settings) -> None:
         raise ValueError(f"seeds must be at least 0, got {min(settings.seeds)}.")
 
 
-def tables_of(results: Results) -> dict[str, dict[str, list[Row]]]:
-    """For each file the rows of its tables by name, without empty tables."""
-    return {
-        file: {name: rows for name, table in tables.items() if (rows := list(table(results)))}
-        for file, tables in TABLES.items()
-    }
+def tables_of(results: Results) -> dict[str, list[Row]]:
+    """The rows of the tables by name, without empty tables."""
+    return {name: rows for name, table in TABLES.items() if (rows := list(table(results)))}
 
 
 def report(out: pathlib.Path, results: Results) -> None:
-    for file, tables in tables_of(results).items():
-        save(out / file, tables, indent=1)
-        for name, rows in tables.items():
-            print(f"\n{name}\n\n{markdown(rows)}")
+    save(out / "tables.json", tables := tables_of(results), indent=1)
+    for name, rows in tables.items():
+        print(f"\n{name}\n\n{markdown(rows)}")
     if any(
         len(results.gaps(run)) for run in results.runs if run.method != "adamw" and run.size in plan.SIZES
     ):

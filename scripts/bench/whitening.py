@@ -25,7 +25,7 @@ from scripts.bench._whitening import cost, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
-PARTS = ("tuning", "table", "forms", "limits", "late")
+PARTS = ("tuning", "table", "limits")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,8 +37,8 @@ class Settings:
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
-    """tuning finds the settings, and the other parts do so where it has not. table compares the methods, forms varies the
-    whitening, limits varies the workers, text and model, and late applies each update one step later."""
+    """tuning finds the settings, and the other parts do so where it has not. table compares the methods, and limits varies
+    the workers, text and model."""
     methods: tuple[str, ...] = tuple(plan.METHODS)
     """Methods to train."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)

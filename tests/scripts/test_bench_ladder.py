@@ -74,8 +74,9 @@ def test_the_command_makes_every_committed_run():
 
 
 def test_the_tables_follow_from_the_committed_runs():
-    for file, tables in ladder.tables_of(Results(committed())).items():
-        assert tables == json.loads((RESULTS / "ladder" / file).read_text())
+    assert ladder.tables_of(Results(committed())) == json.loads(
+        (RESULTS / "ladder" / "tables.json").read_text()
+    )
 
 
 def test_any_part_of_the_runs_gives_tables():
@@ -84,8 +85,8 @@ def test_any_part_of_the_runs_gives_tables():
         some = {run: result for run, result in runs.items() if rng.random() < share}
         diverged = {run: some[run] | {"loss": math.nan} for run in some if rng.random() < 0.1}
         tables = ladder.tables_of(Results(some | diverged))
-        assert any(tables.values()) == (share > 0)
-        for rows in (rows for file in tables.values() for rows in file.values()):
+        assert bool(tables) == (share > 0)
+        for rows in tables.values():
             assert len({tuple(row) for row in rows}) == 1
 
 
@@ -168,8 +169,9 @@ def test_a_batch_in_several_passes_ends_at_the_same_loss(text, tmp_path, monkeyp
 
 @long
 def test_every_number_reaches_the_compiled_step(text, tmp_path):
-    base = Run("onebit_d1", **BRIEF, smoothing=0.1, balance=0.5, agreement=1.0)
+    base = Run("onebit_d1", **BRIEF)
     changes = [{}, {"steps": 20}, {"seed": 1}]
-    changes += [{name: getattr(base, name) / 2} for name in ladder_run.NUMBERS if name != "steps"]
+    numbers = [name for name in ladder_run.NUMBERS if name != "steps" and not name.startswith("outer")]
+    changes += [{name: getattr(base, name) / 2} for name in numbers]
     losses = [ladder_run.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
     assert len(set(losses)) == len(changes) and max(losses) < math.log(61)

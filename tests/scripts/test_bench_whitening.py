@@ -4,17 +4,14 @@ import json
 import math
 from dataclasses import replace
 
-import jax
-import numpy as np
 import pytest
 
-import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc.train.outer import disagreement_growth
 from scripts.bench import whitening
 from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
-from scripts.bench._whitening import forms, plan, rivals, tables
+from scripts.bench._whitening import plan, tables
 from scripts.bench._whitening import run as runs
 from scripts.bench._whitening.point import ROUND, Run
 from scripts.bench.update_docs import RESULTS
@@ -26,7 +23,7 @@ def made_up(run):
     """Lowest at a rate of 0.64 / width in short runs, whitened 0.1 lower, and 0.01 higher with each seed."""
     off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
     sent = {"bytes": 10, "mean_bytes": 12} if run.whiten else {"bytes": 300, "mean_bytes": 300}
-    return {"loss": 3 + off**2 - 0.1 * bool(run.whiten) + 0.01 * run.seed, **sent}
+    return {"loss": 3 + off**2 - 0.1 * run.whiten + 0.01 * run.seed, **sent}
 
 
 def test_all_methods_get_the_same_tuning_and_runs_of_whole_rounds():
@@ -72,27 +69,6 @@ def test_choices_that_the_study_does_not_have(tmp_path):
     assert len({task.name for task in tables.tasks()}) == len(list(tables.tasks()))
 
 
-def test_the_isotropic_step_keeps_the_mean_singular_value():
-    drift = {"w": np.random.default_rng(0).standard_normal((2, 6, 9), np.float32)}
-    evened, _ = rivals.isotropic().update(drift, None)
-    before, after = (np.linalg.svd(x["w"], compute_uv=False) for x in (drift, evened))
-    np.testing.assert_allclose(after, np.tile(before.mean(1, keepdims=True), 6), rtol=1e-5)
-
-
-@long
-def test_the_first_of_the_other_forms_is_the_librarys():
-    rng = np.random.default_rng(0)
-    shapes = {"layers": {"up": (2, 8, 20), "norm": (2, 8)}, "head": (8, 30), "embed": (30, 8)}
-    draw = lambda: jax.tree.map(rng.standard_normal, shapes, is_leaf=lambda x: isinstance(x, tuple))  # noqa: E731
-    grads, found = [jax.tree.map(np.float32, draw()) for _ in range(12)], []
-    for tx in (scape_jax.whiten(), forms.whitening(forms.Form())):
-        state, update = tx.init(grads[0]), jax.jit(tx.update)
-        for g in grads:
-            x, state = update(g, state)
-        found.append(x)
-    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=0.03), *found)
-
-
 @pytest.fixture(scope="module")
 def text(tmp_path_factory):
     return write_corpus(tmp_path_factory.mktemp("text"))
@@ -103,7 +79,7 @@ def small(name, **changes):
 
 
 @long
-@pytest.mark.parametrize("name", ["Muon", "GASLoC, isotropic outer step", "SparseLoCo"])
+@pytest.mark.parametrize("name", ["Muon", "GASLoC", "MuLoCo"])
 def test_rivals_learn(text, tmp_path, name):
     result = runs.train(text, tmp_path, small(name))
     assert result["loss"] < 0.9 * math.log(61) and result["curve"][1] < result["curve"][0]

@@ -29,10 +29,10 @@ class Results:
     def _seeds(self) -> list[int]:
         return sorted({run.seed for run in self.runs})
 
-    def by_seed(self, run: Run, figure: str = "loss") -> dict[int, Any]:
-        """A figure of the runs that differ from this one in the seed at most."""
+    def by_seed(self, run: Run) -> dict[int, float]:
+        """The losses of the runs that differ from this one in the seed at most."""
         same = (replace(run, seed=seed) for seed in self._seeds)
-        return {x.seed: np.asarray(self.runs[x][figure]) for x in same if x in self.runs}
+        return {x.seed: self.runs[x]["loss"] for x in same if x in self.runs}
 
     def losses(self, run: Run) -> np.ndarray:
         return np.array(list(self.by_seed(run).values()))
@@ -42,9 +42,9 @@ class Results:
         plain = ruled("adamw", run.size, run.steps, run.batch)
         return max(at_best_rate(plain), plain, key=lambda x: len(self.losses(x)))
 
-    def gaps(self, run: Run, other: Run | None = None, figure: str = "loss") -> np.ndarray:
+    def gaps(self, run: Run, other: Run | None = None) -> np.ndarray:
         """How far a run ends above another with each seed that both have; by default above AdamW on the same batches."""
-        ours, theirs = self.by_seed(run, figure), self.by_seed(other or self.dense(run), figure)
+        ours, theirs = self.by_seed(run), self.by_seed(other or self.dense(run))
         return np.array([ours[seed] - theirs[seed] for seed in ours if seed in theirs])
 
 

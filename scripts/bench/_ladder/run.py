@@ -12,17 +12,17 @@ import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig, path_predicate
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
-from scripts.bench._ladder import remedies
 from scripts.bench._lib import english, loop
 from scripts.bench._lib.english import LENGTH, SHAPES, Trainer, model_of
 
 ROUND = 10  # steps of a round of DiLoCo; every run takes its steps in such groups
 PASS_TOKENS = 8192  # more than these go through the model in turns, so that one card holds their activations
 DENSITY_WARMUP = 0.1
-REMEDIES = ("smoothing", "balance", "agreement")
-NUMBERS = ("steps", "rate", "b1", "b2", "decay", "warmup", "floor", "mu", "base_width", *REMEDIES)
+BASE_WIDTH = (
+    8  # as in muP, a run's rate is the embedding's, and all other parameters have BASE_WIDTH / width of it
+)
+NUMBERS = ("steps", "rate", "b1", "b2", "decay", "warmup", "floor", "mu", "outer_rate", "outer_momentum")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,11 +38,6 @@ class Run:
       mu: the `momentum` of onebit.
       outer_rate, outer_momentum: of DiLoCo.
       linger: of onebit.
-      block: the `block_size` of onebit, shorter than usual because the smallest leaves would travel whole.
-      whole: a further leaf that onebit sends whole and moves by Adam.
-      base_width: as in muP, `rate` is the embedding's, and all other parameters have base_width / width of it.
-      smoothing: updates are replaced by their moving average with this decay.
-      balance, agreement: the powers of two more remedies, see remedies.py; 0 is without them.
     """
 
     method: str = "adamw"
@@ -60,12 +55,6 @@ class Run:
     outer_rate: float = 0.7
     outer_momentum: float = 0.9
     linger: int = 0
-    block: int = 1024
-    whole: str = ""
-    base_width: float = 8.0
-    smoothing: float = 0.0
-    balance: float = 0.0
-    agreement: float = 0.0
     seed: int = 0
 
     @property
@@ -79,20 +68,17 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     model = model_of(run.size, tokens.vocab_size)
     shape = {"global_batch": run.batch // LENGTH, "length": LENGTH, "seed": run.seed}
     groups = lambda done: loop.groups(tokens, run.steps, ROUND, **shape, start_step=ROUND * done)  # noqa: E731
-    return english.train(_trainer(_program_of(run), model), model, run, groups, text, snapshots)
+    return english.train(
+        _trainer(_program_of(run), model), model, run, _numbers_of(run), groups, text, snapshots
+    )
 
 
 def _program_of(run: Run) -> Run:
     """The run without what its state holds, so that runs which share a program are equal."""
-    free: dict[str, Any] = dict.fromkeys((*NUMBERS, "outer_rate", "outer_momentum", "seed"), 0)
+    free: dict[str, Any] = dict.fromkeys((*NUMBERS, "seed"), 0)
     if run.method == "onebit_d0.25":
         del free["steps"]  # the warm-up of the density is compiled
-    return dataclasses.replace(run, **free | {name: getattr(run, name) > 0 for name in REMEDIES})
-
-
-@functools.lru_cache(4)
-def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
-    return (_in_rounds if program.method.startswith("diloco") else _in_steps)(program, model)
+    return dataclasses.replace(run, **free)
 
 
 def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, numbers: english.Numbers) -> Any:
@@ -109,24 +95,19 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
         float(program.method.removeprefix("onebit_d")),
         momentum=numbers["mu"],
         linger=program.linger,
-        block_size=program.block,
-        dense=path_predicate((*defaults.dense, *program.whole.split())),
+        block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
+        dense=path_predicate(defaults.dense),
         density_warmup_steps=round(DENSITY_WARMUP * program.steps),
         **common,
     )
 
 
 def _optimizer(program: Run, axis_name: str | None, numbers: english.Numbers) -> Any:
-    """The rule with the rates of muP, and with the remedies that the run tries."""
-    share = numbers["base_width"] / SHAPES[program.size][0]
-    rule = _rule(program, axis_name, english.schedule_of(share * numbers["rate"], numbers), numbers)
-    if program.agreement:
-        rule = remedies.by_agreement(rule, numbers["b1"], numbers["agreement"], "data")
+    """The rule with the rates of muP."""
+    share = BASE_WIDTH / SHAPES[program.size][0]
     return optax.chain(
-        *([remedies.balanced(numbers["balance"])] if program.balance else []),
-        rule,
+        _rule(program, axis_name, english.schedule_of(share * numbers["rate"], numbers), numbers),
         optax.masked(optax.scale(1 / share), lambda params: {name: name == "embed" for name in params}),
-        *([optax.ema(numbers["smoothing"], debias=False)] if program.smoothing else []),
     )
 
 
@@ -134,45 +115,17 @@ def _numbers_of(run: Run) -> dict[str, Any]:
     return {name: getattr(run, name) for name in NUMBERS}
 
 
-def _holding_numbers(program: Run, axis_name: str | None) -> optax.GradientTransformationExtraArgs:
-    return english.holding(_numbers_of(Run()), functools.partial(_optimizer, program, axis_name))
-
-
-def _in_steps(program: Run, model: models.LlamaConfig) -> Trainer:
+@functools.lru_cache(4)
+def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
+    name, _, dtype = program.method.partition("_")
+    axis_name = None if name == "diloco" else "data"
+    tx = english.holding(_numbers_of(Run()), functools.partial(_optimizer, program, axis_name))
+    if name == "diloco":
+        exchange = {"topology": gasloc_jax.complete(), "payload_dtype": dtype or None}
+        return english.in_rounds(model, tx, program.workers, ROUND, **exchange)
     # Dense AdamW takes the same steps with any number of workers, and one is the quickest.
-    workers = 1 if program.method == "adamw" else program.workers
-    tx = _holding_numbers(program, "data")
+    workers = 1 if name == "adamw" else program.workers
     passes = max(1, program.batch // workers // PASS_TOKENS)
-    step = scape_jax.make_train_step(
-        models.loss_fn(model), tx, mesh_for({"data": workers}), accumulate=passes
-    )
-
-    def start(run: Run, params: Any) -> Any:
-        return step.place(params), english.with_numbers(step.init(params), _numbers_of(run))
-
-    rule = _rule(program, "data", 1.0, dataclasses.asdict(Run()))
-    sent = rule.wire(models.abstract_params(model), num_workers=program.workers).total_bytes
-    return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent))
-
-
-def _in_rounds(program: Run, model: models.LlamaConfig) -> Trainer:
-    chain = optax.inject_hyperparams(optax.sgd)(0.7, momentum=0.9, nesterov=True)
-    outer = gasloc_jax.gasloc(
-        outer=chain,
-        topology=gasloc_jax.complete(),  # which makes it DiLoCo bit for bit
-        axis_name="worker",
-        payload_dtype=program.method.partition("_")[2] or None,
-    )
-    inner = gasloc_jax.make_local_step(models.loss_fn(model), _holding_numbers(program, None))
-    round_ = gasloc_jax.make_round(inner, outer, mesh_for({"worker": program.workers}))
-
-    def start(run: Run, params: Any) -> Any:
-        of_outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
-        return english.with_numbers(round_.init(params), _numbers_of(run), **of_outer)
-
-    return Trainer(
-        start,
-        loop.in_rounds(round_),
-        round_.mean_params,
-        round_.wire_bytes(models.abstract_params(model)) // ROUND,
-    )
+    rule = _rule(program, "data", 1.0, _numbers_of(Run()))
+    sent = rule.wire(models.abstract_params(model), num_workers=program.workers)
+    return english.in_steps(model, tx, workers, sent.total_bytes, passes)

@@ -12,9 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+import gasloc_jax
+import scape_jax
 from scape_gasloc import models
 from scape_gasloc.data import eval_batches
 from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.train._sharing import mesh_for
 from scripts.bench._lib import loop
 
 # Millions of parameters -> (width, layers), with 1024 token ids. The last two are shapes of recipes, with 32,000 ids.
@@ -57,53 +60,82 @@ def key_of(run: Any) -> str:
 class Trainer(NamedTuple):
     """Steps or rounds behind one interface."""
 
-    start: Callable[[Any, Any], Any]  # (run, parameters) -> state
+    start: Callable[[Any], Any]  # parameters -> state
     advance: loop.Advance
     params: Callable[[Any], Any]
     bytes_of_a_step: int
+
+
+def in_steps(
+    model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int, accumulate: int = 1
+) -> Trainer:
+    """Workers that exchange along the axis "data" in every step."""
+    mesh = mesh_for({"data": workers})
+    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh, accumulate=accumulate)
+    start = lambda params: (step.place(params), step.init(params))  # noqa: E731
+    return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent_bytes))
+
+
+def in_rounds(model: models.LlamaConfig, tx: Any, workers: int, local_steps: int, **exchange: Any) -> Trainer:
+    """GASLoC around `tx`, with Nesterov's step by the numbers outer_rate and outer_momentum.
+
+    exchange: arguments of `gasloc_jax.gasloc`. The complete graph makes it DiLoCo bit for bit.
+    """
+
+    def nesterov(numbers: Numbers) -> Any:
+        return optax.sgd(numbers["outer_rate"], momentum=numbers["outer_momentum"], nesterov=True)
+
+    outer = holding({"outer_rate": 0.0, "outer_momentum": 0.0}, nesterov)
+    round_ = gasloc_jax.make_round(
+        gasloc_jax.make_local_step(models.loss_fn(model), tx),
+        gasloc_jax.gasloc(outer, axis_name="worker", **exchange),
+        mesh_for({"worker": workers}),
+    )
+    sent_bytes = round_.wire_bytes(models.abstract_params(model)) // local_steps
+    return Trainer(round_.init, loop.in_rounds(round_), round_.mean_params, sent_bytes)
 
 
 def train(
     trainer: Trainer,
     model: models.LlamaConfig,
     run: Any,
+    numbers: Numbers,
     groups: Callable[[int], Any],
     text: pathlib.Path,
     snapshots: pathlib.Path,
 ) -> dict[str, Any]:
-    """Returns the validation losses, the curve of the training loss, and the bytes that a worker sends for a step.
+    """Returns the validation loss, the curve of the training loss, and the bytes that a worker sends for a step.
 
+    numbers: the run's values for `holding`.
     groups: the number of groups of batches that are done -> the others. A run resumes from its last snapshot.
     """
     snapshot = snapshots / f"{key_of(run)}.npz"
-    state, before = loop.restored(snapshot, trainer.start(run, models.init_params(model, run.seed)))
+    start = with_numbers(trainer.start(models.init_params(model, run.seed)), numbers)
+    state, before = loop.restored(snapshot, start)
     state, losses = loop.train(trainer.advance, state, groups(len(before)), losses=before, snapshot=snapshot)
-    result = _validation(text, model)(trainer.params(state))
+    loss = _validation(text, model)(trainer.params(state))
     snapshot.unlink(missing_ok=True)
     curve = [round(float(part.mean()), 4) for part in np.array_split(losses, min(CURVE, len(losses)))]
-    return result | {"curve": curve, "bytes": trainer.bytes_of_a_step}
+    return {"loss": loss, "curve": curve, "bytes": trainer.bytes_of_a_step}
 
 
 @functools.cache
-def _validation(text: pathlib.Path, model: models.LlamaConfig) -> Callable[[Any], dict[str, float]]:
-    """From parameters to the loss, and to that after and at the rarer half of the ids that the validation text has."""
+def _validation(text: pathlib.Path, model: models.LlamaConfig) -> Callable[[Any], float]:
+    """From parameters to their loss on the validation text."""
     held_out = open_tokens(text / "validation.tokens", verify=False)
     batches = np.stack([b["tokens"] for b in eval_batches(held_out, 32, LENGTH, VALIDATION_BATCHES)])
-    counts = np.bincount(batches.reshape(-1))
-    is_rare = (counts <= np.median(counts[counts > 0]))[batches]
 
     @jax.jit
     def losses_of(params: Any, tokens: jax.Array) -> jax.Array:
         logits = models.apply(model, params, tokens[:, :-1])
         return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
 
-    def figures(params: Any) -> dict[str, float]:
+    def loss(params: Any) -> float:
         params = jax.device_put(jax.device_get(params))
         losses = np.stack([losses_of(params, tokens) for tokens in batches]).astype(np.float64)
-        parts = {"loss": losses, "after_rare": losses[is_rare[..., :-1]], "at_rare": losses[is_rare[..., 1:]]}
-        return {name: round(float(x.mean()), 5) for name, x in parts.items()}
+        return round(float(losses.mean()), 5)
 
-    return figures
+    return loss
 
 
 def schedule_of(peak: Any, numbers: Numbers) -> optax.Schedule:
@@ -135,9 +167,8 @@ def holding(numbers: Numbers, make: Callable[[Numbers], Any]) -> optax.GradientT
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def with_numbers(state: Any, numbers: Numbers, **injected: float) -> Any:
-    """`state` with other numbers for `holding`, and others for optax.inject_hyperparams."""
-    named = {f"the_{name}": value for name, value in numbers.items()} | injected
-    changed = optax.tree.set(state, **{name: np.float32(value) for name, value in named.items()})
+def with_numbers(state: Any, numbers: Numbers) -> Any:
+    """`state` with other numbers for `holding`."""
+    changed = optax.tree.set(state, **{f"the_{name}": np.float32(value) for name, value in numbers.items()})
     like = lambda x, old: x if x is old else jax.device_put(np.full(old.shape, x), old.sharding)  # noqa: E731
     return jax.tree.map(like, changed, state)

@@ -33,16 +33,11 @@ def in_steps(step: Any) -> Advance:
     return advance
 
 
-def by_worker(group: np.ndarray, workers: int) -> np.ndarray:
-    """(workers, steps, rows, length + 1): worker n gets the n-th block of rows of each batch."""
-    return group.reshape(len(group), workers, -1, group.shape[-1]).swapaxes(0, 1)
-
-
 def in_rounds(round: Any) -> Advance:
-    """For a gasloc_jax.Round. A group is a round."""
+    """For a gasloc_jax.Round. A group is a round, and worker n gets the n-th block of rows of each batch."""
 
     def advance(state: Any, group: np.ndarray) -> tuple[Any, Any]:
-        tokens = by_worker(group, round.num_workers)
+        tokens = group.reshape(len(group), round.num_workers, -1, group.shape[-1]).swapaxes(0, 1)
         state, metrics = round(state, {"tokens": tokens}, len(group))
         return state, metrics["loss"]
 

@@ -5,7 +5,7 @@ from typing import Literal
 
 ROUND = 30  # local steps between two exchanges; every run takes its steps in such groups
 STEPS = 2460  # of 2048 tokens: 5.04 M
-SHORT = 1020  # steps of the runs that tune, compare forms and look for limits
+SHORT = 1020  # steps of the runs that tune and look for limits
 TUNED_SIZE = 0.3
 
 
@@ -15,12 +15,10 @@ class Run:
 
     Attributes:
       optimizer: adamw, muon, onebit or scape; with `outer` the inner one.
-      whiten: "" for none, "yes" for the library's, or the name of another form in forms.py.
-      outer: "" for an exchange in every step, gasloc (two random peers), diloco or sparseloco.
-      isotropic: the outer optimizer evens out the singular values of its gradient, as in IsoLoCo.
-      density: of onebit, scape or sparseloco.
+      whiten: whether each worker whitens its gradients.
+      outer: "" for an exchange in every step, gasloc (two random peers) or diloco.
+      density: of onebit or scape.
       nesterov: of Muon, and of the AdamW beside it.
-      whole: further parameters that are sent whole.
       size: a key of `english.SHAPES`.
       batch: tokens in a step of all workers together.
       rate: the peak for the layers, after a warm-up over a fifth of the steps; a cosine leads to a tenth of it.
@@ -31,17 +29,13 @@ class Run:
       momentum: Muon's, or that of onebit.
       unlike: each worker reads its own part of the text, in which the sources follow each other.
       tied, dtype: of the model.
-      late: each update is applied one step later, as it would be if its exchange ran beside the next step.
     """
 
     optimizer: str = "adamw"
-    whiten: str = ""
+    whiten: bool = False
     outer: str = ""
-    isotropic: bool = False
     density: float = 1.0
-    staleness_power: float = 0.0
     nesterov: bool = True
-    whole: str = ""
     size: float = TUNED_SIZE
     steps: int = SHORT
     batch: int = 2048
@@ -57,7 +51,6 @@ class Run:
     unlike: bool = False
     tied: bool = False
     dtype: Literal["float32", "bfloat16"] = "float32"
-    late: bool = False
     seed: int = 0
 
 

@@ -15,11 +15,9 @@ from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig, path_predicate
 from scape_gasloc.config._muon import muon_with
 from scape_gasloc.data.token_file import TokenFile, open_tokens
-from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._lib import english, loop
 from scripts.bench._lib.english import LENGTH, Numbers, Trainer
-from scripts.bench._whitening import forms, rivals
 from scripts.bench._whitening.point import NUMBERS, ROUND, Run
 
 DENSITY_WARMUP = 0.1
@@ -36,7 +34,8 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     if run.density < 1:
         del free["steps"]  # the warm-up of the density is compiled
     trainer = _trainer(dataclasses.replace(run, **free), model)
-    result = english.train(trainer, model, run, functools.partial(_groups, tokens, run), text, snapshots)
+    groups = functools.partial(_groups, tokens, run)
+    result = english.train(trainer, model, run, _numbers(run), groups, text, snapshots)
     return result | {"mean_bytes": result["bytes"] if run.outer else _mean_bytes(run, model)}
 
 
@@ -79,72 +78,37 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
         return muon_with(numbers["momentum"], program.nesterov, rate, b2=0.99, **common)
     common |= dict(
         block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
-        dense=path_predicate((*defaults.dense, *program.whole.split())),
+        dense=path_predicate(defaults.dense),
         density_warmup_steps=round(DENSITY_WARMUP * program.steps),
     )
     if program.optimizer == "onebit":
         return scape_jax.onebit(
             rate, program.density, b2=0.99, momentum=numbers["momentum"], linger=3, **common
         )
-    return scape_jax.scape(rate, program.density, staleness_power=program.staleness_power, **common)
+    return scape_jax.scape(rate, program.density, **common)
 
 
 def _optimizer(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
     def scaled(part: str, factor: Any) -> Any:
         return optax.masked(optax.scale(factor), lambda params: {name: name == part for name in params})
 
-    form = forms.FORMS.get(program.whiten)
     return optax.chain(
-        *([forms.whitening(form) if form else scape_jax.whiten()] if program.whiten else []),
+        *([scape_jax.whiten()] if program.whiten else []),
         _rule(program, axis_name, english.schedule_of(numbers["rate"], {**numbers, **_SCHEDULE}), numbers),
         scaled("embed", numbers["embedding_rate"] / numbers["rate"]),
         scaled("head", numbers["head_factor"]),
-        *([_one_step_late()] if program.late else []),
     )
-
-
-def _one_step_late() -> optax.GradientTransformation:
-    return optax.GradientTransformation(optax.tree.zeros_like, lambda new, held, params=None: (held, new))
 
 
 @functools.lru_cache(4)
 def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
     axis_name = None if program.outer else "data"
     tx = english.holding(_numbers(Run()), functools.partial(_optimizer, program, axis_name))
-    if program.outer == "sparseloco":
-        return rivals.sparseloco(program, models.loss_fn(model), tx, models.abstract_params(model), _numbers)
-    return (_in_rounds if program.outer else _in_steps)(program, model, tx)
-
-
-def _in_steps(program: Run, model: models.LlamaConfig, tx: Any) -> Trainer:
+    if program.outer:
+        topology = gasloc_jax.complete() if program.outer == "diloco" else gasloc_jax.random_ring()
+        return english.in_rounds(model, tx, program.workers, ROUND, topology=topology)
     # Dense methods take the same steps with any number of workers, and one is the quickest.
     is_dense = program.optimizer in ("adamw", "muon") and not program.whiten
-    workers = mesh_for({"data": 1 if is_dense else program.workers})
-    step = scape_jax.make_train_step(models.loss_fn(model), tx, workers)
-
-    def start(run: Run, params: Any) -> Any:
-        return step.place(params), english.with_numbers(step.init(params), _numbers(run))
-
     rule = _rule(program, "data", 1.0, _numbers(Run()))
-    sent = rule.wire(models.abstract_params(model), num_workers=program.workers).total_bytes
-    return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent))
-
-
-def _in_rounds(program: Run, model: models.LlamaConfig, tx: Any) -> Trainer:
-    def chain(numbers: Numbers) -> Any:
-        nesterov = optax.sgd(numbers["outer_rate"], momentum=numbers["outer_momentum"], nesterov=True)
-        return optax.chain(rivals.isotropic(), nesterov) if program.isotropic else nesterov
-
-    outer = gasloc_jax.gasloc(
-        english.holding({"outer_rate": 0.0, "outer_momentum": 0.0}, chain),
-        gasloc_jax.complete() if program.outer == "diloco" else gasloc_jax.random_ring(),
-        "worker",
-    )
-    inner = gasloc_jax.make_local_step(models.loss_fn(model), tx)
-    round_ = gasloc_jax.make_round(inner, outer, mesh_for({"worker": program.workers}))
-
-    def start(run: Run, params: Any) -> Any:
-        return english.with_numbers(round_.init(params), _numbers(run))
-
-    sent = round_.wire_bytes(models.abstract_params(model)) // ROUND
-    return Trainer(start, loop.in_rounds(round_), round_.mean_params, sent)
+    sent = rule.wire(models.abstract_params(model), num_workers=program.workers)
+    return english.in_steps(model, tx, 1 if is_dense else program.workers, sent.total_bytes)

@@ -46,18 +46,12 @@ def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
     return _of_seeds(study, plan.lengthened(plan.tuned(study, name, size)), SEEDS[size])
 
 
-def _short(
-    name: str, change: Callable[[Run], Run], study: Study[Run], seeds: Sequence[int] = (0,)
-) -> np.ndarray:
-    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), seeds)
-
-
-def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
-    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]), seeds=(0, 1))
+def _short(name: str, change: Callable[[Run], Run], study: Study[Run]) -> np.ndarray:
+    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), (0,))
 
 
 def tasks() -> Iterator[Task]:
-    """In the order in which they are wanted: the smallest size, then what could change the method, then the larger sizes."""
+    """In the order in which they are wanted: the smallest size, then its limits, then the larger sizes."""
     for name in METHODS:
         yield Task(
             f"tuning {name}", "tuning", name, TUNED_SIZE, functools.partial(_short, name, lambda run: run)
@@ -66,16 +60,11 @@ def tasks() -> Iterator[Task]:
         for name in METHODS:
             yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
         if size == TUNED_SIZE:
-            yield from (Task(form, "forms", WHITENED, size, _form(form)) for form in plan.FORMS)
             for limit, change in plan.LIMITS.items():
                 for name in (MUON, "onebit", WHITENED):
                     yield Task(
                         f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
                     )
-            for way, change in plan.LATE.items():
-                yield Task(
-                    f"late, {way}", "late", WHITENED, size, functools.partial(_short, WHITENED, change)
-                )
 
 
 def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
@@ -131,13 +120,6 @@ def settings(study: Study[Run]) -> Iterator[Row]:
         yield {"method": name, "learning rate, by size": rates, "other settings": ", ".join(others)}
 
 
-def forms(study: Study[Run]) -> Iterator[Row]:
-    ours, *others = plan.FORMS
-    for form in others:
-        if gap := _cell(study, _form(form), _form(ours)):
-            yield {"whitening with": form, "loss minus that of the library's form": gap}
-
-
 def limits(study: Study[Run]) -> Iterator[Row]:
     for limit, change in plan.LIMITS.items():
         muon, *others = (functools.partial(_short, name, change) for name in (MUON, "onebit", WHITENED))
@@ -146,11 +128,4 @@ def limits(study: Study[Run]) -> Iterator[Row]:
             yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
 
 
-def late(study: Study[Run]) -> Iterator[Row]:
-    on_time = functools.partial(_short, WHITENED, lambda run: run)
-    for way, change in plan.LATE.items():
-        if gap := _cell(study, functools.partial(_short, WHITENED, change), on_time):
-            yield {"updates one step late, with": way, "loss minus that of updates on time": gap}
-
-
-TABLES = {table.__name__: table for table in (methods, settings, forms, limits, late)}
+TABLES = {table.__name__: table for table in (methods, settings, limits)}
