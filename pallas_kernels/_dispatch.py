@@ -14,11 +14,10 @@ from typing import Any
 
 import jax
 from jax import lax
-from jax._src import xla_bridge  # a trace must not start the devices
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
-from pallas_kernels import _pallas, _triton
+from pallas_kernels import _compat, _pallas, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
 MIN_CAPABILITY = 8.0  # for which XLA compiles Triton, and products of bfloat16
@@ -105,7 +104,7 @@ def run(
 
 def capability() -> float | None:
     """The lowest compute capability of this process's NVIDIA GPUs, such as 7.5; None if it has none, or no devices yet."""
-    if not xla_bridge.backends_are_initialized() or jax.default_backend() != "gpu":
+    if not _compat.may_ask_devices() or jax.default_backend() != "gpu":
         return None
     found = [str(getattr(device, "compute_capability", "")) for device in jax.local_devices()]
     numbers = [

@@ -1,14 +1,11 @@
 """Shared parts of the Triton twins: the call of a `@triton.jit` kernel, through jax-triton or by Triton's interpreter.
 
-Triton and jax-triton come with the extra `cuda`, and neither is imported before a Triton kernel is asked for. Corrections
-for the two supported lines of JAX and jax-triton are here, those for the interpreter in _triton_interpreter.py.
+Triton and jax-triton come with the extra `cuda`, and neither is imported before a Triton kernel is asked for. What has
+to be corrected in them is in _compat.py.
 """
 
 import functools
 import importlib
-import inspect
-import linecache
-import re
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -17,8 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.interpreters import mlir
 
+from pallas_kernels import _compat
 from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
 # jax-triton 0.3.1 goes with JAX 0.10, 0.4.1 with JAX 0.12.
@@ -32,7 +29,6 @@ _OPTIONS = {
     "enable_fp_fusion": False,
     "enable_reflect_ftz": False,
 }
-_SM_90 = 90
 
 
 def twin(op: str, function: str) -> Callable[..., Any]:
@@ -178,7 +174,7 @@ def _compile(
     if _OLD_LINE:
         # It gives a kernel the replaced arrays in addition to the outputs that take their places.
         unused = [*unused, *old.values()]
-    kernel = _with_unused(kernel, len(operands), len(unused))
+    kernel = _compat.with_unused(kernel, len(operands), len(unused))
     operands = [*operands, *unused]
     if _OLD_LINE:
         return jax_triton.triton_call(
@@ -186,7 +182,7 @@ def _compile(
             kernel=kernel,
             out_shape=list(shapes),
             input_output_aliases={len(operands) - len(old) + j: i for j, i in enumerate(old)},
-            maxnreg=registers,  # `_lower` takes it out again
+            maxnreg=registers,  # `mend_lowering` takes it out again
             **arguments,
         )
     names = [p.name for p in kernel.params if not p.is_constexpr][len(operands) :]
@@ -208,55 +204,8 @@ def _compile(
 def _jax_triton() -> Any:
     jax_triton = _imported("jax_triton")
     library = _imported("jax_triton.triton_lib")
-    primitive = library.triton_kernel_call_p
     if _OLD_LINE:
-        # Replaces jax-triton's rule; for all other kernels it does the same.
-        mlir.register_lowering(primitive, functools.partial(_lower, library), platform="cuda")
+        _compat.mend_lowering(library, _OPTIONS)
     else:
-        _mend_dead_code_rule(primitive)
+        _compat.mend_dead_code_rule(library)
     return jax_triton
-
-
-def _mend_dead_code_rule(primitive: Any) -> None:
-    """jax-triton 0.4.1 registers a rule of two arguments, as JAX 0.11 calls it; JAX 0.12 gives three, the equation last."""
-    from jax._src.interpreters import partial_eval
-
-    rules: Any = partial_eval.dce_rules
-    if len(inspect.signature(rules[primitive]).parameters) == 2:
-        rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
-
-
-def _lower(library: Any, ctx: Any, *args: Any, **params: Any) -> Any:
-    """jax-triton 0.3.1's rule. For our kernels it adds options that have no argument there, and it needs no GPU."""
-    lower, registers = library.triton_kernel_call_lowering, params.pop("maxnreg", None)
-    if registers is None:
-        return lower(library.get_cuda_backend, ctx, *args, **params)
-    if params["compute_capability"] is None:
-        try:
-            params["compute_capability"] = library.triton_kernel_call_lib.get_compute_capability(0)
-        except RuntimeError:  # there is no driver to ask; Pallas assumes the same
-            params["compute_capability"] = _SM_90
-
-    class Backend(library.cb.CUDABackend):
-        def parse_options(self, opts: dict[str, Any]) -> Any:
-            return super().parse_options({**opts, **_OPTIONS, "maxnreg": registers})
-
-    backend = lambda _, capability: Backend(library.cb.GPUTarget("cuda", capability, 32))  # noqa: E731
-    return lower(backend, ctx, *args, **params)
-
-
-@functools.cache
-def _with_unused(kernel: Any, place: int, count: int) -> Any:
-    """The kernel with `count` more pointers before parameter `place`, for operands that it does not use."""
-    if count == 0:
-        return kernel
-    names = "".join(f"unused_{i}, " for i in range(count))
-    # A kernel's source begins with its parameters.
-    first = kernel.params[place].name
-    source = re.sub(rf"\b{first}\b", f"{names}{first}", inspect.getsource(kernel.fn), count=1)
-    # Triton reads the source of what it compiles; for code without a file Python looks in linecache.
-    file = f"<{kernel.__module__}.{kernel.__name__}, {count} unused before {first}>"
-    linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
-    found: dict[str, Any] = {}
-    exec(compile(source, file, "exec"), kernel.fn.__globals__, found)
-    return found[kernel.__name__]

@@ -1,6 +1,5 @@
 """Runs `@triton.jit` kernels by Triton's own interpreter, on CPU, inside of jit and without PyTorch. For tests: slow."""
 
-import functools
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -8,6 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+
+from pallas_kernels import _compat
 
 # The interpreter keeps the number of the program, and patches `triton.language`, in global variables.
 _one_at_a_time = threading.Lock()
@@ -31,7 +32,9 @@ def interpret(
       shapes: of the outputs.
       constants: the kernel's other arguments.
     """
-    _mend()
+    from triton.runtime import interpreter
+
+    _compat.mend_interpreter(interpreter)
 
     def run(*arrays: Any) -> list[np.ndarray]:
         arrays = [np.array(x) for x in arrays]
@@ -43,31 +46,6 @@ def interpret(
         return outs
 
     return jax.pure_callback(run, list(shapes), *operands, *old.values())
-
-
-@functools.cache
-def _mend() -> None:
-    """Triton 3.9's interpreter truncates a float32 to a bfloat16; a GPU rounds to the nearest.
-
-    It also multiplies matrices of bfloat16 as the integers that hold their bits.
-    """
-    from triton.runtime import interpreter
-
-    builder = interpreter.interpreter_builder
-    cut, dot = builder.create_fp_trunc, builder.create_dot
-
-    def truncate(x: Any, to: Any) -> Any:
-        if (x.dtype.scalar.name, to.scalar.name) == ("fp32", "bf16"):
-            return interpreter.TensorHandle(x.data.astype(jnp.bfloat16).view(np.uint16), to.scalar)
-        return cut(x, to)
-
-    def multiply(a: Any, b: Any, total: Any, *options: Any) -> Any:
-        if a.dtype.scalar.name == "bf16":
-            wide = [x.data.view(jnp.bfloat16).astype(np.float32) for x in (a, b)]
-            a, b = (interpreter.TensorHandle(x, total.dtype.scalar) for x in wide)
-        return dot(a, b, total, *options)
-
-    builder.create_fp_trunc, builder.create_dot = truncate, multiply
 
 
 def _unwritten(shape: jax.ShapeDtypeStruct) -> np.ndarray:

@@ -6,7 +6,6 @@ the other processes. No process looks at what another one writes, so the folders
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -26,13 +25,16 @@ def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Map
     alone = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
     handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
     leaves = [x for item in arrays.values() for x in item.values()]
-    handlers.add(None, ocp.args.StandardSave, _array_handler(leaves, alone))
+    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, alone))
     handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=alone))
     # In the background it would signal to all processes that the folders are made, under one key for all.
     at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
     options = ocp.CompositeOptions(multiprocessing_options=alone, async_options=at_once)
     handler = ocp.CompositeCheckpointHandler(handler_registry=handlers, composite_options=options)
-    items = {name: ocp.args.StandardSave(dict(item)) for name, item in arrays.items()}
+    items = {
+        name: ocp.args.PyTreeSave(dict(item), ocdbt_target_data_file_size=_FILE_BYTES)
+        for name, item in arrays.items()
+    }
     # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.
     with (
         usable_name(folder.parent) as parent,
@@ -45,7 +47,7 @@ def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Map
 
 def _array_handler(
     arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions
-) -> ocp.StandardCheckpointHandler:
+) -> ocp.PyTreeCheckpointHandler:
     """A handler by which one process writes each shard of an array.
 
     Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
@@ -58,18 +60,15 @@ def _array_handler(
     types = ocp.type_handlers
     handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
     handlers[jax.Array] = types.ArrayHandler(primary_host=alone.primary_host, use_replica_parallel=False)
-    # It takes no registry, but is named in the checkpoint.
-    standard = ocp.StandardCheckpointHandler(**options)
     registry = types.create_type_handler_registry(*handlers.items())
-    standard._impl = _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
-    return standard
+    return _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
 
 
 class _WithoutIndex(ocp.PyTreeCheckpointHandler):
-    async def async_save(self, directory: Any, args: Any) -> Any:
-        return await super().async_save(
-            directory, args=dataclasses.replace(args, ocdbt_target_data_file_size=_FILE_BYTES)
-        )
+    @classmethod
+    def typestr(cls) -> str:
+        """The checkpoint names the handler that reads it. That one writes the same files, but takes no registry."""
+        return ocp.StandardCheckpointHandler.typestr()
 
     def finalize(self, directory: Any) -> None:
         """Orbax would make the index here, of this part alone."""

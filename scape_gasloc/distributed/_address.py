@@ -6,13 +6,11 @@ containers nothing at all. The address by which the processes have met is known 
 
 from __future__ import annotations
 
-import functools
 import ipaddress
 import socket
 from collections.abc import Iterable
 
-from jax._src.lib import _jax  # JAX has no setting for gloo's address
-
+from scape_gasloc import _compat
 from scape_gasloc.distributed._texts import to_all
 
 
@@ -24,9 +22,7 @@ def exchange_by(links: Iterable[socket.socket]) -> None:
     own = min(addresses, key=_is_loopback)
     # A process that met process 0 on loopback is on its host, where processes of other hosts must reach it too.
     of_first = to_all("address", own)
-    _jax.make_gloo_tcp_collectives = functools.partial(
-        _jax.make_gloo_tcp_collectives, hostname=of_first if _is_loopback(own) else own
-    )
+    _compat.give_gloo(of_first if _is_loopback(own) else own)
 
 
 def _is_loopback(address: str) -> bool:

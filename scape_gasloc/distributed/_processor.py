@@ -10,8 +10,7 @@ import platform
 import re
 from pathlib import Path
 
-from numpy._core._multiarray_umath import __cpu_features__  # numpy shows them, but has no public function
-
+from scape_gasloc._compat import cpu_features
 from scape_gasloc.distributed._texts import of_all
 
 # XLA's names of the levels of x86, from the lowest, and numpy's of what each adds.
@@ -22,7 +21,7 @@ _FLAG = "--xla_cpu_max_isa"
 @functools.cache
 def fingerprint() -> str:
     """Equal on two hosts only if each runs what the other one compiles."""
-    features = {name for name, is_there in __cpu_features__.items() if is_there}
+    features = {name for name, is_there in cpu_features().items() if is_there} or {platform.node()}
     with contextlib.suppress(OSError):  # Linux knows more of them
         listed = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
         features.update(listed[1].split() if listed else ())
@@ -34,7 +33,8 @@ def use_common_instructions() -> None:
 
     All processes call it before JAX starts its devices.
     """
-    own = [level for level, needs in _LEVELS.items() if all(__cpu_features__.get(name) for name in needs)]
+    features = cpu_features()
+    own = [level for level, needs in _LEVELS.items() if all(features.get(name) for name in needs)]
     levels = set(of_all("instructions", own[-1] if own else ""))
     flags = os.environ.get("XLA_FLAGS", "")
     if len(levels) > 1 and _FLAG not in flags:

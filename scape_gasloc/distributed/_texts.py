@@ -11,8 +11,7 @@ import itertools
 import json
 from collections.abc import Iterator
 
-from jax._src.distributed import global_state  # there is no public way to the service
-
+from scape_gasloc._compat import coordination
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 _TIMEOUT_MS = int(1000 * AFTER_ALL_SECS)
@@ -21,25 +20,23 @@ _uses: dict[str, Iterator[int]] = collections.defaultdict(itertools.count)
 
 def to_first(topic: str, text: str) -> list[str]:
     """Returns the texts of all processes in the first one, once all have called it. The others get [] at once."""
-    client, key = global_state.client, _key(f"to-first/{topic}")
-    if client is None:
+    if (service := coordination()) is None:
         return [text]
-    if global_state.process_id:
-        client.key_value_set(f"{key}/{global_state.process_id}", text)
+    (client, index, count), key = service, _key(f"to-first/{topic}")
+    if index:
+        client.key_value_set(f"{key}/{index}", text)
         return []
-    others = [
-        client.blocking_key_value_get(f"{key}/{i}", _TIMEOUT_MS) for i in range(1, global_state.num_processes)
-    ]
+    others = [client.blocking_key_value_get(f"{key}/{i}", _TIMEOUT_MS) for i in range(1, count)]
     client.key_value_delete(key)
     return [text, *others]
 
 
 def to_all(topic: str, text: str) -> str:
     """Returns the text of the first process in all; the others wait for it."""
-    client, key = global_state.client, _key(f"to-all/{topic}")
-    if client is None:
+    if (service := coordination()) is None:
         return text
-    if global_state.process_id:
+    (client, index, _), key = service, _key(f"to-all/{topic}")
+    if index:
         return client.blocking_key_value_get(key, _TIMEOUT_MS)
     client.key_value_set(key, text)
     return text

@@ -3,24 +3,16 @@
 JAX can do both (`jax_compilation_cache_dir`, `jax_share_binary_between_hosts`). But its key to a program contains a
 fingerprint of the devices, and that of a CPU device contains the number of its process (JAX 0.10 and 0.12). So every process
 but the first missed the cache, which only the first one fills, and waited for a program that was shared under another key.
-Four processes on two cores took 100 s to compile SCAPE's two programs. JAX also shares only what it has just compiled: a
-process that does not see the first one's cache would wait in vain for a program from there.
+JAX also shares only what it has just compiled: a process that does not see the first one's cache would wait in vain for a
+program from there. `_compat` corrects both.
 """
 
-import functools
-import inspect
 import os
 import pathlib
-from typing import Any
 
 import jax
-from jax._src import (  # there is no public way to a key, or to what is shared
-    cache_key,
-    compilation_cache,
-    compiler,
-)
-from jax._src.distributed import global_state
 
+from scape_gasloc import _compat
 from scape_gasloc.distributed import _processor
 from scape_gasloc.distributed._texts import of_all
 
@@ -51,53 +43,24 @@ def compile_once(folder: str | pathlib.Path) -> None:
     """
     if jax.default_backend() != "cpu":
         return
-    setattr(cache_key, "_hash_accelerator_config", _hash_processor)  # noqa: B010
+    compression = _compat.key_programs_by(_processor.fingerprint())
+    is_alike = len(set(of_all("compiler", _what_shapes_keys(compression)))) == 1
+    if compression is None:
+        return
     keep_programs(folder)
-    if len(set(of_all("compiler", _what_shapes_keys()))) > 1:
+    if not is_alike:
         return
     if jax.process_index() == 0 and jax.process_count() > 1:
-        _share_what_is_cached()
+        _compat.share_cached_programs()
     jax.config.update("jax_share_binary_between_hosts", True)
     # In case the processes have different programs.
     jax.config.update("jax_share_binary_between_hosts_timeout_ms", _SHARE_SECS * 1000)
 
 
-def _hash_processor(digest: Any, devices: Any) -> None:
-    cache_key._hash_devices(digest, devices)
-    digest.update(_processor.fingerprint().encode())
-
-
-def _what_shapes_keys() -> str:
+def _what_shapes_keys(compression: bytes | None) -> str:
     variables = {
         name: value.split()
         for name, value in sorted(os.environ.items())
         if name.startswith(("JAX_", "XLA_FLAGS")) and name not in _OF_ONE_PROCESS
     }
-    # The compression depends on the packages that are installed.
-    return repr((_processor.fingerprint(), variables, compilation_cache.compress_executable(b"")))
-
-
-@functools.cache
-def _share_what_is_cached() -> None:
-    read = compiler._cache_read
-
-    def read_and_share(*arguments: Any, **named: Any) -> Any:
-        program, secs = read(*arguments, **named)
-        given = inspect.signature(read).bind(*arguments, **named).arguments
-        if program is not None and not given["executable_devices"].is_fully_addressable:
-            # From the file, since a program that was loaded loses its kernels when it is serialized again.
-            cache, key, client = (
-                compilation_cache._get_cache(given["backend"]),
-                given["cache_key"],
-                global_state.client,
-            )
-            kept = cache and cache.get(key)
-            if not kept or client is None:
-                return None, None
-            data, _ = compilation_cache.extract_executable_and_time(
-                compilation_cache.decompress_executable(kept)
-            )
-            client.key_value_set_bytes(key, compilation_cache.compress_executable(data), allow_overwrite=True)
-        return program, secs
-
-    setattr(compiler, "_cache_read", read_and_share)  # noqa: B010
+    return repr((_processor.fingerprint(), variables, compression))

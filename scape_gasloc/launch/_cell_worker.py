@@ -107,10 +107,10 @@ class _Cells:
 
     def _text(self, error: BaseException) -> str:
         """The traceback, which starts with the cell."""
-        trace = error.__traceback__
-        while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
-            trace = trace.tb_next
-        return "".join(traceback.format_exception(type(error), error, trace)).rstrip()
+        shown = traceback.TracebackException.from_exception(error)
+        while shown.stack and shown.stack[0].filename == __file__:
+            del shown.stack[0]
+        return "".join(shown.format()).rstrip()
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 from jax import Array
-from jax._src.core import trace_state_clean
+from jax.extend.core import get_opaque_trace_state
 
 from pallas_kernels.workers._arrays.trees import named_leaves, path_name
 from scape_gasloc.models._config import Config
@@ -85,6 +85,12 @@ def _initialiser(config: Config, sharding: Any, is_quick: bool = False) -> Calla
     )
 
 
+def _is_outermost() -> bool:
+    here = get_opaque_trace_state()
+    with jax.core.eval_context():
+        return here == get_opaque_trace_state()
+
+
 def init_params(config: Config, seed: int = 0, sharding: Any = None) -> Params:
     """Initial parameters: nested dicts of float32 arrays, equal to `params_of(build(config, seed))`.
 
@@ -92,7 +98,7 @@ def init_params(config: Config, seed: int = 0, sharding: Any = None) -> Params:
       device.
     """
     # It runs once, so less optimisation pays: the same numbers in a third of the time. Only an outermost jit takes options.
-    is_quick = jax.default_backend() == "cpu" and trace_state_clean()
+    is_quick = jax.default_backend() == "cpu" and _is_outermost()
     if isinstance(sharding, dict):  # not hashable, so never cached
         return _initialiser.__wrapped__(config, sharding, is_quick)(seed)
     return _initialiser(config, sharding, is_quick)(seed)

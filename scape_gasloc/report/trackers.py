@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from scape_gasloc import _compat
 from scape_gasloc._here import install
 from scape_gasloc.distributed._processes import is_first
 
@@ -33,18 +34,11 @@ class TensorBoard:
     """Files in FOLDER/tensorboard."""
 
     def __init__(self, folder: Path, start_step: int):
-        # Where torch is installed, tensorboardX would take two seconds to import it for a type annotation.
-        hides_torch = "torch" not in sys.modules
-        sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
-        try:
-            from tensorboardX import SummaryWriter  # other runs save the time
-        finally:
-            if hides_torch:
-                del sys.modules["torch"]
-
         self._folder = folder / "tensorboard"
         # purge_step tells TensorBoard to hide what an earlier attempt wrote from this step on
-        self._board = SummaryWriter(str(self._folder), purge_step=start_step + 1 if start_step else None)
+        purge_step = start_step + 1 if start_step else None
+        self._board = _compat.summary_writer()(str(self._folder), purge_step=purge_step)
+        self._thread = _compat.writing_thread(self._board)
 
     def write(self, step: int, figures: Mapping[str, float]) -> None:
         self._check()
@@ -54,12 +48,11 @@ class TensorBoard:
     def close(self) -> None:
         self._check()
         self._board.close()
+        self._thread = None
 
     def _check(self) -> None:
         """Raises OSError if TensorBoard's thread has ended, as it does when it cannot write; a full queue would block."""
-        writer = getattr(getattr(self._board, "file_writer", None), "event_writer", None)
-        thread = getattr(writer, "_worker", None)
-        if thread is not None and not thread.is_alive():
+        if self._thread is not None and not self._thread.is_alive():
             raise OSError(f"TensorBoard's files in {self._folder} cannot be written")
 
 

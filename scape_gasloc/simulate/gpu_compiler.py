@@ -18,6 +18,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from scape_gasloc import _compat
+
 ROOT = Path(__file__).resolve().parents[2]
 
 H100 = """
@@ -132,11 +134,7 @@ def devices(count: int, target: str = H100) -> list[Any]:
 
 def allow_cudnn() -> None:
     """Lets JAX lower cuDNN's attention as for an H100, although there is no GPU. The program can be inspected, not run."""
-    from jax._src.cudnn import fused_attention_stablehlo as attention  # it asks the GPU of this process
-
-    setattr(attention, "check_cudnn_version", lambda: _CUDNN)  # noqa: B010
-    setattr(attention, "check_compute_capability", lambda least: float(least) <= 9.0)  # noqa: B010
-    setattr(attention, "is_cuda_compute_capability_equal", lambda one: float(one) == 9.0)  # noqa: B010
+    _compat.pretend_cudnn(_CUDNN, 9.0)
 
 
 def compiled(lowered: jax.stages.Lowered, count: int = 1) -> Any:
@@ -144,13 +142,12 @@ def compiled(lowered: jax.stages.Lowered, count: int = 1) -> Any:
 
     Devices that exist only for the compiler have no host memory, so programs that use it have to be compiled like this.
     """
-    from jax._src import compiler
-    from jax._src.lib import _jax
+    from jax.extend.backend import get_compile_options
 
     gpus = devices(count)
-    options = compiler.get_compile_options(
+    options = get_compile_options(
         num_replicas=1, num_partitions=count, device_assignment=np.arange(count)[None]
     )
     options.executable_build_options.use_shardy_partitioner = True
     module = lowered.compiler_ir("stablehlo")
-    return gpus[0].client.compile(module, _jax.DeviceList(tuple(gpus)), options)
+    return gpus[0].client.compile(module, _compat.device_list(gpus), options)

@@ -44,7 +44,7 @@ _HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 EXCEPTIONS = {
     ("scape_gasloc/launch/_cell_worker.py", "eval"),
     ("scape_gasloc/launch/_cell_worker.py", "exec"),
-    ("pallas_kernels/_triton.py", "exec"),
+    ("pallas_kernels/_compat.py", "exec"),
     # These train beside us, and read their weights by numpy.
     ("scripts/bench/_peers/torch.py", "torch"),
     ("scripts/bench/_swarm/torchft_member.py", "torch"),

@@ -1,0 +1,123 @@
+"""All that the kernels borrow from the inside of JAX, Triton and jax-triton, each with its reason.
+
+Where a correction of the last two finds its names gone, it raises NotImplementedError. For jax-triton's rules the
+kernels in Triton then count as missing: one that was named raises, and otherwise Pallas' kernel or plain JAX runs.
+"""
+
+import functools
+import inspect
+import linecache
+import operator
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+from jax.interpreters import mlir, partial_eval
+
+_SM_90 = 90
+
+
+def _needed(library: str, owner: Any, *names: str) -> Any:
+    try:
+        return operator.attrgetter(*names)(owner)
+    except AttributeError as error:
+        raise NotImplementedError(
+            f"this version of {library} has changed inside ({error}). constraints.txt names one that works."
+        ) from error
+
+
+def may_ask_devices() -> bool:
+    """Whether JAX has started its devices, which a trace must not do; there is no public way to ask.
+
+    If JAX no longer tells, a trace does start them: that is better than a kernel on a GPU that is too old for it.
+    """
+    try:
+        from jax._src.xla_bridge import backends_are_initialized
+    except ImportError:
+        return True
+    return backends_are_initialized()
+
+
+def mend_dead_code_rule(library: Any) -> None:
+    """jax-triton 0.4.1 registers a rule of two arguments, as JAX 0.11 calls it; JAX 0.12 gives three, the equation last."""
+    primitive = _needed("jax-triton", library, "triton_kernel_call_p")
+    rules = _needed("JAX", partial_eval, "dce_rules")
+    if primitive in rules and len(inspect.signature(rules[primitive]).parameters) == 2:
+        rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
+
+
+def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
+    """Replaces jax-triton 0.3.1's rule, which needs a GPU and has no argument for these options or for `maxnreg`.
+
+    For kernels without `maxnreg`, which are not ours, the new rule does the same as the old one.
+    """
+    names = (
+        "triton_kernel_call_p",
+        "triton_kernel_call_lowering",
+        "get_cuda_backend",
+        "triton_kernel_call_lib",
+    )
+    primitive, lower, usual, driver, base, target = _needed(
+        "jax-triton", library, *names, "cb.CUDABackend", "cb.GPUTarget"
+    )
+
+    def rule(ctx: Any, *args: Any, **params: Any) -> Any:
+        registers = params.pop("maxnreg", None)
+        if registers is None:
+            return lower(usual, ctx, *args, **params)
+        if params["compute_capability"] is None:
+            try:
+                params["compute_capability"] = driver.get_compute_capability(0)
+            except RuntimeError:  # there is no driver to ask; Pallas assumes the same
+                params["compute_capability"] = _SM_90
+
+        class Backend(base):
+            def parse_options(self, opts: dict[str, Any]) -> Any:
+                return super().parse_options({**opts, **options, "maxnreg": registers})
+
+        return lower(lambda _, capability: Backend(target("cuda", capability, 32)), ctx, *args, **params)
+
+    mlir.register_lowering(primitive, rule, platform="cuda")
+
+
+@functools.cache
+def with_unused(kernel: Any, place: int, count: int) -> Any:
+    """The kernel with `count` more pointers before parameter `place`, since jax-triton passes on every operand."""
+    if count == 0:
+        return kernel
+    function, params = _needed("Triton", kernel, "fn", "params")
+    names = "".join(f"unused_{i}, " for i in range(count))
+    # A kernel's source begins with its parameters.
+    first = params[place].name
+    source = re.sub(rf"\b{first}\b", f"{names}{first}", inspect.getsource(function), count=1)
+    # Triton reads the source of what it compiles; for code without a file Python looks in linecache.
+    file = f"<{kernel.__module__}.{kernel.__name__}, {count} unused before {first}>"
+    linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
+    found: dict[str, Any] = {}
+    exec(compile(source, file, "exec"), function.__globals__, found)
+    return found[kernel.__name__]
+
+
+@functools.cache
+def mend_interpreter(interpreter: Any) -> None:
+    """Triton 3.9's interpreter truncates a float32 to a bfloat16; a GPU rounds to the nearest.
+
+    It also multiplies matrices of bfloat16 as the integers that hold their bits.
+    """
+    builder, handle = _needed("Triton", interpreter, "interpreter_builder", "TensorHandle")
+    cut, dot = _needed("Triton", builder, "create_fp_trunc", "create_dot")
+
+    def truncate(x: Any, to: Any) -> Any:
+        if (x.dtype.scalar.name, to.scalar.name) == ("fp32", "bf16"):
+            return handle(x.data.astype(jnp.bfloat16).view(np.uint16), to.scalar)
+        return cut(x, to)
+
+    def multiply(a: Any, b: Any, total: Any, *options: Any) -> Any:
+        if a.dtype.scalar.name == "bf16":
+            wide = [x.data.view(jnp.bfloat16).astype(np.float32) for x in (a, b)]
+            a, b = (handle(x, total.dtype.scalar) for x in wide)
+        return dot(a, b, total, *options)
+
+    builder.create_fp_trunc, builder.create_dot = truncate, multiply

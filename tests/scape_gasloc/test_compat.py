@@ -1,0 +1,152 @@
+"""Each internal that the trainer borrows is there today, and its loss is told or costs only time."""
+
+import hashlib
+import importlib
+import subprocess
+import sys
+import types
+
+import jax
+import numpy as np
+import pytest
+from jax._src import cache_key, compiler, distributed
+from jax._src.cudnn import fused_attention_stablehlo as cudnn
+from jax._src.lib import _jax
+from numpy._core import _multiarray_umath
+
+from scape_gasloc import _compat
+from scape_gasloc.distributed import _processor, _texts, programs
+from scape_gasloc.report.trackers import TensorBoard
+from scape_gasloc.simulate import gpu_compiler
+from tests.scape_gasloc.runs_for_tests import environment
+
+CHECKS = ("check_cudnn_version", "check_compute_capability", "is_cuda_compute_capability_equal")
+
+
+@pytest.fixture(autouse=True)
+def patches_are_undone(monkeypatch):
+    patched = [(cache_key, "_hash_accelerator_config"), (_jax, "make_gloo_tcp_collectives")]
+    for module, name in (*patched, *((cudnn, name) for name in CHECKS)):
+        monkeypatch.setattr(module, name, getattr(module, name))
+
+
+def output_of(code, folder):
+    done = subprocess.run(
+        [sys.executable, "-c", code],
+        cwd=folder,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+def test_it_imports_no_library(tmp_path):
+    assert (
+        output_of("import sys, scape_gasloc._compat; print({'jax', 'numpy'} & {*sys.modules})", tmp_path)
+        == "set()"
+    )
+
+
+def test_without_the_service_one_process_goes_on_and_several_are_told(monkeypatch):
+    monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
+    assert _compat.coordination() == (None, 0, 1)
+    monkeypatch.delattr(distributed, "global_state")
+    with pytest.raises(RuntimeError, match="can have only one process"):
+        _texts.of_all("topic", "text")
+    monkeypatch.setattr(jax.distributed, "is_initialized", lambda: False)
+    assert _texts.of_all("topic", "text") == ["text"]
+
+
+def test_gloo_gets_its_address_or_a_warning_says_so(monkeypatch):
+    assert "hostname" in _jax.make_gloo_tcp_collectives.__doc__
+    _compat.give_gloo("127.0.0.1")
+    assert _jax.make_gloo_tcp_collectives.keywords == {"hostname": "127.0.0.1"}
+    monkeypatch.delattr(_jax, "make_gloo_tcp_collectives")
+    with pytest.warns(UserWarning, match="only by what their names resolve to"):
+        _compat.give_gloo("127.0.0.1")
+
+
+def test_the_key_to_a_program_has_the_processor():
+    keys = []
+    for processor in ("old", "new", "old"):
+        assert _compat.key_programs_by(processor)
+        cache_key._hash_accelerator_config(digest := hashlib.sha256(), np.array(jax.devices()))
+        keys.append(digest.digest())
+    assert keys[0] == keys[2] != keys[1]
+
+
+@pytest.mark.parametrize(
+    "gone",
+    [
+        "cache_key._hash_accelerator_config", "cache_key._hash_devices", "compiler._cache_read",
+        "compilation_cache._get_cache", "compilation_cache.extract_executable_and_time", "an argument",
+    ],
+)  # fmt: skip
+def test_without_the_caches_names_nothing_is_kept_or_shared(gone, monkeypatch, tmp_path):
+    """Under JAX's own key, the other processes would wait for a program that never comes."""
+    if "." in gone:
+        monkeypatch.delattr(f"jax._src.{gone}")
+    else:
+        monkeypatch.setattr(compiler, "_cache_read", lambda key, backend, executable_devices: None)
+    changed = []
+    monkeypatch.setattr(jax.config, "update", lambda name, value: changed.append(name))
+    with pytest.warns(UserWarning, match="each process compiles for itself"):
+        programs.compile_once(tmp_path)
+    assert not changed
+
+
+def test_without_numpys_features_no_two_hosts_count_as_alike(monkeypatch):
+    def of_hosts():
+        for name in ("ada", "bob"):
+            monkeypatch.setattr("platform.node", lambda name=name: name)
+            yield _processor.fingerprint.__wrapped__()
+
+    assert len(set(of_hosts())) == 1
+    monkeypatch.delattr(_multiarray_umath, "__cpu_features__")
+    with pytest.warns(UserWarning, match="hosts share no programs"):
+        _processor.use_common_instructions()
+        assert len(set(of_hosts())) == 2
+
+
+@pytest.mark.parametrize("gone", CHECKS)
+def test_cudnn_is_allowed_or_the_other_attention_is_named(gone, monkeypatch):
+    gpu_compiler.allow_cudnn()
+    assert cudnn.check_compute_capability("8.0") and not cudnn.is_cuda_compute_capability_equal("8.0")
+    monkeypatch.delattr(cudnn, gone)
+    with pytest.raises(RuntimeError, match=r"--model\.attention xla"):
+        gpu_compiler.allow_cudnn()
+
+
+def test_a_list_of_devices_or_the_setting_that_needs_none(monkeypatch):
+    assert list(_compat.device_list(jax.devices())) == jax.devices()
+    monkeypatch.delattr(_jax, "DeviceList")
+    with pytest.raises(RuntimeError, match=r"--optimizer\.offload off"):
+        _compat.device_list(jax.devices())
+
+
+@pytest.mark.parametrize("needs_torch", [False, True])
+def test_tensorboard_imports_torch_only_if_it_must(needs_torch, tmp_path):
+    (tmp_path / "torch.py").write_text("Tensor = None")
+    if needs_torch:
+        (tmp_path / "tensorboardX.py").write_text("import torch\nclass SummaryWriter: ...")
+    code = "import sys, scape_gasloc._compat as c; print(c.summary_writer().__name__, 'torch' in sys.modules)"
+    assert output_of(code, tmp_path) == f"SummaryWriter {needs_torch}"
+
+
+def test_the_end_of_tensorboards_thread_is_an_error(tmp_path):
+    board = TensorBoard(tmp_path, 0)
+    board._board.close()
+    with pytest.raises(OSError, match="cannot be written"):
+        board.write(1, {"loss": 1.0})
+
+
+def test_without_that_thread_tensorboard_warns_and_writes(tmp_path, monkeypatch):
+    written = []
+    writer = types.SimpleNamespace(add_scalar=lambda *figure: written.append(figure))
+    monkeypatch.setattr(importlib.import_module("tensorboardX"), "SummaryWriter", lambda *_, **__: writer)
+    with pytest.warns(UserWarning, match="a full disk can stall"):
+        TensorBoard(tmp_path, 0).write(1, {"loss": 2.0})
+    assert written == [("loss", 2.0, 1)]
