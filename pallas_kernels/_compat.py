@@ -53,33 +53,28 @@ def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
 
     For kernels without `maxnreg`, which are not ours, the new rule does the same as the old one.
     """
-    names = (
-        "triton_kernel_call_p",
-        "triton_kernel_call_lowering",
-        "get_cuda_backend",
-        "triton_kernel_call_lib",
-    )
-    primitive, lower, usual, driver, base, target = _needed(
-        "jax-triton", library, *names, "cb.CUDABackend", "cb.GPUTarget"
-    )
+    _needed("jax-triton", library, "triton_kernel_call_p", "triton_kernel_call_lib", "get_cuda_backend")
+    _needed("jax-triton", library, "triton_kernel_call_lowering", "cb.CUDABackend", "cb.GPUTarget")
+    lower = library.triton_kernel_call_lowering
 
     def rule(ctx: Any, *args: Any, **params: Any) -> Any:
         registers = params.pop("maxnreg", None)
         if registers is None:
-            return lower(usual, ctx, *args, **params)
+            return lower(library.get_cuda_backend, ctx, *args, **params)
         if params["compute_capability"] is None:
             try:
-                params["compute_capability"] = driver.get_compute_capability(0)
+                params["compute_capability"] = library.triton_kernel_call_lib.get_compute_capability(0)
             except RuntimeError:  # there is no driver to ask; Pallas assumes the same
                 params["compute_capability"] = _SM_90
 
-        class Backend(base):
+        class Backend(library.cb.CUDABackend):
             def parse_options(self, opts: dict[str, Any]) -> Any:
                 return super().parse_options({**opts, **options, "maxnreg": registers})
 
-        return lower(lambda _, capability: Backend(target("cuda", capability, 32)), ctx, *args, **params)
+        backend = lambda _, capability: Backend(library.cb.GPUTarget("cuda", capability, 32))  # noqa: E731
+        return lower(backend, ctx, *args, **params)
 
-    mlir.register_lowering(primitive, rule, platform="cuda")
+    mlir.register_lowering(library.triton_kernel_call_p, rule, platform="cuda")
 
 
 @functools.cache
