@@ -4,11 +4,11 @@
     python scripts/bench/ladder.py --text data/ladder --out runs/ladder
     python scripts/bench/ladder.py --out runs/ladder
 
-The first command takes minutes, the second more than a year of a CPU core, and the third only writes the tables. Small sizes
+The first command takes minutes, the second more than a year of a CPU core, and the third only writes the table. Small sizes
 come first. A command resumes where it was stopped, and repeats a few minutes. Several commands may fill one folder at
 once, one for each core or GPU; each takes the next run that no other has.
 
-runs.jsonl has a line for each run. tables.json and ladder.png show the runs that are there.
+runs.jsonl has a line for each run. tables.json shows the runs that are there.
 """
 
 import dataclasses
@@ -17,14 +17,11 @@ import pathlib
 
 from scape_gasloc.commands import _command
 from scripts.bench._ladder import plan
-from scripts.bench._ladder.picture import picture
-from scripts.bench._ladder.results import Results
+from scripts.bench._ladder.results import Results, table
 from scripts.bench._ladder.run import Run, train
-from scripts.bench._ladder.tables import TABLES
-from scripts.bench._lib.common import save
 from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.folder import bind_to_text, fill
-from scripts.bench._lib.study import Row, Study, finished, markdown
+from scripts.bench._lib.study import Study, finished, write_table
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,17 +29,18 @@ class Settings:
     """The ladder of sizes."""
 
     out: pathlib.Path
-    """Folder for the runs on one text, and for their tables."""
+    """Folder for the runs on one text, and for their table."""
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = tuple(plan.PARTS)
-    """short has 1 M tokens at each size and full 20 for each parameter; the others vary one thing at a small size."""
+    """short has 1 M tokens at each size, full 20 for each parameter, and long 8 M at the smallest size. retuned repeats two
+    runs of AdamW at a better rate."""
     methods: tuple[str, ...] = tuple(plan.METHODS)
     """Methods to train."""
     sizes: tuple[float, ...] = plan.SIZES
     """Millions of parameters. There are also 134 and 500, the sizes of the recipes."""
     seeds: tuple[int, ...] = (0, 1, 2)
-    """Seeds of parameters and text; the part rates has only seed 0."""
+    """Seeds of parameters and text."""
 
 
 def check(settings: Settings) -> None:
@@ -54,23 +52,8 @@ def check(settings: Settings) -> None:
         raise ValueError(f"seeds must be at least 0, got {min(settings.seeds)}.")
 
 
-def tables_of(results: Results) -> dict[str, list[Row]]:
-    """The rows of the tables by name, without empty tables."""
-    return {name: rows for name, table in TABLES.items() if (rows := list(table(results)))}
-
-
-def report(out: pathlib.Path, results: Results) -> None:
-    save(out / "tables.json", tables := tables_of(results), indent=1)
-    for name, rows in tables.items():
-        print(f"\n{name}\n\n{markdown(rows)}")
-    if any(
-        len(results.gaps(run)) for run in results.runs if run.method != "adamw" and run.size in plan.SIZES
-    ):
-        picture(results).savefig(out / "ladder.png", dpi=110)
-
-
 def main(settings: Settings) -> None:
-    """Trains what the folder lacks, and writes tables and picture."""
+    """Trains what the folder lacks, and writes the table."""
     check(settings)
     journal, unfinished = settings.out / "runs.jsonl", settings.out / "unfinished"
     if settings.text:
@@ -79,7 +62,8 @@ def main(settings: Settings) -> None:
         fill(Study(journal, functools.partial(train, settings.text, unfinished)), runs, unfinished)
     elif not journal.exists():
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
-    report(settings.out, Results(finished(journal, Run)))
+    if rows := list(table(Results(finished(journal, Run)))):
+        write_table(settings.out, "gaps", rows)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""The ladder of sizes: its plan, its runs after a stop and beside the trainer's, and its committed tables."""
+"""The ladder of sizes: its plan, its runs after a stop and beside the trainer's, and its committed table."""
 
 import dataclasses
 import json
 import math
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -14,7 +15,7 @@ from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import ladder
 from scripts.bench._ladder import plan
 from scripts.bench._ladder import run as ladder_run
-from scripts.bench._ladder.results import Results, lowest
+from scripts.bench._ladder.results import Results, table
 from scripts.bench._ladder.run import Run
 from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
@@ -38,7 +39,7 @@ def test_the_sizes_are_what_they_are_called():
 
 def test_every_planned_run_divides_into_rounds_and_workers():
     runs = list(plan.planned(tuple(plan.PARTS), tuple(plan.METHODS), tuple(ladder_run.SHAPES), (0, 1, 2)))
-    assert len({english.key_of(run) for run in runs}) == len(runs) > 400
+    assert len({english.key_of(run) for run in runs}) == len(runs) == 312
     assert [run.size for run in runs] == sorted(run.size for run in runs)
     for run in runs:
         assert run.steps % ladder_run.ROUND == 0 == run.batch % (run.workers * ladder_run.LENGTH), run
@@ -48,11 +49,6 @@ def test_the_schedule_is_the_trainers():
     config = ScheduleConfig(learning_rate=0.5, end_learning_rate=0.05, warmup_fraction=Run.warmup)
     ours, counts = english.schedule_of(0.5, dataclasses.asdict(Run(steps=70))), np.arange(70)
     np.testing.assert_allclose(ours(counts), make_schedule(config, 70)(counts), rtol=1e-5)
-
-
-def test_the_bottom_of_a_parabola_stays_in_the_range():
-    assert lowest((1, 4, 16), (1, 1, 9)) == pytest.approx((2, 0))
-    assert lowest((1, 2, 4), (3, 2, 1)) == pytest.approx((4, 1))
 
 
 def test_gaps_are_to_adamw_at_its_better_rate_once_that_has_as_many_seeds():
@@ -73,21 +69,19 @@ def test_the_command_makes_every_committed_run():
     assert not set(committed()) - set(planned)
 
 
-def test_the_tables_follow_from_the_committed_runs():
-    assert ladder.tables_of(Results(committed())) == json.loads(
-        (RESULTS / "ladder" / "tables.json").read_text()
-    )
+def test_the_table_follows_from_the_committed_runs(tmp_path):
+    shutil.copy(RESULTS / "ladder" / "runs.jsonl", tmp_path)
+    ladder.main(ladder.Settings(tmp_path))
+    assert (tmp_path / "tables.json").read_text() == (RESULTS / "ladder" / "tables.json").read_text()
 
 
-def test_any_part_of_the_runs_gives_tables():
+def test_any_part_of_the_runs_gives_a_table():
     rng, runs = np.random.default_rng(0), committed()
     for share in (0, 0.3, 0.9):
         some = {run: result for run, result in runs.items() if rng.random() < share}
         diverged = {run: some[run] | {"loss": math.nan} for run in some if rng.random() < 0.1}
-        tables = ladder.tables_of(Results(some | diverged))
-        assert bool(tables) == (share > 0)
-        for rows in tables.values():
-            assert len({tuple(row) for row in rows}) == 1
+        rows = list(table(Results(some | diverged)))
+        assert len({tuple(row) for row in rows}) == (share > 0)
 
 
 def test_a_run_that_another_process_has_is_left_to_it(tmp_path):

@@ -11,7 +11,6 @@ from scripts.bench._lib.english import SHAPES, on_grid
 
 SHORT, LONG, BATCH = 500, 4000, 2048
 TOKENS_A_PARAMETER = 20
-BATCHES = (512, 1024, 2048, 5120)
 SIZES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # the other SHAPES are those of the recipes
 SMALLEST = SIZES[0]
 
@@ -40,7 +39,6 @@ METHODS = {
     "diloco": _DILOCO,
     "diloco_int1": _DILOCO._replace(settings=_DILOCO.settings | {"outer_rate": 1.0}),
 }
-ONEBIT = ("onebit_d1", "onebit_d0.25")
 
 
 def ruled(method: str, size: float = SMALLEST, steps: int = SHORT, batch: int = BATCH) -> Run:
@@ -53,11 +51,6 @@ def ruled(method: str, size: float = SMALLEST, steps: int = SHORT, batch: int = 
     if method == "onebit_d0.25":
         # An entry remembers 20 of its turns, as at density 1, but no more than a 25th of the run.
         run = replace(run, b1=round(1 - 1 / min(80, steps / 25), 4))
-    return times(run, factor)
-
-
-def times(run: Run, factor: float) -> Run:
-    """The run at a multiple of its rate."""
     return replace(run, rate=on_grid(run.rate * factor))
 
 
@@ -66,11 +59,6 @@ def full(method: str, size: float) -> Run:
     tokens = TOKENS_A_PARAMETER * size * 1e6
     batch = BATCH << max(0, math.floor(math.log(tokens / 4e6, 4)))
     return ruled(method, size, ROUND * round(tokens / batch / ROUND), batch)
-
-
-def at_batch(method: str, batch: int) -> Run:
-    """The tokens of a short run in other batches."""
-    return ruled(method, steps=SHORT * BATCH // batch, batch=batch)
 
 
 def rungs(method: str) -> list[Run]:
@@ -82,13 +70,6 @@ def rungs(method: str) -> list[Run]:
     ]
 
 
-def checked(method: str, size: float) -> list[Run]:
-    """The runs that are repeated at half and at twice their rate."""
-    ends = [at_batch(method, BATCHES[0]), at_batch(method, BATCHES[-1]), ruled(method, steps=LONG)]
-    others = ends if size == SMALLEST else [full(method, size)]
-    return [ruled(method, size), *(others if method in ("adamw", *ONEBIT) else [])]
-
-
 # AdamW's long runs, and the rate that did best in trials. Gaps are measured against these.
 RETUNED = {full("adamw", SIZES[1]): 0.0453, ruled("adamw", steps=LONG): 0.064}
 
@@ -97,35 +78,20 @@ def at_best_rate(run: Run) -> Run:
     return replace(run, rate=RETUNED.get(run, run.rate))
 
 
-def _seeded(make: Callable[[str, float], list[Run]]) -> Callable[[str, float, int], list[Run]]:
-    return lambda method, size, seed: [replace(run, seed=seed) for run in make(method, size)]
-
-
-def _rates(method: str, size: float, seed: int) -> list[Run]:
-    return [times(run, factor) for run in checked(method, size) for factor in (1, 0.5, 2) if seed == 0]
-
-
 def _long(method: str, size: float) -> list[Run]:
     return [ruled(method, steps=LONG)] if size == SMALLEST else []
-
-
-def _batch(method: str, size: float) -> list[Run]:
-    is_compared = size == SMALLEST and method in ("adamw", *ONEBIT)
-    return [at_batch(method, batch) for batch in BATCHES if is_compared]
 
 
 def _retuned(method: str, size: float) -> list[Run]:
     return [at_best_rate(run) for run in RETUNED if (run.method, run.size) == (method, size)]
 
 
-# Each gives its runs of a method, a size and a seed.
-PARTS: dict[str, Callable[[str, float, int], list[Run]]] = {
-    "short": _seeded(lambda method, size: [ruled(method, size)]),
-    "full": _seeded(lambda method, size: [full(method, size)]),
-    "long": _seeded(_long),
-    "batch": _seeded(_batch),
-    "rates": _rates,
-    "retuned": _seeded(_retuned),
+# Each gives its runs of a method and a size.
+PARTS: dict[str, Callable[[str, float], list[Run]]] = {
+    "short": lambda method, size: [ruled(method, size)],
+    "full": lambda method, size: [full(method, size)],
+    "long": _long,
+    "retuned": _retuned,
 }
 
 
@@ -134,6 +100,7 @@ def planned(
 ) -> Iterator[Run]:
     """The runs, each once; small sizes come first."""
     choices = itertools.product(sorted(sizes), parts, methods, seeds)
-    return iter(
-        dict.fromkeys(run for size, part, method, seed in choices for run in PARTS[part](method, size, seed))
+    runs = (
+        replace(run, seed=seed) for size, part, method, seed in choices for run in PARTS[part](method, size)
     )
+    return iter(dict.fromkeys(runs))

@@ -2,16 +2,15 @@
 
 import dataclasses
 import functools
-import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from scripts.bench._ladder.plan import at_best_rate, ruled
+from scripts.bench._ladder.plan import METHODS, at_best_rate, ruled, rungs
 from scripts.bench._ladder.run import Run
-from scripts.bench._lib.study import with_error
+from scripts.bench._lib.study import Row, with_error
 
 NAMES = {
     "adamw": "AdamW", "onebit_d1": "onebit, d = 1", "onebit_d0.25": "onebit, d = 0.25", "lion": "Distributed Lion",
@@ -42,9 +41,9 @@ class Results:
         plain = ruled("adamw", run.size, run.steps, run.batch)
         return max(at_best_rate(plain), plain, key=lambda x: len(self.losses(x)))
 
-    def gaps(self, run: Run, other: Run | None = None) -> np.ndarray:
-        """How far a run ends above another with each seed that both have; by default above AdamW on the same batches."""
-        ours, theirs = self.by_seed(run), self.by_seed(other or self.dense(run))
+    def gaps(self, run: Run) -> np.ndarray:
+        """How far a run ends above AdamW on the same batches, with each seed that both have."""
+        ours, theirs = self.by_seed(run), self.by_seed(self.dense(run))
         return np.array([ours[seed] - theirs[seed] for seed in ours if seed in theirs])
 
 
@@ -57,9 +56,15 @@ def millions(number: float) -> str:
     return f"{number / 1e9:.3g} B" if number >= 1e9 else f"{number / 1e6:.3g} M"
 
 
-def lowest(xs: Iterable[float], losses: Iterable[float]) -> tuple[float, float]:
-    """(x, loss) at the bottom of a parabola in log x, or at an end of the range if it falls all the way."""
-    logs = np.log(list(xs))
-    parabola = np.polynomial.Polynomial.fit(logs, list(losses), 2)
-    best = min(np.linspace(logs.min(), logs.max(), 201), key=parabola)
-    return math.exp(best), float(parabola(best))
+def table(results: Results) -> Iterator[Row]:
+    """AdamW's loss on each rung, and the gap of each other method."""
+    for dense in rungs("adamw"):
+        if len(results.losses(dense)):
+            row = {
+                "parameters": f"{dense.size:g} M",
+                "tokens": millions(dense.tokens),
+                "AdamW's loss": cell(results.losses(results.dense(dense)), ""),
+            }
+            for method in tuple(METHODS)[1:]:
+                row[NAMES[method]] = cell(results.gaps(ruled(method, dense.size, dense.steps, dense.batch)))
+            yield row
