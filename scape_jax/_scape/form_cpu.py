@@ -17,7 +17,7 @@ from scape_jax._core.kept import Kept
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.worker_types import equal_on_workers
 from scape_jax._scape import form_xla
-from scape_jax._scape.form_gpu import gather_packed, plain_passes
+from scape_jax._scape.form_gpu import gather_packed, passes_by_xla
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import owned_rows
 from scape_jax._scape.types import Emit, Form, Leaf, Passes, Step, Verdict, Written
@@ -54,7 +54,7 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
 def passes(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
     """See `Form.passes`."""
     if index == 0:
-        return plain_passes(step, index, masks, selected)
+        return passes_by_xla(step, index, masks, selected)
     opts, control, of_sparse = step.opts, step.control, iter(masks)
     words = [next(of_sparse).words if leaf.layout.sparse else None for leaf in step.leaves]
     m_prevs, payload, squares = zip(

@@ -149,9 +149,9 @@ def passes(step: Step, index: int, masks: list[Kept], selected: list[Any], alone
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
         if not alone:
-            return plain_passes(step, index, masks, selected)
+            return passes_by_xla(step, index, masks, selected)
         rows = next_masks(step, select)
-        plain = plain_passes(step, index, masks, rows)
+        plain = passes_by_xla(step, index, masks, rows)
 
         def with_rows(means: Any, verdict: Verdict) -> list[Written]:
             after = form_xla.next_turn(step, verdict.write, verdict.ok, *[x for x in rows if x is not None])
@@ -183,7 +183,7 @@ def passes(step: Step, index: int, masks: list[Kept], selected: list[Any], alone
     return Passes(functools.partial(_exchanged, step, payload, starts, dense, control), write)
 
 
-def plain_passes(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
+def passes_by_xla(step: Step, index: int, masks: list[Kept], selected: list[Any]) -> Passes:
     """Those of the plain form, in a step that has left it to kernels to widen and check the gradients."""
     leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
     control = control_of([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
