@@ -15,6 +15,7 @@ from scape_jax._core.chain import Optimizer
 from scape_jax._core.elastic import resize_workers
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.wire import WireBytes, wire_bytes
+from scape_jax._entry.make_method import make_method
 from scape_jax._entry.preflight import check_equal_on_workers
 from scape_jax._onebit.optimizer import onebit, scale_by_onebit
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
@@ -59,6 +60,7 @@ __all__ = [
     "distributed_lion",
     "keep_heap",
     "loss_and_grads",
+    "make_method",
     "make_replica",
     "make_train_step",
     "on_parts",

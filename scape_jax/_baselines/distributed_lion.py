@@ -17,13 +17,12 @@ import jax.numpy as jnp
 import optax
 
 from scape_jax._baselines.vote import majority, vote_bytes
-from scape_jax._core.chain import Optimizer, make_optimizer
+from scape_jax._core.chain import Optimizer
 from scape_jax._core.checks import check_number, usable_decay
-from scape_jax._core.exchange import Exchange, StepStats
-from scape_jax._core.own_buffers import rule_with_buffers
+from scape_jax._core.exchange import StepStats
 from scape_jax._core.wire import WireBytes, bytes_of, num_entries, owners_bytes
 from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._entry.make_method import make_method
 
 
 class DistributedLionState(NamedTuple):
@@ -39,8 +38,7 @@ class DistributedLionState(NamedTuple):
     momentum: Any
     stats: StepStats
 
-
-DistributedLionState.per_worker = ("momentum",)  # type: ignore[attr-defined]
+    per_worker = ("momentum",)  # type: ignore[misc]
 
 
 def distributed_lion(
@@ -96,13 +94,21 @@ def distributed_lion(
         momentum = optax.tree.update_moment(grads, own["momentum"], b2, 1)
         return treedef.unflatten(majority(proposed, count, axis_name)), {"momentum": momentum}
 
-    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rule = rule_with_buffers(DistributedLionState, step, exchange)
-    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, method="distributed_lion")
-    return entering(tx, axis_name, learning_rate)
+    return make_method(
+        DistributedLionState,
+        step,
+        _bytes,
+        axis_name=axis_name,
+        learning_rate=learning_rate,
+        weight_decay=weight_decay,
+        weight_decay_mask=weight_decay_mask,
+        clip_norm=clip_norm,
+        skip_nonfinite=skip_nonfinite,
+        skip_spike=skip_spike,
+    )
 
 
 @bytes_of("distributed_lion")
-def _bytes(params: Any, num_workers: int, step: int | None, **_: Any) -> WireBytes:
+def _bytes(params: Any, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
     to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
     return owners_bytes(params, num_workers, num_entries(params), to_owner, answer, whole=0)

@@ -1,4 +1,4 @@
-"""The frame of methods in which each worker clips its own gradient and keeps buffers like the parameters."""
+"""The frame of methods in which each worker clips its own gradient and keeps buffers of its own."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,43 +7,48 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from pallas_kernels.workers._arrays.trees import difference
 from scape_jax._core.exchange import Exchange
 from scape_jax._core.kept import after
 from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
 
 
 def rule_with_buffers(
-    kind: Any, step: Callable[..., tuple[Any, dict[str, Any]]], exchange: Exchange
+    kind: Any, step: Callable[..., tuple[Any, dict[str, Any]]], exchange: Exchange, start: Any = None
 ) -> optax.GradientTransformationExtraArgs:
     """The transformation around a method's `step`: clipping, skipped steps, and the worker axis of the buffers.
 
-    Args:
-      kind: type of the state: a count, float32 buffers like the parameters, which it names `per_worker`, and `stats`.
-      step: (this worker's gradients, {name: buffer}, params, count) -> (updates, new buffers); the updates are equal on
-        all workers.
-      exchange: settings of the exchange; each worker clips its own gradient.
+    kind, step, start: `state`, `step` and `init` of `make_method`.
     """
+    names = [name for name in kind._fields if name not in ("count", "stats")]
 
     def init(params):
         # Raises if a leaf is not floating-point.
         leaf_layouts(params, density=1.0, block_size=BLOCK_SIZE)
-        zeros = lambda: jax.tree.map(lambda p: jnp.zeros((1, *jnp.shape(p)), jnp.float32), params)  # noqa: E731
-        buffers = {name: zeros() for name in kind.per_worker}
-        return kind(count=jnp.zeros((), jnp.int32), stats=exchange.init_stats(), **buffers)
+        given = start(params) if start else {}
+        zeros = lambda: jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)  # noqa: E731
+        fields = stored({name: zeros() for name in names if name not in given} | given)
+        return kind(count=jnp.zeros((), jnp.int32), stats=exchange.init_stats(), **fields)
+
+    def stored(fields):
+        return fields | {name: jax.tree.map(lambda x: x[None], fields[name]) for name in kind.per_worker}
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, extra_args)
         factor, _, stats, ok = exchange.clip_own(gradients, state.stats)
         grads = [factor * g for g in exchange.for_residual(gradients.float32)]
 
-        old = {name: getattr(state, name) for name in kind.per_worker}
-        own = {name: jax.tree.map(lambda x: x[0], tree) for name, tree in old.items()}
-        steps, own = step(gradients.treedef.unflatten(grads), own, params, state.count)
+        old = {name: getattr(state, name) for name in names}
+        own = old | {name: jax.tree.map(lambda x: x[0], old[name]) for name in kind.per_worker}
+        steps, new = step(gradients.treedef.unflatten(grads), dict(own), params, state.count)
+        if differs := difference((steps, new), (updates, own)):
+            raise ValueError(
+                f"step must return a tree like the gradients, and the fields {names} as it got them: {differs}."
+            )
         write = after(steps, ok)
-        new = {
-            name: jax.tree.map(lambda x, before: jnp.where(write, x[None], before), own[name], tree)
-            for name, tree in old.items()
-        }
+        new = jax.tree.map(
+            lambda x, before: jnp.where(write, x, before).astype(before.dtype), stored(new), old
+        )
         if not exchange.skip_nonfinite:  # a step that nobody may take for a sound one
             steps = jax.tree.map(lambda u: jnp.where(jnp.isfinite(stats.grad_norm), u, jnp.nan), steps)
         steps = [jnp.where(ok, u, 0.0) for u in jax.tree.leaves(steps)]
