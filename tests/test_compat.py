@@ -123,8 +123,11 @@ def test_only_one_module_borrows(package):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_only_whitening_may_look_at_a_callers_variables(package):
-    assert {path for path, tree in sources(package).items() if reads_locals(tree)} <= {"scape_jax/_compat.py"}
+def test_only_optax_chains_have_their_variables_read(package):
+    assert {path for path, tree in sources(package).items() if reads_locals(tree)} <= {
+        "scape_jax/_compat.py",
+        "gasloc_jax/_compat.py",
+    }
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,7 @@ arrays of one entry. Where that fails, nothing is known, and nothing is said.
 
 import contextlib
 import functools
-import inspect
 import warnings
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -17,6 +15,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+
+from gasloc_jax._compat import running_chains
 
 WHAT_TO_WRITE = (
     "Keep the inner optimizer alone in your training step, and wrap that step: step = gasloc_jax.with_gossip(step, "
@@ -61,7 +61,7 @@ def is_outer_state(x: Any) -> bool:
 
 def warn_if_chained(axis_name: str | None) -> None:
     """Warns if the calling `update` runs in a chain whose other links turn a gradient round, as an optimizer does."""
-    for links, states, own, updates in _running_chains():
+    for links, states, own, updates in running_chains():
         # After the outer step a plain factor is the user's own business, and a chain of outer steps is no inner optimizer.
         others = [i for i, state in enumerate(states) if i < own or (i > own and jax.tree.leaves(state))]
         theirs = [states[i] for i in others]
@@ -77,17 +77,6 @@ def warn_if_chained(axis_name: str | None) -> None:
                 stacklevel=3,
             )
             return
-
-
-def _running_chains() -> Iterator[tuple[Any, Any, int, Any]]:
-    """(update functions, states, the position that runs now, its input) of each optax.chain among the callers."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code.co_name == "update_fn" and frame.f_globals.get("__name__", "").startswith("optax."):
-            found = frame.f_locals
-            if {"update_fns", "state", "new_state", "updates"} <= set(found):
-                yield found["update_fns"], found["state"], len(found["new_state"]), found["updates"]
-        frame = frame.f_back
 
 
 @functools.lru_cache(maxsize=16)

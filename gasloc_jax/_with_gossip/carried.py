@@ -3,8 +3,6 @@
 Trees go through a step by being returned. Objects of flax.nnx are changed in place, and may be returned too.
 """
 
-import dataclasses
-import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -12,6 +10,8 @@ import jax
 import jax.numpy as jnp
 
 from pallas_kernels.workers._arrays.trees import path_name
+from pallas_kernels.workers._models import form as forms
+from pallas_kernels.workers._models.form import Form, is_object, is_variable, nnx, nodes_of
 
 _ATTRIBUTE = "gossip"
 
@@ -41,25 +41,6 @@ class GossipState(NamedTuple):
         )
 
 
-def nnx() -> Any:
-    """flax.nnx, which whoever has one of its objects has imported; else None."""
-    return sys.modules.get("flax.nnx")
-
-
-def is_object(x: Any) -> bool:
-    """Whether it is a module, an optimizer, or another object of flax.nnx."""
-    return nnx() is not None and isinstance(x, getattr(nnx(), "Pytree", None) or nnx().Object)
-
-
-def _is_variable(x: Any) -> bool:
-    return isinstance(x, nnx().Variable)
-
-
-def nodes_of(tree: Any, is_wanted: Any) -> list[Any]:
-    """The outermost parts of a tree that are wanted."""
-    return [x for x in jax.tree.leaves(tree, is_leaf=is_wanted) if is_wanted(x)]
-
-
 def holds_optimizer(x: Any) -> bool:
     """Whether the state of an optax transformation is in it."""
     if is_object(x):
@@ -72,64 +53,17 @@ def children_of(node: Any) -> tuple[list[tuple[Any, Any]], Any]:
     return jax.tree.flatten_with_path(node, is_leaf=lambda x: x is not node)
 
 
-@dataclasses.dataclass(frozen=True)
-class Form:
-    """All of the arguments but their arrays; hashable.
-
-    Attributes:
-      treedef: of (the structure of the objects, a tree for each argument).
-      objects: positions of the arguments that are objects of flax.nnx.
-    """
-
-    treedef: Any
-    objects: tuple[int, ...]
-
-    def trees(self, leaves: Sequence[Any]) -> list[Any]:
-        """A tree for each argument: itself, or the nnx.State of an object."""
-        return self.treedef.unflatten(leaves)[1]
-
-    def names(self) -> list[str]:
-        """The path of each array, after the position of its argument."""
-        trees = self.trees(range(self.treedef.num_leaves))
-        return [path_name(path) for path, _ in jax.tree.leaves_with_path(trees)]
-
-    def join(self, leaves: Sequence[Any]) -> list[Any]:
-        """The arguments; objects are new ones."""
-        graphdef, args = self.treedef.unflatten(leaves)
-        if self.objects:
-            for i, made in zip(self.objects, nnx().merge(graphdef, self._state(args)), strict=True):
-                args[i] = made
-        return args
-
-    def write(self, args: Sequence[Any], leaves: Sequence[Any]) -> list[Any]:
-        """The arguments; objects are those of `args`, changed in place."""
-        trees = self.trees(leaves)
-        if self.objects:
-            nnx().update([args[i] for i in self.objects], self._state(trees))
-        return [args[i] if i in self.objects else tree for i, tree in enumerate(trees)]
-
-    def _state(self, trees: list[Any]) -> Any:
-        return nnx().State({n: trees[i] for n, i in enumerate(self.objects) if trees[i]})
-
-
 def split(args: Sequence[Any]) -> tuple[Form, list[Any]]:
     """(form, arrays) of the arguments, without the gossip's state."""
-    trees = [x.inner if isinstance(x, GossipState) else x for x in args]
-    objects, graphdef = tuple(i for i, x in enumerate(trees) if is_object(x)), None
-    if objects:
-        # The user's step must see its objects as they were.
-        held = [(x, getattr(x, _ATTRIBUTE)) for x in (trees[i] for i in objects) if _has_gossip(x)]
-        for x, _ in held:
-            delattr(x, _ATTRIBUTE)
-        try:
-            graphdef, state = nnx().split([trees[i] for i in objects])  # together: they may share variables
-        finally:
-            for x, gossip in held:
-                setattr(x, _ATTRIBUTE, nnx().data(gossip))
-        for n, i in enumerate(objects):
-            trees[i] = state.get(n, nnx().State({}))
-    leaves, treedef = jax.tree.flatten((graphdef, trees))
-    return Form(treedef, objects), leaves
+    # The user's step must see its objects as they were.
+    held = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip(x)}.values()
+    for x, _ in held:
+        delattr(x, _ATTRIBUTE)
+    try:
+        return forms.split([x.inner if isinstance(x, GossipState) else x for x in args])
+    finally:
+        for x, gossip in held:
+            setattr(x, _ATTRIBUTE, nnx().data(gossip))
 
 
 def gossip_of(arg: Any) -> GossipState | None:
@@ -138,7 +72,7 @@ def gossip_of(arg: Any) -> GossipState | None:
         return arg._replace(inner=None)
     if not _has_gossip(arg):
         return None
-    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=_is_variable)
+    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_variable)
 
 
 def holding(arg: Any, gossip: GossipState) -> Any:
@@ -147,7 +81,7 @@ def holding(arg: Any, gossip: GossipState) -> Any:
         return gossip._replace(inner=arg)
     if _has_gossip(arg) and jax.tree.structure(gossip_of(arg)) == jax.tree.structure(gossip):
         # Into the same variables, of which the user may hold an nnx.State.
-        variables = nodes_of(getattr(arg, _ATTRIBUTE), _is_variable)
+        variables = nodes_of(getattr(arg, _ATTRIBUTE), is_variable)
         for variable, x in zip(variables, jax.tree.leaves(gossip), strict=True):
             variable.set_value(x)
     else:
@@ -165,7 +99,7 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
     Raises:
       ValueError: `wrt` selects nothing, or the optimizer's state as well.
     """
-    first = form.trees(range(len(leaves)))[0]
+    first = form.numbered()[0]
     if is_object(args[0]):
         own = (x.wrt for x in args if is_object(x) and holds_optimizer(x) and hasattr(x, "wrt"))
         wrt = next(own, nnx().Param) if wrt is None else wrt
@@ -173,9 +107,7 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
     else:
         entries = {path_name(path): child for path, child in children_of(first)[0]}
         kept = None
-        if nnx() is not None and nodes_of(
-            first, _is_variable
-        ):  # an nnx.State, in which an optimizer's may be
+        if nodes_of(first, is_variable):  # an nnx.State, in which an optimizer's may be
             kept, wrt = (nnx().Param, wrt) if isinstance(wrt, str | int | None) else (wrt, None)
         if wrt is not None and str(wrt) not in entries:
             raise ValueError(
@@ -192,9 +124,9 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
             selects = nnx().filterlib.to_predicate(kept)
             names = lambda path: tuple(getattr(key, "key", key) for key in path)  # noqa: E731
             part = jax.tree.map_with_path(
-                lambda path, x: x if not _is_variable(x) or selects(names(path), x) else None,
+                lambda path, x: x if not is_variable(x) or selects(names(path), x) else None,
                 part,
-                is_leaf=_is_variable,
+                is_leaf=is_variable,
             )
     found = jax.tree.leaves_with_path(part, is_leaf=lambda x: x is None)
     floats = {

@@ -1,6 +1,5 @@
 """What a user's step is given anew in every call: the batch, whose rows go to the workers, and keys, numbers and flags."""
 
-import dataclasses
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -9,15 +8,11 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from gasloc_jax._with_gossip.carried import is_object, nodes_of
-from pallas_kernels.workers._arrays.trees import path_name
+from pallas_kernels.workers._arrays.trees import named_leaves
 from pallas_kernels.workers._mesh.replica import axes_in
+from pallas_kernels.workers._models.form import Form, is_array, is_object, nodes_of, split
 from pallas_kernels.workers._models.start import place, placed
 from pallas_kernels.workers._models.state import is_raw_key
-
-
-def is_array(x: Any) -> bool:
-    return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
 
 
 def spec_of(x: Any) -> PartitionSpec:
@@ -26,32 +21,13 @@ def spec_of(x: Any) -> PartitionSpec:
     return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()
 
 
-@dataclasses.dataclass(frozen=True)
-class Given:
-    """All of these arguments but their arrays and numbers; hashable.
-
-    Attributes:
-      treedef: of (positional arguments, keyword arguments).
-      static: (position among the leaves, value) of flags, strings and other objects.
-    """
-
-    treedef: Any
-    static: tuple[tuple[int, Any], ...]
-
-    def join(self, values: Sequence[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        static, rest = dict(self.static), iter(values)
-        return self.treedef.unflatten(
-            [static[i] if i in static else next(rest) for i in range(self.treedef.num_leaves)]
-        )
-
-    def names(self, first: int) -> list[str]:
-        """The path of each array or number, after its keyword or its argument's position, counted from `first`."""
-        args, kwargs = self.treedef.unflatten(range(self.treedef.num_leaves))
-        found = jax.tree.leaves_with_path([None] * first + list(args)) + jax.tree.leaves_with_path(kwargs)
-        return [path_name(path) for path, i in found if i not in dict(self.static)]
+def names_of(given: Form, first: int) -> list[str]:
+    """The path of each array or number, after its keyword or its argument's position, counted from `first`."""
+    args, kwargs = given.numbered()
+    return [name for tree in ([None] * first + list(args), kwargs) for name, _ in named_leaves(tree)]
 
 
-def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Given, list[Any]]:
+def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Form, list[Any]]:
     """(form, arrays and numbers) of the arguments after the state.
 
     Raises:
@@ -62,10 +38,9 @@ def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Given, l
             f"objects of flax.nnx must be state of the step, got a {type(objects[0]).__name__} among its other arguments. "
             "Put it before the batch, and pass it to step.init too."
         )
-    leaves, treedef = jax.tree.flatten((args, kwargs))
-    is_value = lambda x: is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))  # noqa: E731
-    static = tuple((i, x) for i, x in enumerate(leaves) if not is_value(x))
-    return Given(treedef, static), [x for x in leaves if is_value(x)]
+    return split(
+        (args, kwargs), lambda x: is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))
+    )
 
 
 def batch_specs(

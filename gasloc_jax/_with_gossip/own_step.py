@@ -10,8 +10,8 @@ import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from gasloc_jax._round.worker_round import check_same_types
-from gasloc_jax._with_gossip.carried import Form, children_of, is_object, split
-from gasloc_jax._with_gossip.given import Given, is_array
+from gasloc_jax._with_gossip.carried import children_of, split
+from pallas_kernels.workers._models.form import Form, is_array, is_object
 from pallas_kernels.workers._models.state import is_key
 
 
@@ -29,7 +29,7 @@ class OwnStep:
 
     step: Callable[..., Any]
     form: Form
-    given: Given
+    given: Form
 
     def __call__(self, leaves: Sequence[Any], values: Sequence[Any]) -> tuple[list[Any], Any]:
         """(new arrays of the state, the step's result with `Returned` in place of its state), inside a trace.

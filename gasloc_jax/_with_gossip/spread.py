@@ -11,9 +11,10 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
-from gasloc_jax._with_gossip.given import is_array, spec_of
+from gasloc_jax._with_gossip.given import spec_of
 from pallas_kernels.workers._mesh.mapped import mapped
 from pallas_kernels.workers._mesh.replica import axes_in, only
+from pallas_kernels.workers._models.form import is_array
 from pallas_kernels.workers._models.start import placed
 from pallas_kernels.workers._models.state import agreed, own_key
 

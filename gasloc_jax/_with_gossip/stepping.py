@@ -19,11 +19,12 @@ from gasloc_jax._round.local_step import LocalStep
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax._with_gossip import carried as _carried
-from gasloc_jax._with_gossip.carried import Form, GossipState
+from gasloc_jax._with_gossip.carried import GossipState
 from gasloc_jax._with_gossip.given import spec_of
 from gasloc_jax._with_gossip.spread import Spread, as_array, inner_spec, mesh_of
 from pallas_kernels.workers._arrays.trees import difference
 from pallas_kernels.workers._mesh.replica import make_replica
+from pallas_kernels.workers._models.form import Form, is_object, nodes_of
 from pallas_kernels.workers._models.start import placed, unshared
 
 # The user's step takes the local steps, and keeps their state.
@@ -211,8 +212,8 @@ def _axes_of(outer: Any, params: Any) -> tuple[str, ...]:
 
 
 def _check_inner_optimizer(state: Sequence[Any]) -> None:
-    trees = [getattr(x, "opt_state", None) if _carried.is_object(x) else x for x in state]
-    if _carried.nodes_of(trees, is_outer_state):
+    trees = [getattr(x, "opt_state", None) if is_object(x) else x for x in state]
+    if nodes_of(trees, is_outer_state):
         raise ValueError(
             "the step's own optimizer must be the inner one alone, got one with an outer optimizer of gasloc_jax in it. "
             "Take that out of the chain: with_gossip applies it in every exchange."

@@ -11,7 +11,7 @@ from jax.sharding import NamedSharding
 from gasloc_jax._checks import check_transformation, check_whole_number
 from gasloc_jax._round.inputs import steps_of_workers
 from gasloc_jax._with_gossip import carried as _carried
-from gasloc_jax._with_gossip.given import batch_specs, put, spec_of, split_given
+from gasloc_jax._with_gossip.given import batch_specs, names_of, put, spec_of, split_given
 from gasloc_jax._with_gossip.own_step import OwnStep, result_of
 from gasloc_jax._with_gossip.step_program import step_program
 from gasloc_jax._with_gossip.stepping import Stepping
@@ -175,7 +175,7 @@ class GossipStep:
             of_jit = step.specs_of_jit(began.like, values)
             began.check_specs(of_jit[: len(leaves)])
             own = [spec or spec_of(x) for spec, x in zip(of_jit[len(leaves) :], values, strict=True)]
-            specs = batch_specs(values, given.names(began.count), own, mesh, began.axes)
+            specs = batch_specs(values, names_of(given, began.count), own, mesh, began.axes)
             program = step_program(step, mesh, began.axes[0], [x.spec for x in began.shardings], specs)
             self._programs[kind] = program, [NamedSharding(mesh, spec) for spec in specs]
         program, shardings = self._programs[kind]

@@ -4,28 +4,18 @@ An optimizer's state copies the boxes of the parameters, and trainers shard it b
 shapes, and a residual that is taken for the same on all workers would be gathered in every step.
 """
 
-import sys
 from typing import Any
 
 import jax
 from jax.sharding import NamedSharding
 
 from pallas_kernels.workers._mesh.replica import axes_in
-
-
-def _is_variable(x: Any) -> bool:
-    nnx = sys.modules.get("flax.nnx")  # whoever has a box has imported it
-    return nnx is not None and isinstance(x, nnx.Variable)
-
-
-def is_box(x: Any) -> bool:
-    meta = sys.modules.get("flax.core.meta")
-    return _is_variable(x) or (meta is not None and isinstance(x, meta.Partitioned))
+from pallas_kernels.workers._models.form import is_box, is_variable, nnx
 
 
 def annotation(x: Any) -> Any:
     """The names of the sharding, if `x` is a box that has them; else None."""
-    found = x.get_metadata().get("out_sharding") if _is_variable(x) else x.names if is_box(x) else None
+    found = x.get_metadata().get("out_sharding") if is_variable(x) else x.names if is_box(x) else None
     return found.spec if isinstance(found, NamedSharding) else found
 
 
@@ -47,8 +37,8 @@ def annotated(state: Any, specs: Any, params: Any) -> Any:
         spec = next(waiting)
         if annotation(x) is None and not axes_in(spec):
             return x
-        if _is_variable(model):
-            kind = type(x) if is_box(x) else sys.modules["flax.nnx"].Variable
+        if is_variable(model):
+            kind = type(x) if is_box(x) else nnx().Variable
             # A PartitionSpec, since trainers read a tuple as logical names.
             # It lies there already, and Flax could not move it without a mesh in the context.
             return kind(value, out_sharding=spec, eager_sharding=False)

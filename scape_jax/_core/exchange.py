@@ -31,8 +31,9 @@ class StepStats(NamedTuple):
 
     Attributes:
       loss: float32 (), mean over workers of the `value` that update() was given, else 0.
-      grad_norm: float32 (), global norm of the averaged gradient before clipping; NaN if the gradient of a worker was not
-        finite and the step was taken all the same.
+      grad_norm: float32 (), the global norm that clipping goes by: of the averaged gradient, in SCAPE of its kept entries
+        with their residuals, and where each worker clips its own gradient, as in `onebit`, the root mean square of their
+        norms. NaN if the gradient of a worker was not finite and the step was taken all the same.
       clip_factor: float32 (), the factor that the gradient was multiplied by.
       skipped: int32 (), steps skipped so far because a gradient was not finite, or by skip_spike.
       usual_loss: float32 (), with skip_spike: running mean of the losses of the steps taken, 0 before the first; else None.

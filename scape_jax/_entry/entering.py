@@ -1,5 +1,6 @@
 """How every optimizer here is called: inside a worker as it is, and from a user's own step by entering shard_map itself."""
 
+import contextvars
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -11,16 +12,25 @@ from jax.sharding import PartitionSpec
 
 from pallas_kernels.workers._mesh.replica import axes_in
 from pallas_kernels.workers._mesh.user_mesh import is_bound, mesh_with, typed_spec
+from pallas_kernels.workers._models.form import is_equinox
 from scape_jax._core.boxes import annotated
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.own_state import OwnState, own_state
 from scape_jax._core.worker_types import AxisName, axes_of
-from scape_jax._entry import neighbours, slips
+from scape_jax._entry import slips
 from scape_jax._entry.own_gradient import SOURCE, OwnGradient, is_own
 from scape_jax._entry.placement import Placement, check_whole_in_workers
 from scape_jax._entry.preflight import check_equal_on_workers
+
+asking = contextvars.ContextVar(
+    "asking", default=False
+)  # whether `init` is called only to learn an axis_name
+
+
+class Answer(Exception):
+    """Carries an optimizer's axis_name out of whatever has wrapped it."""
 
 
 def entering(
@@ -72,7 +82,8 @@ class Entry:
         self._call_in_front = jax.jit(renewing, static_argnums=(0, 1, 2, 3))
 
     def init(self, params: Any) -> Any:
-        neighbours.answer(self.axis_name)
+        if asking.get():
+            raise Answer(self.axis_name)
         placement = self._placement(params, jax.tree.leaves(params))
         if placement is None:
             # Inside a step or a round these are parts or copies, whose step has looked at the parameters.
@@ -91,15 +102,10 @@ class Entry:
         """`update` or `apply`."""
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.made, updates, state, params, extra)
-        # True from a caller that keeps the whole state by itself if the step is skipped.
-        is_held = extra.pop("is_held", False)
-        results, new_state = self._here_or_on_devices(method, updates, state, params, extra)
-        if not is_held:
-            neighbours.hold_those_in_front(state, new_state)
-        return results, new_state
-
-    def _here_or_on_devices(self, method: str, updates: Any, state: Any, params: Any, extra: Any) -> Any:
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_own)
+        if is_equinox(params):  # whose leaves without a gradient may be anything
+            is_leaf = lambda x: x is None or is_own(x)  # noqa: E731
+            params = jax.tree.map(lambda g, p: None if g is None else p, updates, params, is_leaf=is_leaf)
         own = self._are_own(nodes)
         values = [x.value for x in nodes] if own else nodes
         like = (values, int(own)) if params is None else (jax.tree.leaves(params), 0)
@@ -109,9 +115,9 @@ class Entry:
             if warns and not self.workers:
                 updates = slips.watch_devices(updates)
             elif warns:
-                # Of what a transformation in front has changed, the origin no longer shows.
-                slips.check_not_averaged(updates, self.workers, any if neighbours.has_one_in_front() else all)
-            return getattr(self.tx, method)(updates, state, params, is_held=True, **extra)
+                slips.check_not_averaged(updates, self.workers)
+            results, state = getattr(self.tx, method)(updates, state, params, **extra)
+            return results, slips.watch_own_part(state, self.workers)
         if own:
             slips.check_not_clipped(values)
         elif warns and any(placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names):

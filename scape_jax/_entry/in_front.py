@@ -7,10 +7,11 @@ import jax
 import optax
 
 from pallas_kernels.workers._mesh.user_mesh import is_bound
+from scape_jax._compat import running_chains
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.worker_types import AxisName, axes_of
-from scape_jax._entry import neighbours, slips
-from scape_jax._entry.entering import Entry
+from scape_jax._entry import slips
+from scape_jax._entry.entering import Answer, Entry, asking
 from scape_jax._entry.own_gradient import is_own
 
 
@@ -28,9 +29,9 @@ def in_front(tx: optax.GradientTransformationExtraArgs, axis_name: AxisName, nam
         return Entry(tx, workers[0] if len(workers) == 1 else workers or None, None, True, made)
 
     def init(params: Any) -> Any:
-        if neighbours.is_asking():
+        if asking.get():
             return None
-        return entry(axes_of(axis_name or neighbours.axis_behind())).init(params)
+        return entry(axes_of(axis_name or _axis_behind())).init(params)
 
     def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         own = next(filter(is_own, jax.tree.leaves(updates, is_leaf=is_own)), None)
@@ -41,6 +42,24 @@ def in_front(tx: optax.GradientTransformationExtraArgs, axis_name: AxisName, nam
 
     made.in_front = True
     return made
+
+
+def _axis_behind() -> AxisName:
+    """Inside `init`: the axis_name of the optimizer in the nearest optax.chain that has one of ours.
+
+    None if there is none, or the chain cannot be seen. Then `update` asks for the argument, if it gets several workers'.
+    """
+    token = asking.set(True)
+    try:
+        for chain in running_chains("init_fn"):
+            inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
+            for init in inits if "params" in chain else ():
+                jax.eval_shape(lambda init=init, params=chain["params"]: init(params))
+    except Answer as found:
+        return found.args[0]
+    finally:
+        asking.reset(token)
+    return None
 
 
 def _check_workers(own: Any, state: Any, name: str) -> None:
@@ -56,6 +75,6 @@ def _check_workers(own: Any, state: Any, name: str) -> None:
     if own is not None and rows == {1} and own.value.shape[0] > 1:
         axis = own.axes[0] if len(own.axes) == 1 else own.axes
         raise ValueError(
-            f"{name} got the gradients of {own.value.shape[0]} workers, but has the state of one. Put it in one optax.chain "
-            f"with an optimizer of scape_jax, or build it with axis_name={axis!r}, and call init under the mesh."
+            f"{name} got the gradients of {own.value.shape[0]} workers, but has the state of one. Build it with "
+            f"axis_name={axis!r}, and call init under the mesh."
         )

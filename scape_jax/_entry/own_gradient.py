@@ -5,14 +5,13 @@ node of the tree it passes through whatever treats gradients one by one, and fai
 """
 
 import functools
-import traceback
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import Literal
+
+from scape_jax._compat import literal_of, optax_callers, origin, warn
 
 # The name of the jitted function that makes them, at which a search for their origin ends.
 SOURCE = "gradients_of_workers"
@@ -52,12 +51,11 @@ class OwnGradient(metaclass=_Explained):
         # optax computes labels and masks from the gradients, and applies them to the parameters.
         if not isinstance(value, str | bool | np.bool_):
             return cls(value, axes)
-        if any(frame.name == "update_fn" for frame in traceback.extract_stack(limit=12)):
-            warnings.warn(
+        if any(name.endswith("update_fn") for name in optax_callers()):
+            warn(
                 "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
                 "one more axis and one more key in their path than the parameters. Give optax its result for the "
-                "parameters, as in optax.partition(transforms, labels(params)).",
-                stacklevel=2,
+                "parameters, as in optax.partition(transforms, labels(params))."
             )
         return value
 
@@ -88,19 +86,19 @@ def is_own(x: Any) -> bool:
 
 def _inputs(x: Any) -> Sequence[Any]:
     """The values from which the surrounding jit computes `x`; none for arguments, constants and fresh gradients."""
-    operation = getattr(x, "parent", None) if isinstance(x, jax.core.Tracer) else None
-    return () if operation is None or operation.params.get("name") == SOURCE else operation.in_tracers
+    _, params, inputs = origin(x)
+    return () if params.get("name") == SOURCE else inputs
 
 
 def _primitive(x: Any) -> str | None:
-    return x.parent.primitive.name if _inputs(x) else None
+    return origin(x)[0] if _inputs(x) else None
 
 
 def _is_zero(x: Any) -> bool:
     if not isinstance(x, jax.core.Tracer):
         return not bool(x.any())
-    if isinstance(literal := getattr(x, "val", None), Literal):
-        return not np.any(literal.val)
+    if (literal := literal_of(x)) is not None:
+        return not np.any(literal)
     keeps_zero = ("broadcast_in_dim", "convert_element_type", "mul", "neg", "reshard", "sharding_constraint")
     return _primitive(x) in keeps_zero and any(map(_is_zero, _inputs(x)))
 
@@ -136,7 +134,7 @@ def is_averaged(x: Any, axes: tuple[str, ...]) -> bool:
     """Whether a gradient inside a worker has just been through `lax.pmean` or `lax.psum` over the axes."""
     scales = functools.partial(_only_through, ("div", "mul", "convert_element_type", "pvary"))
     return any(
-        (_primitive(y) or "").startswith("psum") and set(y.parent.params["axes"]) >= set(axes)
+        (_primitive(y) or "").startswith("psum") and set(origin(y)[1]["axes"]) >= set(axes)
         for y in _ancestors([x], scales)
     )
 

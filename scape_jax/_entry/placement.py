@@ -12,7 +12,8 @@ from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 from pallas_kernels.workers._arrays.trees import named_leaves
 from pallas_kernels.workers._mesh.replica import Replica, axes_in, make_replica
 from pallas_kernels.workers._mesh.user_mesh import apart, on_mesh, retyped, typed_spec
-from scape_jax._core.boxes import annotation, is_box
+from pallas_kernels.workers._models.form import is_box
+from scape_jax._core.boxes import annotation
 from scape_jax._core.layout import BLOCK_SIZE
 
 

@@ -1,11 +1,6 @@
 """Slips in a user's own step that would pass without a word: dense traffic, workers that drift apart, lost steps."""
 
-import inspect
 import re
-import warnings
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import jax
@@ -15,7 +10,11 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from pallas_kernels.workers._arrays.trees import named_leaves
+from pallas_kernels.workers._mesh.axis import is_simulated
 from pallas_kernels.workers._mesh.replica import axes_in
+from scape_jax import _compat
+from scape_jax._compat import warn
+from scape_jax._core.exchange import communicating_states
 from scape_jax._entry.own_gradient import is_averaged, is_own, mixes_workers
 
 
@@ -48,27 +47,6 @@ def no_mesh(axis_name: Any) -> ValueError:
     )
 
 
-def warn(message: str) -> None:
-    """Warns at the line of the user's code, however many frames of libraries lie between."""
-    ours = ("scape_jax", "pallas_kernels", "optax", "jax", "flax", "contextlib")
-    callers = list(frames())
-    depth = next((i for i, frame in enumerate(callers) if package(frame) not in ours), 1)
-    warnings.warn(message, stacklevel=depth + 1)
-
-
-def frames() -> Iterator[FrameType]:
-    """Those of the caller and of its callers."""
-    here = inspect.currentframe()
-    frame = here and here.f_back
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
-def package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
-
-
 # Summed gradients ------------------------------------------------------------------------------------------------------
 
 
@@ -84,7 +62,7 @@ def watch_devices(grads: Any) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.manual_axes:
         # In a shard_map, workers may well take steps of their own, as between GASLoC's exchanges.
-        if mesh.size > 1 and any(Path(f.f_code.co_filename).match("jax/_src/pmap.py") for f in frames()):
+        if mesh.size > 1 and _compat.is_in_pmap():
             warn(
                 "an optimizer without axis_name under pmap saves no bytes if the gradients are averaged before it, and "
                 f"lets the replicas drift apart if they are not. {in_pmap(mesh.manual_axes[0])}"
@@ -103,8 +81,7 @@ def _watched(x: jax.Array) -> jax.Array:
 
 
 def _watched_lowered(ctx: Any, x: Any) -> list[Any]:
-    # Only now are the devices known: a trace does not see the in_shardings of its jit.
-    if getattr(ctx.module_context.axis_context, "num_devices", 1) > 1:
+    if _compat.program_devices(ctx) > 1:
         warn_summed("data")
     return [x]
 
@@ -124,42 +101,58 @@ def watch_state(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
     # Inside another shard_map, such as that of `with_gossip`, the state is not yet what the jit returns.
     if own and not jax.sharding.get_abstract_mesh().manual_axes:
         largest = max(own, key=lambda i: leaves[i].nbytes)
-        leaves[largest] = _kept_p.bind(leaves[largest], axis=workers[0])
+        leaves[largest] = _kept_p.bind(leaves[largest], axis=workers[0], inside=0)
     return treedef.unflatten(leaves)
 
 
-def _kept_lowered(ctx: Any, x: Any, *, axis: str) -> list[Any]:
-    # A trace does not see the out_shardings of its jit either, but they stand in the program's head by now.
-    functions = ctx.module_context.module.body.operations
-    main = next((f for f in functions if str(f.attributes["sym_name"]) == '"main"'), None)
-    if main is not None and "res_attrs" in main.attributes:
-        results = zip(main.type.results, main.attributes["res_attrs"], strict=True)
-        # The axes of each dimension; "?" leaves it to XLA. Another result may have the state's shape by chance.
-        shardings = [
-            "".join(re.findall(r"\{.*?\}", str(given["sdy.sharding"]))) if "sdy.sharding" in given else "?"
-            for kind, given in results
-            if kind == x.type
-        ]
-        if shardings and not any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings):
-            warn(
-                f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every "
-                "worker's own buffers, more than dense training sends. Leave the state's shardings out, or take "
-                "them from what tx.init returned: jax.tree.map(lambda x: x.sharding, opt_state)."
-            )
+def watch_own_part(state: Any, workers: tuple[str, ...]) -> Any:
+    """The same inside a worker, for a pmap or shard_map that is to return them as if they were equal on all."""
+    own = [getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())]
+    largest = max(jax.tree.leaves(own), key=lambda x: x.nbytes, default=None)
+    if largest is None or not workers or is_simulated(workers) or (count := jax.lax.axis_size(workers)) == 1:
+        return state
+    return jax.tree.map(
+        lambda x: _kept_p.bind(x, axis=workers[0], inside=count) if x is largest else x, state
+    )
+
+
+def _kept_lowered(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
+    """inside: the number of workers, if this is one of them."""
+    results = _compat.program_results(ctx)
+    # Another result may have the state's shape by chance.
+    shardings = [sharding for kind, sharding in results if kind == x.type]
+    of_all = ([inside, *x.type.shape], [inside, *x.type.shape[1:]])
+    if inside and shardings and not any(getattr(kind, "shape", None) in of_all for kind, _ in results):
+        warn(
+            "the optimizer's state is returned as if it were the same on all replicas, by out_axes=None or an empty spec, "
+            "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
+            "Give the state in_axes=0 and out_axes=0 in pmap, also in its init, or scape_jax.state_specs in shard_map."
+        )
+    if (
+        not inside
+        and shardings
+        and not any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
+    ):
+        warn(
+            f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every worker's "
+            "own buffers, more than dense training sends. Leave the state's shardings out, or take them from "
+            f"jax.tree.map(lambda spec: NamedSharding(mesh, spec), scape_jax.state_specs(opt_state, {axis!r})), which also "
+            f"works on the result of jax.eval_shape. Linen's logical rules need the entry ({axis!r}, {axis!r})."
+        )
     return [x]
 
 
 _kept_p = Primitive("on_each_worker")
-_kept_p.def_impl(lambda x, *, axis: x)
-_kept_p.def_abstract_eval(lambda x, *, axis: x)
+_kept_p.def_impl(lambda x, **_: x)
+_kept_p.def_abstract_eval(lambda x, **_: x)
 mlir.register_lowering(_kept_p, _kept_lowered)
 batching.defvectorized(_kept_p)
+ad.deflinear2(_kept_p, lambda cotangent, x, **_: [cotangent])
 
 
-def check_not_averaged(grads: Any, axes: tuple[str, ...], of_leaves: Callable[[Any], bool]) -> None:
-    """Warns inside a worker if the pmean of a dense loop was kept; of_leaves: `all` or `any`."""
-    leaves = jax.tree.leaves(grads)
-    if leaves and jax.lax.axis_size(axes) > 1 and of_leaves(is_averaged(x, axes) for x in leaves):
+def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
+    """Warns inside a worker if the pmean of a dense loop was kept. It no longer shows in the leaves that were whitened."""
+    if jax.lax.axis_size(axes) > 1 and any(is_averaged(x, axes) for x in jax.tree.leaves(grads)):
         warn(
             f"the gradients were averaged over axis_name={axes[0]!r} before the optimizer, which sends all of them, so "
             "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself."
@@ -182,10 +175,9 @@ _WRAPPERS = {
 
 
 def check_wrappers() -> None:
-    """Raises ValueError inside a wrapper of optax that cannot work. Only the callers show it to what is wrapped."""
-    for frame in frames():
-        name = frame.f_code.co_qualname.partition(".")[0]
-        if name in _WRAPPERS and package(frame) == "optax":
+    """Raises ValueError inside a wrapper of optax that cannot work."""
+    for caller in _compat.optax_callers():
+        if (name := caller.partition(".")[0]) in _WRAPPERS:
             raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]}")
 
 
@@ -204,8 +196,7 @@ def check_not_clipped(values: list[Any]) -> None:
 
 def _trace_chains() -> None:
     """Outside jit, arrays do not tell where they come from, so the surrounding chains are traced to find out."""
-    for frame in frames():
-        found = frame.f_locals if frame.f_code.co_qualname == "chain.<locals>.update_fn" else {}
+    for found in _compat.running_chains("update_fn"):
         if not {"update_fns", "fn", "updates", "state", "params"} <= set(found):
             continue
 

@@ -1,202 +1,216 @@
-"""A call of a user's loss function with any arguments, as one worker makes it: on its rows, with its own random numbers."""
+"""A call of a user's loss function with any arguments: which arrays are trained, which are the batch, and the rest."""
 
 import dataclasses
-import functools
+import inspect
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import jaxprs_in_params
-from jax.interpreters.partial_eval import dce_jaxpr
+import numpy as np
 
-from pallas_kernels.workers._models.gradients import UNWEIGHTED
-from pallas_kernels.workers._models.model import WHOLE, Changes, Rest, divided, divided_together
-from pallas_kernels.workers._models.state import is_key, is_raw_key, own_key, own_keys
-from scape_jax._step.arguments import Arguments
-
-
-def _own_key(x: Any, number: jax.Array, jaxpr: Any, variable: Any) -> Any:
-    """A constant of the jaxpr, with other bits for each number if it is a key."""
-    if is_key(x) or (getattr(x, "ndim", 0) == 1 and is_raw_key(x) and _becomes_a_key(jaxpr, variable)):
-        return own_key(x, number)
-    return x
+from pallas_kernels.workers._arrays.trees import path_name
+from pallas_kernels.workers._models.form import is_box, is_equinox, is_object, nnx, nodes_of, split
+from pallas_kernels.workers._models.model import Changes, changed
+from pallas_kernels.workers._models.state import is_key, is_raw_key
 
 
-def _becomes_a_key(jaxpr: Any, variable: Any) -> bool:
-    """Whether the numbers are used as a key, here or in a function that is called with them."""
-    for eqn in jaxpr.eqns:
-        for place in (i - len(eqn.invars) for i, x in enumerate(eqn.invars) if x is variable):
-            called = (x for x in jaxprs_in_params(eqn.params) if len(x.invars) >= -place)
-            if eqn.primitive.name == "random_wrap" or any(_becomes_a_key(x, x.invars[place]) for x in called):
-                return True
-            is_moved = eqn.primitive.name in ("reshard", "sharding_constraint", "pvary", "device_put")
-            if is_moved and _becomes_a_key(jaxpr, eqn.outvars[place]):
-                return True
-    return False
+class Arrays(NamedTuple):
+    """The arrays among the arguments, by their role."""
+
+    trained: list[Any]
+    state: list[Any]  # the other variables of objects of flax.nnx, which the call may change
+    shared: list[Any]  # every worker gets them whole
+    batch: list[Any]  # with the rows first
 
 
-@dataclasses.dataclass(eq=False)
-class Plan:
-    """What is fixed about a call, and what its trace has shown of the auxiliary values.
-
-    Attributes:
-      parts: micro-batches of all workers together.
-      aux_tree: the structure of the auxiliary values.
-      kinds: for each of them "mean", "sum" (a count), "same" (a whole number that does not depend on the batch), the
-        dimension in which it has the batch's rows, or a list of itself if it is no array.
-    """
-
-    arguments: Arguments
-    parts: int = 1
-    aux_tree: Any = None
-    kinds: Sequence[Any] = ()
-
-
-@jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
+class Loss:
+    """A loss function, and what `value_and_grad` was told about it."""
+
+    fn: Callable[..., Any]
+    at: int
+    wrt: Any
+    has_aux: bool
+    axes: tuple[str, ...]
+    accumulate: int
+    batch_argnums: Sequence[int | str] | None
+    batch_axis: Any
+
+
 class Call:
-    """A `Rest` of everything but the trained parameters and the batch.
+    """Takes the arguments apart.
 
     Attributes:
-      model, nodes: the rest of the model, and the other objects of flax.nnx.
-      number: int32 (), of this micro-batch among those of all workers.
-      shared: the other arrays.
+      arrays: as they were given.
+      batch_places: the places or names of the arguments that hold the batch.
+
+    Raises:
+      ValueError: nothing is trained, there is no batch, or its arrays have different numbers of rows.
     """
 
-    model: Rest
-    nodes: Rest
-    number: Any
-    shared: list[Any]
-    plan: Plan = dataclasses.field(metadata={"static": True})
+    def __init__(self, loss: Loss, args: tuple[Any, ...], kwargs: dict[str, Any]):
+        if loss.at >= len(args):
+            raise ValueError(
+                f"argnums must be the place of one of the {len(args)} positional arguments, got {loss.at}."
+            )
+        self.loss, model = loss, args[loss.at]
+        if not nodes_of(model, lambda x: is_object(x) or is_equinox(x)):  # JAX differentiates numbers too
+            model = jax.tree.map(lambda x: jnp.asarray(x) if isinstance(x, float | np.generic) else x, model)
+        # The model comes first, so that it has the variables that it shares with another argument.
+        others = (*args[: loss.at], None, *args[loss.at + 1 :])
+        self._parts, self._treedef = jax.tree.flatten((model, others, kwargs), is_leaf=is_object)
+        self._form, values = split(self._parts, _is_array)
+        numbered = self._form.numbered()
+        of_model, *of_others = self._treedef.unflatten(numbered)
+        self._trained = _trained(model, of_model, values, loss.wrt)
+        trained = jax.tree.leaves(self._trained)
+        state = sorted(set(jax.tree.leaves([numbered[i] for i in self._form.objects])) - set(trained))
+        places = dict(enumerate(of_others[0])) | of_others[1]
+        self._batch_axes = _batch_axes(loss, places, values, state)
+        self.batch_places = [p for p, x in places.items() if self._batch_axes.keys() & jax.tree.leaves(x)]
+        shared = sorted(set(range(len(values))) - {*trained, *state, *self._batch_axes})
+        self._positions = Arrays(trained, state, shared, list(self._batch_axes))
+        for i, axis in self._batch_axes.items():
+            values[i] = jnp.moveaxis(values[i], axis, 0) if axis else values[i]
+        self.arrays: Arrays = jax.tree.map(values.__getitem__, self._positions)
 
-    @classmethod
-    def of(cls, arguments: Arguments, wrt: Any) -> tuple[Any, "Call"]:
-        """(the trained parameters, the call)"""
-        modules = arguments.modules
-        trained, rest = divided_together(modules, wrt) if modules else divided(arguments.model, wrt)
-        nodes = divided_together(arguments.all("node"), False)[1] if arguments.all("node") else WHOLE
-        return trained, cls(rest, nodes, None, arguments.all("shared"), Plan(arguments))
+    def like_model(self, gradients: list[Any]) -> Any:
+        """The tree that jax.grad, nnx.grad or eqx.filter_grad would give."""
+        return jax.tree.structure(self._trained).unflatten(gradients)
 
-    def in_worker(self, worker: jax.Array, accumulate: int) -> "Call":
-        model, nodes = own_keys((self.model, self.nodes), worker)
-        return dataclasses.replace(self, model=model, nodes=nodes, number=worker * accumulate)
+    def run(self, arrays: Arrays) -> tuple[jax.Array, Any, Changes]:
+        """(loss, auxiliary values, changes of the state) for other arrays, inside a trace."""
+        parts = self._form.join(self._values(arrays))
+        args, kwargs = self._arguments(parts)
+        result = self.loss.fn(*args, **kwargs)
+        if self.loss.has_aux and not (isinstance(result, tuple | list) and len(result) == 2):
+            raise TypeError(
+                f"with has_aux=True loss_fn must return (loss, aux), got {jax.tree.map(jnp.shape, result)}."
+            )
+        if not self.loss.has_aux and isinstance(result, tuple):
+            raise TypeError(
+                "loss_fn must return the loss alone, got a tuple. With has_aux=True it returns (loss, auxiliary values)."
+            )
+        loss, aux = result if self.loss.has_aux else (result, None)
+        if not arrays.state:
+            return loss, aux, []
+        # Variables that the call has added, such as intermediate values, stay inside.
+        form, values = split(parts, _is_array)
+        after, names = dict(zip(form.names(), values, strict=True)), self._form.names()
+        before = {names[i]: x for i, x in zip(self._positions.state, arrays.state, strict=True)}
+        changes = [changed({name: x}, [after.get(name, x)])[0] for name, x in before.items()]
+        return loss, aux, changes
 
-    def write(self) -> None:
-        """Puts the state into the user's objects of flax.nnx."""
-        self.model.write(self.plan.arguments.modules or self.plan.arguments.model, {})
-        self.nodes.write(self.plan.arguments.all("node"), {})
+    def write(self, changes: Changes) -> None:
+        """Puts them into the user's objects."""
+        new = dict(zip(self._positions.state, changes, strict=True))
+        values = [new.get(i) for i in range(sum(map(len, self._positions)))]
+        self._form.write(self._parts, values, lambda path, variable: bool(jax.tree.leaves(variable)))
 
-    def run(
-        self, loss_fn: Callable[..., Any], trained: Any, batch: list[Any], has_aux: bool
-    ) -> tuple[jax.Array, dict[str, Any], Changes]:
-        """As `Rest.run`. The auxiliary values are those that are averaged, and under UNWEIGHTED all others."""
-
-        def traced(batch: list[Any]) -> tuple[Any, Any]:
-            def fn(trained: Any, model: Rest, nodes: Rest, batch: list[Any]) -> Any:
-                return self._run(loss_fn, has_aux, trained, model, nodes, batch)
-
-            return jax.make_jaxpr(fn, return_shape=True)(trained, self.model, self.nodes, batch)
-
-        # A trace shows the keys that the function has in its other arguments or closes over. Every micro-batch of every
-        # worker would draw the same numbers from them.
-        closed, like = traced(batch)
-        given = jax.tree.leaves((trained, self.model, self.nodes, batch))
-        results = _results(closed, range(len(closed.out_avals)), given, self.number)
-        aux, loss, changes = jax.tree.structure(like).unflatten(results)
-
-        arrays = [i for i, kind in enumerate(self.plan.kinds) if kind is None]
-        kinds, aux = list(self.plan.kinds), [x if is_key(x) else jnp.asarray(x) for x in aux]
-        reads = [
-            functools.cache(functools.partial(_reads_last, closed.jaxpr, i, len(batch)))
-            for i in range(len(aux))
-        ]
-        fixed = [
-            i
-            for i, x in enumerate(aux)
-            if not x.ndim and jnp.issubdtype(x.dtype, jnp.number) and not reads[i]()
-        ]
-        doubled = aux
-        if fixed or any(x.ndim for x in aux):
-            twice = [jnp.concatenate([x, x]) for x in batch]
-            of_twice, (doubled, *_) = traced(twice)
-        if fixed:
-            # A number that follows from shapes, such as that of the targets, goes on growing with the rows. Others stay.
-            values = _results(of_twice, fixed, [*given[: -len(batch)], *twice], self.number)
-            for i, x in zip(fixed, values, strict=True):
-                aux[i] = jnp.where(x == aux[i], aux[i], aux[i] + (x - aux[i]) * (self.plan.parts - 1))
-        for i, x, like, reads_batch in zip(arrays, aux, doubled, reads, strict=True):
-            kinds[i] = _kind(x, like, reads_batch)
-        self.plan.kinds = kinds
-        means = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] == "mean"]
-        others = [x for i, x in zip(arrays, aux, strict=True) if kinds[i] != "mean"]
-        changes = [*changes, self.number + 1, *[None] * len(self.shared)]
-        return loss, {"means": means, UNWEIGHTED: others}, changes
-
-    def _run(
-        self,
-        loss_fn: Callable[..., Any],
-        has_aux: bool,
-        trained: Any,
-        model: Rest,
-        nodes: Rest,
-        batch: list[Any],
-    ) -> tuple[list[jax.Array], jax.Array, Changes]:
-        """(the arrays among the auxiliary values, loss, changes of model and nodes)"""
-        aux: list[Any] = []
-        of_nodes: Changes = []
-
-        def with_both(joined: Any, objects: Any) -> Any:
-            args, kwargs = self.plan.arguments.joined(joined, batch=batch, shared=self.shared, node=objects)
-            result = loss_fn(*args, **kwargs)
-            if not has_aux:
-                return result
-            if not isinstance(result, tuple | list) or len(result) != 2:
-                raise TypeError(
-                    f"with has_aux=True loss_fn must return (loss, aux), got {jax.tree.map(jnp.shape, result)}."
-                )
-            leaves, self.plan.aux_tree = jax.tree.flatten(result[1])
-            leaves = [jnp.asarray(x) if type(x) in (int, float) else x for x in leaves]
-            self.plan.kinds = [None if isinstance(x, jax.Array) else [x] for x in leaves]
-            aux.extend(x for x in leaves if isinstance(x, jax.Array))
-            return result[0]
-
-        def with_model(joined: Any, _: Any) -> Any:
-            loss, _, changes = nodes.run(lambda objects, _: with_both(joined, objects), {}, None, False)
-            of_nodes.extend(changes)
-            return loss
-
-        loss, _, changes = model.run(with_model, trained, None, False)
-        return aux, loss, [*changes, *of_nodes]
-
-
-def _kind(x: Any, doubled: Any, reads_batch: Callable[[], bool]) -> Any:
-    """See `Plan.kinds`. doubled: the same value for twice as many rows."""
-    if x.shape == doubled.shape:
-        if jnp.issubdtype(x.dtype, jnp.inexact):
-            return "mean"
-        if not reads_batch():
-            return "same"
-        if not is_key(x) and jnp.issubdtype(x.dtype, jnp.integer):
-            return "sum"
-    grown = [i for i, (n, m) in enumerate(zip(x.shape, doubled.shape, strict=False)) if n != m]
-    if x.ndim != doubled.ndim or len(grown) != 1 or doubled.shape[grown[0]] != 2 * x.shape[grown[0]]:
-        raise ValueError(
-            f"an auxiliary value must be a mean, a count, or have a row for each example, got {x.dtype}{list(x.shape)} from "
-            "each worker. Return its mean as a floating-point number, or leave it out."
+    def weight(self, batch: list[Any]) -> Any:
+        """The `batch_weight` of these rows; None if the loss function has none."""
+        if (weight_of := getattr(self.loss.fn, "batch_weight", None)) is None:
+            return None
+        args, kwargs = self._arguments(self._form.trees(self._values(self.arrays._replace(batch=batch))))
+        given = dict(enumerate(args)) | kwargs
+        signature = inspect.signature(weight_of)
+        by_name = dict(zip(inspect.signature(self.loss.fn).parameters, args, strict=False)) | kwargs
+        wanted = {name: by_name.get(name, args[self.loss.at]) for name in signature.parameters}
+        if len(wanted) > 1 and all(x is not args[self.loss.at] for x in wanted.values()):
+            return weight_of(**wanted)
+        with_none = [p for p, x in given.items() if p in self.batch_places or x is None]
+        for places in (self.batch_places, with_none):
+            try:
+                signature.bind(*places)
+            except TypeError:
+                continue
+            return weight_of(*(given[p] for p in places))
+        raise TypeError(
+            f"batch_weight must take the arguments of the loss function that hold the batch, {self.batch_places}, or "
+            f"any of them under the names that they have there, got a function of {signature}."
         )
-    return grown[0]
+
+    def _values(self, arrays: Arrays) -> list[Any]:
+        found = {
+            i: x for role in zip(self._positions, arrays, strict=True) for i, x in zip(*role, strict=True)
+        }
+        found |= {i: jnp.moveaxis(found[i], 0, axis) for i, axis in self._batch_axes.items() if axis}
+        return [found[i] for i in range(len(found))]
+
+    def _arguments(self, parts: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        model, args, kwargs = self._treedef.unflatten(parts)
+        return (*args[: self.loss.at], model, *args[self.loss.at + 1 :]), kwargs
 
 
-def _results(closed: Any, wanted: Sequence[int], args: list[Any], number: jax.Array) -> list[Any]:
-    """Some results of a traced function, with the keys of this number."""
-    jaxpr = closed.jaxpr
-    consts = [_own_key(x, number, jaxpr, v) for x, v in zip(closed.consts, jaxpr.constvars, strict=True)]
-    results = jax.core.eval_jaxpr(jaxpr, consts, *args)
-    return [results[i] for i in wanted]  # XLA drops what only the others need
+def _is_array(x: Any) -> bool:
+    return isinstance(x, jax.Array | np.ndarray)
 
 
-def _reads_last(jaxpr: Any, result: int, count: int) -> bool:
-    """Whether a result depends on one of the last `count` arguments."""
-    _, used = dce_jaxpr(jaxpr, [i == result for i in range(len(jaxpr.outvars))])
-    return any(used[-count:])
+def _trained(model: Any, numbered: Any, values: list[Any], wrt: Any) -> Any:
+    """The tree of the gradients, with the positions of their parameters among the values."""
+    if nodes_of(model, is_equinox):
+        return jax.tree.map(lambda i: i if jnp.issubdtype(values[i].dtype, jnp.inexact) else None, numbered)
+    objects = nodes_of(model, is_object)
+    if not objects and wrt is None:
+        return numbered
+    treedef = jax.tree.structure(model, is_leaf=is_object)
+    if len(objects) < treedef.num_leaves:
+        raise ValueError(
+            "what is differentiated must be modules, or arrays without a filter, got arrays beside a module or a filter. "
+            "Make the arrays nnx.Params."
+        )
+    states = treedef.flatten_up_to(numbered)
+    trained = [nnx().filter_state(state, nnx().Param if wrt is None else wrt) for state in states]
+    if not jax.tree.leaves(trained):
+        found = sorted({type(x).__name__ for state in states for _, x in nnx().to_flat_state(state)})
+        raise ValueError(
+            f"argnums must select parameters of the model, got {wrt!r}, which selects none. It has {', '.join(found)}."
+        )
+    return treedef.unflatten(trained)
+
+
+def _batch_axes(loss: Loss, places: dict[Any, Any], values: list[Any], state: list[int]) -> dict[int, int]:
+    """Position among the values -> the axis of its rows, of the arrays of the batch. places: the numbered arguments."""
+    named = loss.batch_argnums
+    left_out = {*state, *jax.tree.leaves(nodes_of(list(places.values()), is_box) if named is None else ())}
+    found = {
+        i: (place, f"{place}/{path_name(path)}" if path else str(place))
+        for place, tree in places.items()
+        for path, i in jax.tree.leaves_with_path(tree)
+        if (named is None or place in named)
+        and i not in left_out
+        and values[i].ndim
+        and not is_raw_key(values[i])
+    }
+    trees = [places[place] for place in dict.fromkeys(place for place, _ in found.values())]
+    batch = trees[0] if len(trees) == 1 else tuple(trees)
+    try:
+        given = dict(
+            zip(*map(jax.tree.leaves, (batch, jax.tree.broadcast(loss.batch_axis, batch))), strict=True)
+        )
+        axes = {i: range(values[i].ndim)[given[i] if values[i].ndim > 1 else 0] for i in found}
+    except (ValueError, TypeError, IndexError) as error:
+        raise ValueError(
+            "batch_axis must be an axis of the batch's arrays, or a tree of such that is like the batch (a tuple, if "
+            f"several arguments hold it), got {loss.batch_axis!r} for {jax.tree.map(lambda i: values[i].shape, batch)}."
+        ) from error
+    rows = {i: values[i].shape[axis] for i, axis in axes.items()}
+    # Keys belong to the batch only if there is one for each row.
+    counts = {n for i, n in rows.items() if not is_key(values[i])}
+    rows = {i: n for i, n in rows.items() if n in counts}
+    if not rows:
+        raise ValueError(
+            "the batch must be an argument of the loss function, so that each worker gets its own rows, got no array "
+            "beside the parameters. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
+        )
+    if len(counts) > 1:
+        first = next(iter(rows))
+        pair = first, next(i for i, n in rows.items() if n != rows[first])
+        raise ValueError(
+            "all arrays of the batch must have equally many rows, got "
+            f"{' and '.join(f'{rows[i]} in argument {found[i][1]!r}' for i in pair)}. Name the arguments that hold the "
+            f"batch, as in {' or '.join(dict.fromkeys(f'batch_argnums={found[i][0]!r}' for i in pair))}; every worker gets "
+            "the others whole. If the rows lie along another axis than the first, name it by batch_axis=."
+        )
+    return {i: axes[i] for i in rows}

@@ -30,7 +30,8 @@ def make_train_step(
       loss_fn: (model, batch) -> scalar loss, the mean over the batch it is given. The model is a flax.nnx.Module or any tree
         of parameters. Of a module it may change the state, as dropout and batch statistics do; see `has_aux` for a tree. It
         may have an attribute `batch_weight`, a function batch -> float32 () or None: the sum of the weights that the loss is
-        divided by. Workers and micro-batches then count by it, see `loss_and_grads`; without it they count equally.
+        divided by. Workers and micro-batches then count by it, see `loss_and_grads`; without it they count equally, with a
+        warning if the loss divides by such a sum.
       tx: an optimizer of scape_jax, such as scape, adamw or onebit, or an optax chain that holds one, built with the
         same axis_name.
       mesh: any mesh that has the axis, also with JAX's default axis types; parameters are equal along it. Or a number of

@@ -16,12 +16,12 @@ from jax import lax
 
 from pallas_kernels.workers._arrays.trees import named_leaves
 from pallas_kernels.workers._mesh.replica import Replica
+from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, behind
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._core.worker_types import AxisName, axes_of
-from scape_jax._entry import slips
 from scape_jax._step.on_parts import on_parts
 
 
@@ -50,7 +50,7 @@ class _InStep:
         extra["value"] = extra.pop("own_value")
         if self.level is not None:
             extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
-        update = functools.partial(tx.update, is_held=True)
+        update = tx.update
         if self.replica is not None:
             replica = dataclasses.replace(self.replica, specs=_matching(self.replica.specs, grads))
             if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
@@ -111,7 +111,7 @@ def unwrapped(
                 update(grads, state, params, calls=again)
                 made.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
                 if made.is_injected and not _stand_alone(calls, grads, results[0]):
-                    slips.warn(
+                    warn(
                         "with param_specs and optax.inject_hyperparams, the transformations around the optimizer see "
                         "each device's part of the parameters, so any norm that they take is that of a part. If they take "
                         "one, leave out inject_hyperparams and give the optimizer a schedule."

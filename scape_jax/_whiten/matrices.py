@@ -13,6 +13,7 @@ from scape_jax._core.layout import is_named_dense
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
 _TO_HEADS = re.compile(r"(^|/)(query|key|value|[qkv]_proj)/kernel")
 _FROM_HEADS = re.compile(r"(^|/)(out|o_proj)/kernel")
+_HAS_A_THIN_SIDE = re.compile(r"conv|lora", re.IGNORECASE)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -22,12 +23,15 @@ class Matrices:
     Attributes:
       is_embedding: whether its longer side is left as it is. A step that is as long for a rare token as for a frequent one
         is what the optimizers make of it anyway, and a tied head would get too much of the noise of rare tokens.
+      is_unclear: whether its last two axes do not look like the matrix. It then passes unchanged. It keeps a state all the
+        same, which stored states have for it.
     """
 
     count: int
     rows: int
     columns: int
     is_embedding: bool
+    is_unclear: bool = False
 
     @property
     def short(self) -> int:
@@ -54,4 +58,9 @@ def _matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
         rows *= stack.pop()
     if min(rows, columns) < 2 or 0 in stack:
         return None
-    return Matrices(math.prod(stack), rows, columns, bool(_EMBEDDING.search(name)))
+    # An axis of heads or layers is shorter than the matrix's sides. One in front that is longer is such a side itself.
+    is_window = len(stack) > 1 and stack[-1] == stack[-2]
+    is_unclear = max(stack, default=0) > min(rows, 4 * columns) and not (
+        is_window or _HAS_A_THIN_SIDE.search(name)
+    )
+    return Matrices(math.prod(stack), rows, columns, bool(_EMBEDDING.search(name)), is_unclear)

@@ -28,6 +28,8 @@ from jax import lax
 from pallas_kernels import _whiten as kernel
 from pallas_kernels._either import run_on_own_device
 from pallas_kernels._gram import gram
+from pallas_kernels.workers._arrays.trees import named_leaves
+from scape_jax._compat import warn
 from scape_jax._core.checks import check_number, check_whole_number
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.worker_types import AxisName, varying_like
@@ -72,7 +74,7 @@ WhitenState.in_front = True  # type: ignore[attr-defined]
 def whiten(
     *, decay: float = 0.95, eps: float = 1e-3, every: int | None = None, axis_name: AxisName = None
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Whitens each worker's own gradients. Chained before `onebit` or `scape`, it lowers the loss and sends no byte.
+    r"""Whitens each worker's own gradients before `onebit` or `scape` compresses them. It sends no byte.
 
     Each matrix G, with its shorter side first, becomes
 
@@ -85,18 +87,21 @@ def whiten(
     The workers must draw from the same data. If each has another kind of text, their factors differ and bias the mean.
 
     The last two axes of a parameter are the matrix, so layers may be stacked, and the kernels of Flax's attention are read
-    as (inputs, heads * size). Vectors, norm scales and biases pass unchanged; use optax.masked for others. Parameters with
+    as (inputs, heads * size). Other arrays with heads or layers among these axes pass unchanged, with a warning. So do
+    vectors, norm scales and biases, without one; use optax.masked for others. Parameters with
     "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its own part.
 
     State on each worker: 6 n^2 + 4 m bytes for a matrix of n by m entries, n <= m. That is about 2.5 bytes a parameter for a
-    Llama. If the optimizer in the same optax.chain skips a step, the state stands still. `scape(sharded=True)` cannot
-    stand in a chain; shard the parameters inside the workers instead.
+    Llama. In a step that the optimizer skips, `make_train_step` keeps this state as it was. In your own step it still
+    learns from the matrices that are finite. `scape(sharded=True)` cannot stand in a chain; shard the parameters inside the
+    workers instead.
 
     Args:
       decay: of F, in [0, 1).
       eps: added to F's eigenvalues, relative to their mean.
       every: steps between two inverse roots; 10 by default.
-      axis_name: mesh axis (or axes) of the workers. None takes that of the optimizer in the same optax.chain.
+      axis_name: mesh axis (or axes) of the workers. None looks for that of the optimizer in the same optax.chain; if it is
+      not found, `update` asks for it.
 
     Raises:
       ValueError: a setting is outside its range.
@@ -128,9 +133,11 @@ def whiten(
             if kind is None:
                 continue
             old = [next(arrays)[0] for arrays in own[: 3 - kind.is_embedding]]
-            stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
-            whitened, *arrays = _whitened(stack, renews, decay, eps, *old)
-            grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
+            arrays = old
+            if not kind.is_unclear:
+                stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
+                whitened, *arrays = _whitened(stack, renews, decay, eps, *old)
+                grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
             for field, x in zip(new, arrays, strict=False):
                 field.append(x[None])
         fields = [jax.tree.structure(tree).unflatten(x) for tree, x in zip(state[1:], new, strict=True)]
@@ -140,6 +147,14 @@ def whiten(
 
 
 def _init(params: Any) -> WhitenState:
+    pairs = zip(named_leaves(params), matrices_of(params), strict=True)
+    if unclear := [name for (name, _), kind in pairs if kind and kind.is_unclear]:
+        warn(
+            f"whiten leaves {len(unclear)} parameter(s) as they are, such as {unclear[0]!r}, since their last two axes do "
+            "not look like the matrix. To have them whitened, store layers first and heads merged, as (layers, inputs, "
+            "heads * size). To silence this warning, leave them out by optax.masked."
+        )
+
     def each(make: Any) -> Any:
         return jax.tree.structure(params).unflatten([kind and make(kind) for kind in matrices_of(params)])
 

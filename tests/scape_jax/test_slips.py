@@ -149,10 +149,23 @@ def test_out_shardings_that_replicate_the_state():
         step, state = tree_step(tx).__wrapped__, tx.init(tree())
         with pytest.warns(UserWarning, match="out_shardings replicate the optimizer's state"):
             jax.jit(step, out_shardings=P()).lower(tree(), state, batch_of(0))
-        advised = jax.tree.map(lambda x: x.sharding, state)
+        specs = scape_jax.state_specs(jax.eval_shape(tx.init, tree()), "data")
+        advised = jax.tree.map(lambda spec: NamedSharding(mesh_of(), spec), specs)
         jax.jit(step, out_shardings=(P(), advised, P())).lower(tree(), state, batch_of(0))
         with_twins = lambda *args: (step(*args), jax.tree.map(jnp.zeros_like, state))  # noqa: E731
         jax.jit(with_twins, out_shardings=((P(), advised, P()), P())).lower(tree(), state, batch_of(0))
+
+
+def test_a_state_that_pmap_does_not_map():
+    tx, batch = scape_jax.topk(1e-3, axis_name="data"), {k: x[:, None] for k, x in batch_of(0, 4).items()}
+
+    def lowered(axis):
+        step = lambda batch: tree_step(tx).__wrapped__(tree(), tx.init(tree()), batch)  # noqa: E731
+        jax.pmap(step, "data", out_axes=axis).lower(batch)
+
+    with pytest.warns(UserWarning, match="same on all replicas.* out_axes=0"):
+        lowered(None)
+    lowered(0)
 
 
 def test_a_state_of_other_workers():

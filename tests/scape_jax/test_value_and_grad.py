@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -271,3 +272,24 @@ BAD_CALLS = {
 def test_bad_calls(words):
     with jax.set_mesh(mesh_of()), pytest.raises((ValueError, TypeError, KeyError), match=words):
         BAD_CALLS[words]()
+
+
+def test_an_equinox_module_as_equinox_takes_it():
+    layers = eqx.nn.MLP(64, 64, 64, 1, key=jax.random.key(0)), eqx.nn.Dropout(0.0)
+    model, tx = eqx.nn.Sequential(layers), scape_jax.all_reduce_gradients("data", None)
+
+    def loss_fn(model, x):
+        return jnp.mean((jax.vmap(model)(x) - x) ** 2)
+
+    @eqx.filter_jit
+    def step(model, state, x):
+        loss, grads = ours(loss_fn)(model, x)
+        return loss, tx.update(grads, state, model)[0]
+
+    wanted = eqx.filter_value_and_grad(loss_fn)(model, batch_of(0)["x"])
+    with jax.set_mesh(mesh_of()):
+        found = step(model, tx.init(eqx.filter(model, eqx.is_inexact_array)), batch_of(0)["x"])
+    assert jax.tree.structure(found) == jax.tree.structure(wanted)
+    assert_close(found, wanted, "model")
+    with pytest.raises(TypeError, match=r"eqx\.partition"):
+        scape_jax.make_train_step(loss_fn, tx, mesh_of()).init(model)

@@ -75,7 +75,11 @@ def test_bytes_only_where_there_are_weights():
 
     none_here.batch_weight = lambda batch: None
     batch = make_batch([1] * 8)
-    for loss, sent in ((loss_fn, 0), (none_here, 0), (weighted_loss, 4)):
+    for loss, sent in (
+        (lambda params, batch: jnp.mean(batch["x"] @ params["w"]), 0),
+        (none_here, 0),
+        (weighted_loss, 4),
+    ):
         local = functools.partial(scape_jax.loss_and_grads, loss, accumulate=1, axis_name="data")
         mapped = jax.shard_map(
             local,

@@ -190,3 +190,36 @@ def test_it_stands_still_when_the_optimizer_behind_it_skips_a_spike(chain):
 def test_settings_out_of_range(wrong):
     with pytest.raises(ValueError, match=f"{next(iter(wrong))} must be"):
         scape_jax.whiten(**wrong)
+
+
+UNCLEAR = {
+    "q_proj/w": (32, 6, 16),
+    "qkv/kernel": (32, 3, 2, 16),
+    "query/kernel": (32, 4, 2, 8),
+    "wi": (32, 4, 96),
+    "wo": (96, 32, 4),
+}
+CLEAR = {
+    "stem": (7, 7, 3, 16),
+    "conv/kernel": (5, 2, 16),
+    "lora_b": (12, 4, 32),
+    "router": (24, 32, 8),
+    "einsum": (4, 32, 8),
+}
+
+
+@pytest.mark.parametrize("name", UNCLEAR)
+def test_heads_and_layers_among_the_last_axes_are_left_alone(name):
+    tx, grads = (
+        scape_jax.whiten(),
+        {name: np.random.default_rng(0).standard_normal(UNCLEAR[name], np.float32)},
+    )
+    with pytest.warns(UserWarning, match=f"as they are, such as '{name}'.* optax.masked"):
+        updates, _ = tx.update(grads, tx.init(grads))
+    np.testing.assert_array_equal(updates[name], grads[name])
+
+
+def test_thin_matrices_are_not():
+    """A warning would be an error."""
+    like = {name: jax.ShapeDtypeStruct(shape, jnp.float32) for name, shape in CLEAR.items()}
+    assert len(jax.tree.leaves(jax.eval_shape(scape_jax.whiten().init, like).factor)) == len(CLEAR)

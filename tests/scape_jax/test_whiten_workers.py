@@ -107,7 +107,7 @@ def test_in_a_step_of_ones_own(parts):
 @pytest.mark.parametrize(
     ("name", "kind"), [("onebit", "auto"), pytest.param("scape", "explicit", marks=long)]
 )
-def test_no_byte_more_and_a_skipped_step_changes_no_bit(name, kind):
+def test_no_byte_more_and_a_skipped_step_leaves_no_trace_of_the_bad_gradient(name, kind):
     wire = COMPRESSORS[name]().wire(tree(), num_workers=4, step=None)
     with jax.set_mesh(mesh_of(kind)):
         tx = optax.chain(scape_jax.whiten(), COMPRESSORS[name]())
@@ -119,7 +119,9 @@ def test_no_byte_more_and_a_skipped_step_changes_no_bit(name, kind):
         assert step._cache_size() == 1, "the state must come back as init made it"
         sent = scape_jax.traffic(step.lower(params, state, bad).compile())
     assert wire.total_bytes <= sent["data"] <= wire.total_bytes + 8
-    assert_bit_equal((params, state[0]), before)
+    assert_bit_equal(params, before[0])
+    assert_bit_equal(*(np.asarray(x.factor["in"])[-1] for x in (state[0], before[1])))
+    assert all(np.isfinite(np.float32(x)).all() for x in jax.tree.leaves(state[0]))
     assert len({np.asarray(x).tobytes() for x in before[1].factor["in"]}) == 4
 
 
@@ -207,9 +209,7 @@ def test_what_cannot_work_says_what_to_write():
         jax.eval_shape(lambda params: tx.update(gradients(params), tx.init(params), params), tree())
 
     with jax.set_mesh(mesh_of()):
-        with pytest.raises(
-            ValueError, match=r"state of one\. Put it in one optax\.chain .* axis_name='data'"
-        ):
+        with pytest.raises(ValueError, match=r"state of one\. Build it with axis_name='data'"):
             trace(scape_jax.whiten(), own)
         trace(scape_jax.whiten(axis_name="data"), own)
         with pytest.raises(ValueError, match=r"already summed over them\. .*scape_jax\.value_and_grad"):

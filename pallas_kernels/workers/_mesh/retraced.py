@@ -16,7 +16,14 @@ from jax.extend.core import Literal, jaxprs_in_params
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from pallas_kernels.workers._mesh.replica import axes_in
-from pallas_kernels.workers._mesh.user_mesh import on_mesh, typed_spec
+from pallas_kernels.workers._mesh.user_mesh import is_bound, on_mesh, typed_spec
+
+_LATER = "(workers)"  # in a trace outside of the workers, the axis that stands for theirs
+
+
+def sum_over_workers(tree: Any, axes: tuple[str, ...]) -> Any:
+    """`lax.psum` for a function that `in_workers` runs."""
+    return jax.lax.psum(tree, axes if is_bound(axes) else _LATER)
 
 
 def in_workers(
@@ -69,7 +76,7 @@ def _retraced(
     """(a function of (constants, *arguments) for use inside a worker, the constants: the arrays that `fn` closes over).
 
     Args:
-      fn: is not differentiated afterwards, and makes no use of collectives.
+      fn: is not differentiated afterwards, and makes no use of collectives but `sum_over_workers`.
       axes: the workers' axes in the mesh of the context.
       *like: its arguments in one worker, as ShapeDtypeStructs whose shardings have their specs.
 
@@ -83,7 +90,8 @@ def _retraced(
                 typed = jax.tree.map(
                     lambda x, mesh=mesh: _like(x, NamedSharding(mesh, x.sharding.spec)), like
                 )
-                closed, results = jax.make_jaxpr(lambda *args: fn(*args), return_shape=True)(*typed)
+                trace = jax.make_jaxpr(lambda *args: fn(*args), axis_env=[(_LATER, 1)], return_shape=True)
+                closed, results = trace(*typed)
         except Exception as error:
             errors.append(error)
             continue
@@ -150,6 +158,8 @@ def _operation(eqn: Any, axes: tuple[str, ...], args: list[Any]) -> Any:
             return body(*args)
         specs: Any = {k: tuple(_without(s, axes) for s in params[k]) for k in ("in_specs", "out_specs")}
         return jax.shard_map(lambda *x: tuple(body(*x)), axis_names=manual, check_vma=False, **specs)(*args)
+    if params.get("axes") == (_LATER,):
+        return jax.lax.psum(args, axes)
     if name in ("pvary", "psum", "psum_invariant"):
         raise ValueError(
             "a loss function whose sharding annotations name the workers' axis cannot use collectives. Take that axis out "

@@ -8,13 +8,13 @@ loss function has changed leaves a step, so that frozen parameters are neither s
 """
 
 import dataclasses
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
 
+from pallas_kernels.workers._models.form import is_array, is_equinox, nnx
 from pallas_kernels.workers._models.state import is_key, split_keys
 
 Changes = list[Any]  # for each leaf of the rest its new value, None if the loss function left it alone
@@ -53,16 +53,20 @@ def divided(model: Any, wrt: Any = None) -> tuple[Any, Any]:
     Raises:
       ValueError: there is no such part.
     """
-    nnx = sys.modules.get("flax.nnx")  # whoever has a module has imported it
-    if nnx is not None and isinstance(model, nnx.Module):
-        graphdef, trained, others = nnx.split(model, nnx.Param if wrt is None else wrt, ...)
+    if nnx() is not None and isinstance(model, nnx().Module):
+        trained, rest = divided_together(model, wrt)
         if not jax.tree.leaves(trained):
-            found = sorted({type(x).__name__ for _, x in nnx.to_flat_state(others)})
+            found = sorted({type(x).__name__ for _, x in nnx().to_flat_state(nnx().state(model))})
             raise ValueError(
                 f"wrt must select parameters of the model, got {wrt!r}, which selects none. It has {', '.join(found)}."
             )
-        return trained, _OfModule(graphdef, others)
+        return trained, rest
     if wrt is None:
+        if is_equinox(model) and not all(map(is_array, jax.tree.leaves(model))):
+            raise TypeError(
+                "a model must consist of arrays, got an Equinox module with other leaves. Pass the first result of "
+                "eqx.partition(model, eqx.is_inexact_array), and eqx.combine it in the loss function."
+            )
         return model, WHOLE
     if not isinstance(wrt, str) or not isinstance(model, Mapping) or wrt not in model:
         has = f"a dict with {sorted(map(str, model))}" if isinstance(model, Mapping) else type(model).__name__
@@ -73,10 +77,9 @@ def divided(model: Any, wrt: Any = None) -> tuple[Any, Any]:
     return model[wrt], _OfTree({name: x for name, x in model.items() if name != wrt}, wrt)
 
 
-def divided_together(objects: list[Any], wrt: Any) -> tuple[Any, Rest]:
-    """`divided` of several objects of flax.nnx, by their places. wrt: a filter; False trains nothing, as of an nnx.Rngs."""
-    nnx = sys.modules["flax.nnx"]
-    graphdef, trained, others = nnx.split(objects, nnx.Param if wrt is None else wrt, ...)
+def divided_together(objects: Any, wrt: Any) -> tuple[Any, Rest]:
+    """`divided` of an object of flax.nnx, or of a list of such. wrt: a filter."""
+    graphdef, trained, others = nnx().split(objects, nnx().Param if wrt is None else wrt, ...)
     return trained, _OfModule(graphdef, others)
 
 
@@ -158,21 +161,20 @@ class _OfModule:
 
     def join(self, trained: Any) -> Any:
         # Variables can only be changed in the trace that made them, so they are made anew.
-        return sys.modules["flax.nnx"].merge(self.graphdef, *jax.tree.map(lambda x: x, (trained, self.state)))
+        return nnx().merge(self.graphdef, *jax.tree.map(lambda x: x, (trained, self.state)))
 
     def write(self, model: Any, trained: Any) -> Any:
-        sys.modules["flax.nnx"].update(model, trained, self.state)
+        nnx().update(model, trained, self.state)
         return model
 
     def run(
         self, loss_fn: Callable[[Any, Any], Any], trained: Any, batch: Any, has_aux: bool
     ) -> tuple[jax.Array, dict[str, jax.Array], Changes]:
-        nnx = sys.modules["flax.nnx"]
         model = self.join(trained)
         loss, aux = _loss_and_aux(loss_fn(model, batch), has_aux)
         # Variables that the call has added, such as intermediate values, stay inside.
-        after, before = dict(nnx.to_flat_state(nnx.state(model))), nnx.to_flat_state(self.state)
-        kept = nnx.from_flat_state([(path, after.get(path, x)) for path, x in before])
+        after, before = dict(nnx().to_flat_state(nnx().state(model))), nnx().to_flat_state(self.state)
+        kept = nnx().from_flat_state([(path, after.get(path, x)) for path, x in before])
         return loss, _scalars(aux), changed(self.state, kept)
 
 

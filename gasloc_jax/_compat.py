@@ -1,0 +1,19 @@
+"""All that this package reads of stack frames. Nothing is written to, and only a warning depends on it."""
+
+import inspect
+from collections.abc import Iterator
+from typing import Any
+
+
+def running_chains() -> Iterator[tuple[Any, Any, int, Any]]:
+    """(update functions, states, the position that runs now, its input) of each optax.chain among the callers.
+
+    A chain tells its links nothing of each other. If optax has other variables than these, no chain is found.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "update_fn" and frame.f_globals.get("__name__", "").startswith("optax."):
+            found = dict(frame.f_locals)
+            if {"update_fns", "state", "new_state", "updates"} <= set(found):
+                yield found["update_fns"], found["state"], len(found["new_state"]), found["updates"]
+        frame = frame.f_back

@@ -1,0 +1,95 @@
+"""All that this package reads of stack frames and of JAX's internals. Nothing is written to, and no result depends on it.
+
+Each function says why there is no public way. Where what it looks for is gone it finds nothing, and its caller then gives no
+advice, or asks for an argument.
+"""
+
+import inspect
+import re
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import jax
+from jax.extend.core import Literal
+
+
+def _frames() -> Iterator[tuple[str, FrameType]]:
+    """The package and the frame of the caller, and of its callers."""
+    here = inspect.currentframe()
+    frame = here and here.f_back
+    while frame is not None:
+        yield str(frame.f_globals.get("__name__")).partition(".")[0], frame
+        frame = frame.f_back
+
+
+def warn(message: str) -> None:
+    """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
+    ours = ("scape_jax", "pallas_kernels", "optax", "jax", "flax", "equinox", "contextlib")
+    depth = next((i for i, (package, _) in enumerate(list(_frames())) if package not in ours), 1)
+    warnings.warn(message, stacklevel=depth + 1)
+
+
+def optax_callers() -> list[str]:
+    """The qualified names of the functions of optax that are running. A wrapper does not show itself to what it wraps."""
+    return [frame.f_code.co_qualname for package, frame in _frames() if package == "optax"]
+
+
+def running_chains(function: str) -> Iterator[dict[str, Any]]:
+    """Copies of the variables of optax's chains whose "init_fn" or "update_fn" is running, from the inside out.
+
+    A chain tells its links nothing of each other.
+    """
+    names = [f"{chain}.<locals>.{function}" for chain in ("chain", "named_chain")]
+    for package, frame in _frames():
+        if package == "jax":  # beyond lies another trace
+            return
+        if package == "optax" and frame.f_code.co_qualname in names:
+            yield dict(frame.f_locals)
+
+
+def is_in_pmap() -> bool:
+    """To the function inside, pmap looks like any shard_map."""
+    return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in _frames())
+
+
+def origin(x: Any) -> tuple[str | None, dict[str, Any], list[Any]]:
+    """(primitive, its parameters, its inputs) that make `x` in the surrounding jit; JAX shows no open trace."""
+    try:
+        return x.parent.primitive.name, x.parent.params, x.parent.in_tracers
+    except AttributeError:
+        return None, {}, []
+
+
+def literal_of(x: Any) -> Any:
+    """The value of a tracer that stands for a constant, or None."""
+    literal = getattr(x, "val", None) if isinstance(x, jax.core.Tracer) else None
+    return literal.val if isinstance(literal, Literal) else None
+
+
+def program_results(ctx: Any) -> list[tuple[Any, str]]:
+    """While an operation is lowered: the type of each result of the whole program, and the axes of its sharding.
+
+    "?" among these leaves one to XLA. A trace does not see the out_shardings of its jit.
+    """
+    try:
+        functions = ctx.module_context.module.body.operations
+        main = next(f for f in functions if str(f.attributes["sym_name"]) == '"main"')
+        return [
+            (
+                kind,
+                "".join(re.findall(r"\{.*?\}", str(given["sdy.sharding"])))
+                if "sdy.sharding" in given
+                else "?",
+            )
+            for kind, given in zip(main.type.results, main.attributes["res_attrs"], strict=True)
+        ]
+    except (AttributeError, KeyError, StopIteration):
+        return []
+
+
+def program_devices(ctx: Any) -> int:
+    """While an operation is lowered: the devices of the whole program. A trace does not see the in_shardings of its jit."""
+    return getattr(getattr(ctx.module_context, "axis_context", None), "num_devices", 1)

@@ -1,0 +1,170 @@
+"""`value_and_grad(...).check` is quiet about a step that is right, and names the cause of one that is not."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import PartitionSpec as P
+
+from tests.helpers import assert_bit_equal, long, marked_long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.own_steps import KINDS, Module, batch_of, mesh_of, module_loss, numbers
+from tests.scape_jax.test_value_and_grad import ours
+
+draw = np.random.default_rng(0).standard_normal
+W, X = draw((8, 8), np.float32) / 3, draw((16, 12, 8), np.float32)
+
+
+def dropout(key, h):
+    return h * jax.random.bernoulli(key, 0.7, h.shape)
+
+
+def normalised(h):
+    return (h - h.mean((0, 1), keepdims=True)) / h.std((0, 1), keepdims=True)
+
+
+# What a model may do to its activations without an alarm, and without hiding a mistake.
+HARMLESS = {
+    "nothing": lambda key, h: h,
+    "both": lambda key, h: dropout(key, normalised(h)),
+    "dropout": dropout,
+    "dropout of tokens in a scan": lambda key, h: jax.lax.scan(
+        jax.checkpoint(lambda h, key: (dropout(key, h.reshape(-1, 8)).reshape(h.shape), None)),
+        h,
+        jax.random.split(key),
+    )[0],
+    "noise for each row": lambda key, h: (
+        h + jax.vmap(jax.random.normal)(jax.random.split(key, len(h)))[:, None, None]
+    ),
+    "batch statistics": lambda key, h: normalised(h),
+    "bfloat16": lambda key, h: (h.astype(jnp.bfloat16) @ W.astype(jnp.bfloat16)).astype(jnp.float32),
+}
+
+
+def recurrent(h):
+    return jax.lax.scan(lambda last, now: (jnp.tanh(last @ W + now),) * 2, jnp.zeros_like(h[0]), h)[1]
+
+
+def contrastive(h):
+    scores = h[:, 0] @ h[:, 1].T
+    return jnp.mean(jax.nn.logsumexp(scores, 1) - jnp.diagonal(scores))
+
+
+# name -> (the loss of the activations, what the error says)
+MISTAKES = {
+    "none": (lambda h: jnp.mean(jnp.cos(h)), None),
+    "fixed divisor": (lambda h: jnp.cos(h).sum() / 16 + 3.0, "fixed divisor.* 1/4 of the rows.* len"),
+    "time first": (lambda h: jnp.mean(recurrent(h) ** 2), "axis 1.* pass batch_axis=1"),
+    "contrastive": (contrastive, "compares rows with each other"),
+    "mean of pairs": (lambda h: jnp.mean(jnp.cos(h[:, 0] @ h[:, 1].T)), "compares rows with each other"),
+}
+
+
+@pytest.mark.parametrize("mistake", marked_long(MISTAKES, "mean of pairs"))
+@pytest.mark.parametrize("harmless", marked_long(HARMLESS, "nothing", *list(HARMLESS)[2:]))
+def test_mistakes_show_behind_what_is_harmless(harmless, mistake):
+    of_activations, words = MISTAKES[mistake]
+    grad_fn = ours(lambda w, x, key: of_activations(HARMLESS[harmless](key, x @ w)))
+    if mistake == "time first" and harmless not in (
+        "nothing",
+        "dropout",
+        "bfloat16",
+        "batch statistics",
+        "both",
+    ):
+        words = "batch_axis="
+    with jax.set_mesh(mesh_of()):
+        if words is None:
+            assert grad_fn.check(W, X, jax.random.key(0)) is None
+        else:
+            with pytest.raises(ValueError, match=words):
+                grad_fn.check(W, X, jax.random.key(0))
+
+
+@long
+@pytest.mark.parametrize(
+    "loss",
+    [lambda h: jnp.sqrt(jnp.mean(h[:, 0, 0] ** 4)), lambda h: jnp.mean((h - jnp.roll(h, 1, (0, 1))) ** 2)],
+    ids=["root", "neighbours"],
+)
+def test_any_other_difference(loss):
+    with (
+        jax.set_mesh(mesh_of()),
+        pytest.raises(ValueError, match="must be a mean of terms that each depend on one row"),
+    ):
+        ours(lambda w, x: loss(x @ w)).check(W, X)
+
+
+def test_the_rows_on_another_axis():
+    def loss_fn(w, batch, first):
+        out = recurrent(batch["x"] @ w + first[None])
+        return jnp.mean(out**2 * batch["weight"][None, :, None]), out
+
+    args = W, {"x": X[:5], "weight": X[0, :, 0]}, X[1]
+    with jax.set_mesh(mesh_of()):
+        grad_fn = ours(loss_fn, has_aux=True, batch_axis=(1, 0))
+        grad_fn.check(*args)
+        np.testing.assert_allclose(grad_fn(*args)[0][1], loss_fn(*args)[1], atol=1e-5)
+        with pytest.raises(ValueError, match=r"equally many rows.* batch_axis="):
+            ours(loss_fn)(*args)
+        with pytest.raises(ValueError, match=r"batch_axis must be .* got 2 for .*\(12, 8\)"):
+            ours(loss_fn, batch_axis=2)(*args)
+
+
+@pytest.mark.parametrize(
+    "made", ["inside", pytest.param("by Keras", marks=long), pytest.param("of the rows", marks=long)]
+)
+def test_the_same_random_numbers(made):
+    def loss_fn(w, x, step, seed):
+        key = {"inside": jax.random.fold_in(jax.random.key(0), step), "by Keras": seed * 1}.get(made)
+        key = jax.random.key(x.sum().astype(int)) if key is None else key
+        same_for_all = jax.random.normal(jax.random.key(1), (8, 8))
+        return jnp.mean(dropout(key, x @ w @ same_for_all) ** 2)
+
+    args = W, X, jnp.int32(3), np.array([7, 0], np.uint32)
+    with jax.set_mesh(mesh_of()):
+        if made == "inside":
+            with pytest.raises(ValueError, match=r"same random numbers.* Make it outside"):
+                ours(loss_fn).check(*args)
+        else:
+            ours(loss_fn).check(*args)
+
+
+@long
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_module_passes_and_stays_as_it_was(kind, accumulate):
+    with jax.set_mesh(mesh_of(kind, data=2, model=2)):
+        model = Module(nnx.Rngs(0))
+        before = numbers(model)
+        ours(module_loss, accumulate=accumulate).check(model, jax.device_put(batch_of(0), P("data")))
+    assert_bit_equal(numbers(model), before)
+
+
+@long
+def test_without_a_mesh_all_devices_are_workers():
+    with pytest.raises(ValueError, match=f"1/{jax.device_count()} of the rows"):
+        ours(lambda w, x: jnp.sum((x @ w) ** 2)).check(W, X)
+
+
+@long
+def test_a_sum_that_is_taken_for_a_mean():
+    def loss_fn(w, x):
+        return jnp.mean((x @ w) ** 2), {"total": jnp.cumsum(x**2)[-1], "perplexity": jnp.exp(jnp.mean(x))}
+
+    with (
+        jax.set_mesh(mesh_of()),
+        pytest.raises(ValueError, match=r"value \['total'\] .* a value for each row"),
+    ):
+        ours(loss_fn, has_aux=True).check(W, X)
+
+
+def test_what_cannot_be_checked():
+    grad_fn = ours(lambda w, x: optax.l2_loss(x @ w).mean())
+    with jax.set_mesh(mesh_of()):
+        with pytest.raises(ValueError, match="before the loop"):
+            jax.jit(grad_fn.check)(W, X)
+        with pytest.raises(ValueError, match="not finite"):
+            grad_fn.check(W, X * np.nan)
