@@ -207,10 +207,15 @@ def _batch_axes(loss: Loss, places: dict[Any, Any], values: list[Any], state: li
     if len(counts) > 1:
         first = next(iter(rows))
         pair = first, next(i for i, n in rows.items() if n != rows[first])
+        of_place = {place: {rows[i] for i in rows if found[i][0] == place} for place, _ in found.values()}
+        fitting = [
+            tuple(p for p, its in of_place.items() if its == {n}) for n in dict.fromkeys(rows.values())
+        ]
+        examples = " or ".join(f"batch_argnums={x if x[1:] else x[0]!r}" for x in fitting if x)
         raise ValueError(
             "all arrays of the batch must have equally many rows, got "
-            f"{' and '.join(f'{rows[i]} in argument {found[i][1]!r}' for i in pair)}. Name the arguments that hold the "
-            f"batch, as in {' or '.join(dict.fromkeys(f'batch_argnums={found[i][0]!r}' for i in pair))}; every worker gets "
-            "the others whole. If the rows lie along another axis than the first, name it by batch_axis=."
+            f"{' and '.join(f'{rows[i]} in argument {found[i][1]!r}' for i in pair)}. Give the batch arguments of its own "
+            f"and name them, as in {examples or 'batch_argnums=1'}; every worker gets the others whole. If the rows lie "
+            "along another axis than the first, name it by batch_axis=."
         )
     return {i: axes[i] for i in rows}

@@ -7,7 +7,9 @@ in which all workers have the same rows.
 
 import contextlib
 import dataclasses
+import functools
 import math
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -28,9 +30,11 @@ def check(loss: Loss, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     call = Call(loss, args, kwargs)
     if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(call.arrays)):
         raise ValueError(
-            "check needs numbers, got the tracers of jit or pmap. Call it once, before the loop."
+            "check needs numbers, got the tracers of jit or pmap. Call it once, before the loop. If the loss function "
+            "exists only inside a jitted step, call that once under `with jax.disable_jit():`, and then take the check out."
         )
     with contextlib.ExitStack() as context:
+        context.enter_context(jax.disable_jit(False))
         context.enter_context(jax.default_matmul_precision("highest"))
         if mesh_with((), call.arrays) is None and len(loss.axes) == 1:  # the workers that pmap will have
             context.enter_context(jax.set_mesh(jax.sharding.Mesh(jax.devices(), loss.axes)))
@@ -136,7 +140,9 @@ class _Comparison:
                 loss, aux, _ = call.run(arrays._replace(trained=trained))
                 return loss, _sizes(aux)
 
-            (wanted, sizes), dense = jax.value_and_grad(whole, has_aux=True, allow_int=True)(arrays.trained)
+            (wanted, sizes), dense = _alone(
+                jax.value_and_grad(whole, has_aux=True, allow_int=True), call, arrays.trained
+            )
             pairs = [
                 (g.astype(jnp.float32), x)
                 for g, x in zip(grads, dense, strict=True)
@@ -189,6 +195,17 @@ class _Comparison:
         return x.replace(eqns=eqns)
 
 
+def _alone(fn: Callable[[Any], Any], call: Call, argument: Any) -> Any:
+    """`fn(argument)`; as the only worker if the loss function uses collectives over the workers, as under pmap."""
+    try:
+        return fn(argument)
+    except NameError:
+        run: Any = functools.partial(fn, argument)
+        for axis in call.loss.axes:
+            run = jax.vmap(run, axis_name=axis, axis_size=1)
+        return jax.tree.map(lambda x: x.reshape(x.shape[len(call.loss.axes) :]), run())
+
+
 def _pattern(like: Any, rows: int) -> jax.Array:
     """Numbers that are spread evenly, and repeat along each axis that may hold the rows as often as these do."""
     fraction = jnp.full(like.shape, 0.01, jnp.float32)
@@ -232,7 +249,7 @@ class _Shown:
             traces.append(Trace(call, arrays))
             traces[0].flow_of_twice  # noqa: B018  # inside the trace, where no rows are copied
 
-        jax.eval_shape(trace, call.arrays)
+        jax.eval_shape(lambda arrays: _alone(trace, call, arrays), call.arrays)
         flow, twice, loss = traces[0].flow, traces[0].flow_of_twice, len(traces[0].like[0])
         if twice is None:
             return cls()

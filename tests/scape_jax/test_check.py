@@ -150,6 +150,17 @@ def test_without_a_mesh_all_devices_are_workers():
 
 
 @long
+def test_a_loss_with_collectives_of_its_own():
+    def loss_fn(w, x):
+        h = x @ w
+        return jnp.mean(jnp.cos(h - jax.lax.pmean(h.mean(), "data")))
+
+    ours(loss_fn).check(W, X)
+    with pytest.raises(ValueError, match="fixed divisor"):
+        ours(lambda w, x: loss_fn(w, x) * len(x) / 16).check(W, X)
+
+
+@long
 def test_a_sum_that_is_taken_for_a_mean():
     def loss_fn(w, x):
         return jnp.mean((x @ w) ** 2), {"total": jnp.cumsum(x**2)[-1], "perplexity": jnp.exp(jnp.mean(x))}
@@ -166,5 +177,5 @@ def test_what_cannot_be_checked():
     with jax.set_mesh(mesh_of()):
         with pytest.raises(ValueError, match="before the loop"):
             jax.jit(grad_fn.check)(W, X)
-        with pytest.raises(ValueError, match="not finite"):
-            grad_fn.check(W, X * np.nan)
+        with pytest.raises(ValueError, match="not finite"), jax.disable_jit():
+            jax.jit(grad_fn.check)(W, X * np.nan)

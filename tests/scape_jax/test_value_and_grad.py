@@ -249,6 +249,8 @@ def test_arguments_that_are_no_batch_are_told_apart_by_the_advice():
         ):
             ours(loss_fn)(*args)
         assert_as_jax(loss_fn, *args, batch_argnums=2)
+        with pytest.raises(ValueError, match=r"as in batch_argnums=\(2, 3\);"):
+            ours(loss_fn)(tree(), [jnp.ones(3), jnp.ones(5)], *batch_of(0).values())
 
 
 BAD_CALLS = {
