@@ -1,5 +1,5 @@
 #!/bin/sh
-# Gathers the ladder's text in the folder $1, 44 MB of English: the documentation of Linux (GPL-2.0 and others) and of Python
+# Gathers the studies' text in the folder $1, 44 MB of English: the documentation of Linux (GPL-2.0 and others) and of Python
 # (PSF license), and the yearly speeches of US presidents to the Congress (public domain). It needs Debian 12's apt and npm,
 # and installs nothing.
 set -eu

@@ -176,7 +176,6 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{table.__name__: table for table in (methods, loss_for_bytes, gossip, update, shared_memory)},
     "race": _of("race/tables.json", "race"),
     "race_steps": _of("race/tables.json", "steps"),
-    "gaps": _of("ladder/tables.json", "gaps"),
     "whitening": _of("whitening/tables.json", "methods"),
     "whitening_settings": _of("whitening/tables.json", "settings"),
     "whitening_limits": _of("whitening/tables.json", "limits"),

@@ -4,16 +4,19 @@ import json
 import math
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from scape_gasloc import config as settings
+from scape_gasloc import models
 from scape_gasloc.train.outer import disagreement_growth
+from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import whitening
 from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
 from scripts.bench._whitening import plan, tables
 from scripts.bench._whitening import run as runs
-from scripts.bench._whitening.point import ROUND, Run
+from scripts.bench._whitening.point import NUMBERS, ROUND, Run
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
@@ -24,6 +27,18 @@ def made_up(run):
     off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
     sent = {"bytes": 10, "mean_bytes": 12} if run.whiten else {"bytes": 300, "mean_bytes": 300}
     return {"loss": 3 + off**2 - 0.1 * run.whiten + 0.01 * run.seed, **sent}
+
+
+def test_the_sizes_are_what_they_are_called():
+    for size in english.SHAPES:
+        model = english.model_of(size, 1024 if size < 100 else 32000)
+        assert models.num_params(model) == pytest.approx(size * 1e6, rel=0.12)
+
+
+def test_the_schedule_is_the_trainers():
+    config = settings.ScheduleConfig(learning_rate=0.5, end_learning_rate=0.05, warmup_fraction=0.2)
+    ours, counts = english.schedule_of(0.5, {"steps": 70, **runs._SCHEDULE}), np.arange(70)
+    np.testing.assert_allclose(ours(counts), make_schedule(config, 70)(counts), rtol=1e-5)
 
 
 def test_all_methods_get_the_same_tuning_and_runs_of_whole_rounds():
@@ -66,7 +81,18 @@ def test_choices_that_the_study_does_not_have(tmp_path):
         whitening.main(whitening.Settings(tmp_path, methods=("adam",)))
     with pytest.raises(ValueError, match="has no runs yet"):
         whitening.main(whitening.Settings(tmp_path))
+    with pytest.raises(ValueError, match=r"has no manifest\.json"):
+        whitening.main(whitening.Settings(tmp_path, text=RESULTS))
+    assert not any(tmp_path.iterdir())
     assert len({task.name for task in tables.tasks()}) == len(list(tables.tasks()))
+
+
+def test_a_folder_keeps_to_its_text(tmp_path):
+    (tmp_path / "manifest.json").write_text(json.dumps({"parts": {"train": {"tokens": 5}}}))
+    for _ in range(2):
+        folder.bind_to_text(tmp_path / "out", tmp_path)
+    with pytest.raises(ValueError, match="has runs on another text"):
+        folder.bind_to_text(RESULTS / "whitening", tmp_path)
 
 
 @pytest.fixture(scope="module")
@@ -86,16 +112,37 @@ def test_rivals_learn(text, tmp_path, name):
 
 
 @long
-def test_a_stopped_whitened_run_on_unlike_text_goes_on_and_ends_the_same(text, tmp_path, monkeypatch):
-    run = small(plan.WHITENED, unlike=True)
-    whole, store = runs.train(text, tmp_path, run), loop._store
+@pytest.mark.parametrize("run", [small(plan.WHITENED, unlike=True), small("DiLoCo")], ids=["steps", "rounds"])
+def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, run):
+    whole, store, stored = runs.train(text, tmp_path, run), loop._store, []
 
-    def stop_after(*arguments):
-        store(*arguments)
+    def stop_after(path, state, losses):
+        store(path, state, losses)
+        stored.append(len(losses))
         raise KeyboardInterrupt
 
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(loop, "PAUSE_SECS", 0)
-        patch.setattr(loop, "_store", stop_after)
-        runs.train(text, tmp_path, run)
+    monkeypatch.setattr(loop, "PAUSE_SECS", 0)
+    monkeypatch.setattr(loop, "_store", stop_after)
+    for _ in range(2):
+        with pytest.raises(KeyboardInterrupt):
+            runs.train(text, tmp_path, run)
+    runs._trainer.cache_clear()  # as in a new process
     assert runs.train(text, tmp_path, run) == whole
+    assert stored == [1, 2] and not any(tmp_path.iterdir())
+
+
+@long
+def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
+    dense = small(plan.DENSE)
+    alone = replace(dense, outer="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
+    found, expected = (runs.train(text, tmp_path, run)["loss"] for run in (alone, dense))
+    assert found == pytest.approx(expected, abs=1e-3)
+
+
+@long
+def test_every_number_reaches_the_compiled_step(text, tmp_path):
+    base = small("MuLoCo")
+    changes = [{}, {"seed": 1}, *({name: getattr(base, name) / 2} for name in NUMBERS if name != "steps")]
+    changes.append({"steps": 3 * ROUND})
+    losses = [runs.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
+    assert len(set(losses)) == len(changes) and max(losses) < math.log(61)

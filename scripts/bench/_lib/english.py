@@ -66,12 +66,10 @@ class Trainer(NamedTuple):
     bytes_of_a_step: int
 
 
-def in_steps(
-    model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int, accumulate: int = 1
-) -> Trainer:
+def in_steps(model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int) -> Trainer:
     """Workers that exchange along the axis "data" in every step."""
     mesh = mesh_for({"data": workers})
-    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh, accumulate=accumulate)
+    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh)
     start = lambda params: (step.place(params), step.init(params))  # noqa: E731
     return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent_bytes))
 
