@@ -7,7 +7,6 @@ step: the same GPT from the same parameters, with clipping and AdamW. Both sides
 pretrained: the same with a model from the hub, beside transformers.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
 whitening: a step with and without it.
-swarm: an exchange between two members over loopback, with the outer step, beside a copy of as many bytes over plain TCP.
 start: seconds from the command to the end of the first step.
 
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
@@ -40,7 +39,7 @@ from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "pretrained", "exchange", "whitening", "swarm", "start"]
+Part = Literal["step", "pretrained", "exchange", "whitening", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,7 +57,7 @@ class Settings:
 
 
 class Contestant(NamedTuple):
-    side: Literal["torch", "ours", "swarm"]
+    side: Literal["torch", "ours"]
     form: str
     environment: dict[str, str] | None = None
     is_base: bool = False  # ratios are to the fastest of these
@@ -80,18 +79,11 @@ CONTESTANTS = {
     },
     "exchange": {
         "PyTorch DDP": Contestant("torch", "eager", is_base=True),
-        "psum alone": Contestant("ours", "psum"),
         **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
     },
     "whitening": {
         "onebit": Contestant("ours", "onebit", is_base=True),
         "whitened onebit": Contestant("ours", "whitened onebit"),
-    },
-    "swarm": {
-        "plain TCP": Contestant("swarm", "tcp", is_base=True),
-        "a member's transfer alone": Contestant("swarm", "transfer"),
-        "a member": Contestant("swarm", "swarm"),
-        "a member that trims its heap, as the trainer does": Contestant("swarm", "trimmed"),
     },
 }
 CASES: dict[str, dict[str, Any]] = {
@@ -111,7 +103,6 @@ CASES: dict[str, dict[str, Any]] = {
         "2, with the GPT on 8 tokens": Task(6, 384, 257, length=8, batch=1, processes=2),
     },
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
-    "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
     "start": {name: name for name in ("demo", "scape-demo")},
 }
 _PACKAGES = {"step": ("torch",), "pretrained": ("torch", "transformers"), "exchange": ("torch",)}

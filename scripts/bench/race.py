@@ -37,7 +37,7 @@ class Settings:
     text: pathlib.Path | None = None
     """Folder with the token files of docs/benchmarks/loss.md. Without it nothing is trained."""
     peer_python: pathlib.Path | None = None
-    """Python of an environment that has the packages of scripts/bench/_swarm/torchft.txt."""
+    """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     contestants: tuple[str, ...] = tuple(plan.CONTESTANTS)
     """Those to train and time, beside DDP."""
     speeds: tuple[float, ...] = (100, 1000)

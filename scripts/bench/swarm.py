@@ -1,7 +1,6 @@
-"""Measures the swarm: under faults, with a slow link, with late proposals, its overhead, and beside torchft's DiLoCo.
+"""Measures the swarm under faults, and with a slow link.
 
     python scripts/bench/swarm.py --out docs/results/swarm
-    python scripts/bench/swarm.py --out docs/results/swarm --cases beside --peer-python .venv-torchft/bin/python
     python scripts/bench/swarm.py --out runs/swarm --cases faults --rounds 30 --stop-secs 10 --seeds 1
 
 Every member is a process behind a link of a known speed (scape_gasloc/launch, for Linux with iproute2), and trains
@@ -9,9 +8,6 @@ straggler.py's Llama of 0.1 M parameters. Bytes are those that the interfaces co
 
     faults      of four members one is killed and one is stopped for a while, and a fifth joins
     slow_link   one of four links has a tenth of the speed: the time to the loss of straggler.py's DiLoCo
-    lateness    the loss with proposals that are mixed late, dropped, or waited for
-    overhead    bytes and time of an exchange of a larger message, against the closed form and the link's speed
-    beside      one member killed and one joining, in the swarm and in torchft; needs --peer-python
 
 Writes swarm.json, the tables as swarm.md and tables.json, and swarm.png. A run that swarm.json has with the same settings is
 kept, so an interrupted bench continues where it was.
@@ -34,7 +30,7 @@ from scape_gasloc.commands import _command
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench
-from scripts.bench._lib.processes import ROOT, torchft_versions
+from scripts.bench._lib.processes import ROOT
 from scripts.bench._swarm import report
 from scripts.bench._swarm.plans import CASES, Plan
 from scripts.bench._swarm.plans import Settings as Runs
@@ -47,10 +43,8 @@ class Settings(Runs):
 
     out: pathlib.Path
     """Folder for the results."""
-    cases: tuple[str, ...] = ()
-    """Cases to run; by default all, but beside only with --peer-python. Other results in the folder are kept."""
-    peer_python: pathlib.Path | None = None
-    """Python of an environment that has the packages of scripts/bench/_swarm/torchft.txt."""
+    cases: tuple[str, ...] = tuple(CASES)
+    """Cases to run. Other results in the folder are kept."""
     only: str = ""
     """Of these cases, only the runs whose names contain this."""
     again: bool = False
@@ -59,29 +53,25 @@ class Settings(Runs):
 
 def plans_of(settings: Settings) -> list[Plan]:
     """The chosen runs, each once."""
-    cases = settings.cases or [name for name in CASES if name != "beside" or settings.peer_python]
-    if unknown := [name for name in cases if name not in CASES]:
+    if unknown := [name for name in settings.cases if name not in CASES]:
         raise ValueError(f"cases must be among {', '.join(CASES)}, got {', '.join(unknown)}.")
     for name in (field.name for field in dataclasses.fields(Runs)):
-        value = getattr(settings, name)
-        if min(value if isinstance(value, tuple) else [value], default=0) <= 0:
+        if (value := getattr(settings, name)) <= 0:
             raise ValueError(f"--{name.replace('_', '-')} must be above 0, got {value}.")
     if settings.rounds < 20:
         raise ValueError(
             f"--rounds must be at least 20, got {settings.rounds}: faults need rounds between them."
         )
-    plans = {plan.name: plan for name in cases for plan in CASES[name](settings)}
+    plans = {plan.name: plan for name in settings.cases for plan in CASES[name](settings)}
     if not (chosen := [plan for name, plan in plans.items() if settings.only in name]):
         raise ValueError(f"--only must be part of a run's name, got {settings.only!r}: {'; '.join(plans)}.")
     return chosen
 
 
-def versions(plan: Plan, peer_python: pathlib.Path | None) -> dict[str, str]:
+def versions(plan: Plan) -> dict[str, str]:
     """Of the packages that a run depends on most."""
-    if plan.system != "torchft":
-        names = ["jax"] if plan.system == "undisturbed" else ["jax", "eclipse-zenoh"]
-        return {name: importlib.metadata.version(name) for name in names}
-    return torchft_versions(peer_python)
+    names = ["jax"] if plan.system == "undisturbed" else ["jax", "eclipse-zenoh"]
+    return {name: importlib.metadata.version(name) for name in names}
 
 
 def stored(path: pathlib.Path) -> dict[str, Any]:
@@ -97,7 +87,7 @@ def start_hosts(cache: str) -> Workers:
         "JAX_PLATFORMS": "cpu",
         "JAX_COMPILATION_CACHE_DIR": os.environ.get("JAX_COMPILATION_CACHE_DIR", cache),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
-        "PYTHONPATH": str(ROOT),  # the peer's environment does not have this project
+        "PYTHONPATH": str(ROOT),
     }
     return Workers(cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment)
 
@@ -107,20 +97,18 @@ def main(settings: Settings) -> dict[str, Any]:
     path, console = settings.out / "swarm.json", Console()
     result = stored(path)
     wanted = [
-        (plan, versions(plan, settings.peer_python))
+        plan
         for plan in plans_of(settings)
         if settings.again or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
     ]
     command = f"python scripts/bench/swarm.py {shlex.join(sys.argv[1:])}"
-    if settings.peer_python:  # where it lies is a matter of this machine
-        command = command.replace(str(settings.peer_python), "PEER_PYTHON")
     made_by = bench.provenance("bench/swarm") | {"cores": len(os.sched_getaffinity(0)), "command": command}
     with tempfile.TemporaryDirectory() as cache, start_hosts(cache) as hosts:
-        for plan, packages in wanted:
+        for plan in wanted:
             with tempfile.TemporaryDirectory() as folder:
-                run = carry_out(hosts, plan, pathlib.Path(folder), settings.peer_python)
+                run = carry_out(hosts, plan, pathlib.Path(folder))
             result = stored(path)  # another case may have run meanwhile, on another core
-            result["runs"][plan.name] = {"plan": plan.stored(), "versions": packages, **made_by, **run}
+            result["runs"][plan.name] = {"plan": plan.stored(), "versions": versions(plan), **made_by, **run}
             bench.save(path, result)
             console.print(report.line(result["runs"][plan.name]), soft_wrap=True)
     bench.save(path.with_name("tables.json"), report.tables(result), indent=1)

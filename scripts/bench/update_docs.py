@@ -54,7 +54,6 @@ WORDS = {
     "diloco": "DiLoCo", "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_adapt": "with adaptive steps",
     "gasloc_1peer_int8_adapt": "with adaptive steps and int8", "s to DiLoCo's loss": "seconds to DiLoCo's loss",
     "idle, fast": "fast workers idle", "steps, fast": "steps of a fast worker", "steps, slow": "steps of the slow worker",
-    "s": "seconds",
 }  # fmt: skip
 
 
@@ -156,10 +155,10 @@ def _time(secs: list[float], in_secs: bool) -> str:
     return f"{median} {'s' if in_secs else 'ms'} ({least} to {most})"
 
 
-def _beside_pytorch(part: str, *without: str) -> Iterator[Row]:
+def _beside_pytorch(part: str) -> Iterator[Row]:
     """The median and the range of each time."""
     cases = read("peers.json")[part]
-    for name in (name for name in next(iter(cases.values())) if name not in without):
+    for name in next(iter(cases.values())):
         shown = {case: _time(figures[name]["secs"], part == "start") for case, figures in cases.items()}
         yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
@@ -183,12 +182,10 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "slow_link": _of("swarm/tables.json", "slow_link", "of its time", "idle, slow"),
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
-    "beside": _of("swarm/tables.json", "beside", "lost in a calm round, s", "steps of all"),
     "step": lambda: _beside_pytorch("step"),
     "pretrained": lambda: _beside_pytorch("pretrained"),
-    "exchange": lambda: _beside_pytorch("exchange", "psum alone"),
+    "exchange": lambda: _beside_pytorch("exchange"),
     "whitening_step": lambda: _beside_pytorch("whitening"),
-    "swarm_exchange": lambda: _beside_pytorch("swarm"),
     "start": lambda: _beside_pytorch("start"),
 }
 

@@ -34,7 +34,7 @@ def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
     done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
     if done is None or done.returncode:
         raise ValueError(
-            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_swarm/torchft.txt into an "
+            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
             "environment of its own."
         )
     return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))

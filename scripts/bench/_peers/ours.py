@@ -39,7 +39,7 @@ def linear_loss(params: Any, batch: Any) -> jax.Array:
 
 
 def make_step(task: Task) -> Callable[[], float]:
-    """`task.form` is an optimizer with its density, or "psum" for the bare all-reduce of as many numbers."""
+    """`task.form` is an optimizer with its density."""
     if task.form != "heap returned":
         scape_jax.keep_heap()
     if task.processes > 1:
@@ -54,15 +54,6 @@ def make_step(task: Task) -> Callable[[], float]:
     mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
     model, params = _model_and_params(task, whole)
-    if task.form == "psum":
-        own = jax.make_array_from_process_local_data(split, np.zeros(models.num_params(model), np.float32))
-        psum = jax.jit(
-            jax.shard_map(
-                lambda x: jax.lax.psum(x, "data"), mesh=mesh, in_specs=split.spec, out_specs=whole.spec
-            )
-        )
-        return lambda: float(np.asarray(psum(own).addressable_data(0))[0])
-
     name, *density = task.form.replace("heap returned", "adamw").removeprefix("whitened ").split(" d=")
     options = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"} | (
         {"b1": B1, "b2": B2} if name == "adamw" else {}

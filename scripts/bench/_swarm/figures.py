@@ -1,6 +1,5 @@
 """Figures of one stored run of swarm.py: rates, waits, and the loss at a given amount of text."""
 
-import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -34,7 +33,7 @@ def secs(run: Row) -> float:
 
 def bystanders(run: Row) -> list[list[Row]]:
     """The rounds of each member to which nothing has happened."""
-    struck = {event.get("member") for event in run["events"]}
+    struck = {event["member"] for event in run["events"]}
     return [rows for number, rows in enumerate(run["members"]) if number not in struck]
 
 
@@ -45,11 +44,6 @@ def step_secs(run: Row) -> float:
 def step_rate(rows: list[Row]) -> float:
     """Local steps a second, over these rounds with their exchanges."""
     return sum(row["steps"] for row in rows) / sum(row["end"] - row["start"] for row in rows)
-
-
-def lost_secs(run: Row, row: Row) -> float:
-    """The time of a round that did not go into steps which count."""
-    return row["end"] - row["start"] - row["kept"] * row["steps"] * step_secs(run)
 
 
 def idle(rows: list[Row]) -> float:
@@ -65,13 +59,8 @@ def overrun(run: Row) -> float:
     return sum(r["stepped"] - r["start"] for r in rows) / sum(r["steps"] * step_secs(run) for r in rows) - 1
 
 
-def share(run: Row, name: str) -> float:
-    """Proposals of a kind for each round of a member."""
-    return statistics.fmean(row[name] for rows in run["members"] for row in rows)
-
-
 def loss_at(run: Row, name: str, value: float) -> float:
-    """The loss at a `round`, a number of `steps` or a time `at`, linear between evaluations."""
+    """The loss at a `round` or a number of `steps`, linear between evaluations."""
     return float(np.interp(value, *np.array([(point[name], point["loss"]) for point in run["curve"]]).T))
 
 
@@ -91,6 +80,6 @@ def references(runs: dict[str, Row], run: Row) -> list[Row]:
     return sorted(found, key=lambda other: other["plan"]["task"]["seed"])
 
 
-def named(runs: dict[str, Row], *beginnings: str) -> dict[str, Row]:
+def named(runs: dict[str, Row], beginning: str) -> dict[str, Row]:
     """The runs whose names begin like that."""
-    return {name: run for name, run in sorted(runs.items()) if name.startswith(beginnings)}
+    return {name: run for name, run in sorted(runs.items()) if name.startswith(beginning)}

@@ -1,9 +1,8 @@
-"""The model of swarm.py: initial weights, text, the held-out loss, and undisturbed runs to compare with."""
+"""The model of swarm.py: its text, the held-out loss, and undisturbed runs to compare with."""
 
 import functools
 from typing import Any
 
-import jax
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
@@ -25,12 +24,6 @@ _corpus = functools.cache(prepare_stdlib)
 @functools.cache
 def _initial(seed: int) -> Any:
     return models.init_params(model(), seed)
-
-
-def weights(seed: int) -> dict[str, Any]:
-    """The initial parameters by their paths, in the order of the leaves."""
-    leaves = jax.tree.leaves_with_path(_initial(seed))
-    return {jax.tree_util.keystr(path, simple=True, separator="/"): np.asarray(x) for path, x in leaves}
 
 
 def text(task: Task, member: int) -> np.ndarray:

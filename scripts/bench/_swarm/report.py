@@ -106,94 +106,14 @@ def slow_link(runs: Runs) -> Iterator[Row]:
         }
 
 
-def lateness(runs: Runs) -> Iterator[Row]:
-    """Each run is compared with the undisturbed one of its seed, which the synchronous swarm reproduces."""
-    for name, run in figures.named(runs, "one slow", "two slow").items():
-        last, seed = run["curve"][-1], run["plan"]["task"]["seed"]
-        same = [other for other in figures.references(runs, run) if other["plan"]["task"]["seed"] == seed]
-        row = {
-            "run": name,
-            "on time": f"{figures.share(run, 'on_time'):.0%}",
-            "late": f"{figures.share(run, 'late'):.0%}",
-            "models taken over": sum(not row["kept"] for rows in run["members"] for row in rows),
-            "s": f"{last['at']:.0f}",
-            "loss": f"{last['loss']:.3f}",
-            "above GASLoC": "",
-        }
-        for other in same:
-            row["above GASLoC"] = f"{last['loss'] - figures.loss_at(other, 'round', last['round']):+.3f}"
-        yield row
-
-
-def overhead(runs: Runs) -> Iterator[Row]:
-    """An exchange lasts from the later member's last step until both have taken the outer step."""
-    for name, run in figures.named(runs, "overhead").items():
-        first, second = ({row["round"]: row for row in rows} for rows in run["members"])
-        wire_bytes = first[1]["wire_bytes"]
-        counted = sum(run["sent_bytes"][:2]) / (len(first) + len(second))  # with connecting and statuses
-        for phase in figures.phases(run):
-            numbers = [row["round"] for row in phase.of(run["members"][0]) if row["start"] > phase.begin]
-            if phase.event is None or not numbers:
-                continue
-            pairs = [(first[number], second[number]) for number in numbers]
-            secs = statistics.median(
-                max(a["end"], b["end"]) - max(a["stepped"], b["stepped"]) for a, b in pairs
-            )
-            ideal = wire_bytes * 8 / (phase.event["mbit"] * 1e6)
-            yield {
-                "payload": name.partition(", ")[2],
-                "Mbit/s": f"{phase.event['mbit']:g}",
-                "closed form, KB": f"{wire_bytes / 1e3:,.0f}",
-                "counted / closed form": f"{counted / wire_bytes:.3f}",
-                "link, ms": f"{ideal * 1e3:,.0f}",
-                "exchange, ms": f"{secs * 1e3:,.0f}",
-                "exchange / link": f"{secs / ideal:.2f}",
-            }
-
-
-def beside(runs: Runs) -> Iterator[Row]:
-    """A fault costs what the next three rounds lose beyond the usual, as a mean over the other members."""
-    for name, run in figures.named(runs, "beside").items():
-        calm, *faulty = figures.phases(run)
-        members, last = figures.bystanders(run), run["curve"][-1]
-        usual = statistics.fmean(
-            figures.lost_secs(run, row) for rows in members for row in calm.of(rows) or rows[:1]
-        )
-        costs = [
-            statistics.fmean(
-                sum(figures.lost_secs(run, row) - usual for row in phase.of(rows)[:3]) for rows in members
-            )
-            for phase in faulty
-        ]
-        joined = [row["end"] - faulty[-1].begin for row in run["members"][-1] if not row["kept"]]
-        yield {
-            "trainer": name.partition(", ")[2],
-            "s": f"{figures.secs(run):.1f}",
-            "lost in a calm round, s": f"{usual:.2f}",
-            "lost to the kill, s": f"{costs[0]:.2f}",
-            "lost to the join, s": f"{costs[1]:.2f}",
-            "joiner has the model after, s": f"{joined[0]:.1f}" if joined else "",
-            "MB sent by all": f"{sum(run['sent_bytes']) / 1e6:.1f}",
-            "steps of all": f"{last['steps']:,}",
-            "loss": f"{last['loss']:.3f}",
-        }
-
-
 def pace(runs: Runs) -> Iterator[Row]:
     """Whether the machine kept up."""
     for name, run in sorted(runs.items()):
-        if run["plan"]["system"] in ("swarm", "torchft"):
+        if run["plan"]["system"] == "swarm":
             yield {"run": name, "steps over their pace": f"{figures.overrun(run):.1%}"}
 
 
-TABLES: tuple[Callable[[Runs], Iterator[Row]], ...] = (
-    faults,
-    faults_loss,
-    slow_link,
-    lateness,
-    overhead,
-    beside,
-)
+TABLES: tuple[Callable[[Runs], Iterator[Row]], ...] = (faults, faults_loss, slow_link)
 
 
 def tables(result: Row) -> dict[str, list[Row]]:

@@ -17,9 +17,7 @@ from scripts.bench._swarm import model
 from scripts.bench._swarm.plans import Event, Plan
 from scripts.bench._swarm.task import Member, Row
 
-HOSTS = 6
-LIGHTHOUSE = HOSTS - 1  # torchft's server has a machine of its own, which never fails
-LIGHTHOUSE_PORT = 29510
+HOSTS = 5
 POLL_SECS = 0.05
 STANDSTILL_SECS = 300.0
 
@@ -27,10 +25,8 @@ STANDSTILL_SECS = 300.0
 class Run:
     """The processes of a plan; a context manager, which kills them."""
 
-    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None):
+    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path):
         self.hosts, self.plan, self.folder = hosts, plan, folder
-        self.is_peer = plan.system == "torchft"
-        self.python = str(python) if self.is_peer else sys.executable
         self.first, self.password = len(plan.links), secrets.token_urlsafe()
         self.members = [
             self._member(n) for n in range(self.first + sum(e.kind == "join" for e in plan.events))
@@ -42,13 +38,12 @@ class Run:
         is_first = number < self.first
         disturbed = {event.member for event in self.plan.events if event.kind in ("kill", "stop")}
         through = 0 if is_first else min(set(range(self.first)) - disturbed)
-        join = None if number == through else address(through)
         return Member(
             task=self.plan.task,
             folder=self.folder,
             number=number,
             address=address(number),
-            join=f"{address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}" if self.is_peer else join,
+            join=None if number == through else address(through),
             wait_for=self.first if is_first else 1,
             options=self.plan.options | {"model": dataclasses.asdict(config()), "password": self.password},
         )
@@ -58,16 +53,11 @@ class Run:
         self.hosts.cluster.set_bandwidth(self.plan.links[0] * 1e6)
         for number, mbit in enumerate(self.plan.links):
             self.hosts.cluster.set_bandwidth(mbit * 1e6, number)
-        np.savez(self.folder / "weights.npz", **model.weights(self.plan.task.seed))
-        if self.is_peer:
-            flags = [f"--{name}={value}" for name, value in self.plan.options["lighthouse"].items()]
-            program = str(pathlib.Path(self.python).with_name("torchft_lighthouse"))
-            bind = f"--bind={address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}"
-            self._start(LIGHTHOUSE, [program, bind, "--min_replicas=1", *flags])
-        module = "scripts.bench._swarm.torchft_member" if self.is_peer else "scripts.bench._swarm.member"
         for member in self.members:
             np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
-            self._start(member.number, [self.python, "-m", module, member.argument()])
+            self._start(
+                member.number, [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
+            )
             self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
         for member in self.members[: self.first]:
             member.file("go").touch()
@@ -100,12 +90,9 @@ class Run:
             self.running.remove(event.member)
         elif event.kind == "stop":
             self._signal(event.member, signal.SIGSTOP, "stop")
-        elif event.kind == "join":
+        else:
             self.members[event.member].file("go").touch()
             self.happened.append({"kind": "join", "member": event.member, "at": time.monotonic()})
-        else:
-            self.hosts.cluster.set_bandwidth(event.value * 1e6)
-            self.happened.append({"kind": "links", "mbit": event.value, "at": time.monotonic()})
 
     def _signal(self, host: int, number: int, kind: str) -> None:
         self.happened.append({"kind": kind, "member": host, "at": time.monotonic()})
@@ -151,7 +138,7 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
 
     def counts(number: int, row: Row, at: float) -> bool:
         return row["end"] <= at and not any(
-            event.get("member") == number
+            event["member"] == number
             and event["at"] <= at
             and (event["kind"] == "kill" or row["start"] < event["at"])
             for event in run.happened
@@ -184,17 +171,17 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
     return points
 
 
-def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None) -> Row:
+def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path) -> Row:
     """Returns each member's rounds, the events, the loss curve and each host's bytes. Times count from the first step."""
     if plan.system == "undisturbed":
         return {"curve": model.undisturbed(plan.task, len(plan.links), plan.every)}
-    with Run(hosts, plan, folder, python) as run:
+    with Run(hosts, plan, folder) as run:
         before = run.sent_bytes()
         run.start()
         run.disturb()
         sent = run.sent_bytes() - before
     rows = [member.rows() for member in run.members]
-    points = curve(run, rows) if plan.every else []
+    points = curve(run, rows)
     start = min(own[0]["start"] for own in rows if own)
 
     def timed(items: list[Row]) -> list[Row]:
