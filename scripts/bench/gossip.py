@@ -10,6 +10,7 @@ bench continues where it was, and more points or repeats can be added.
 """
 
 import dataclasses
+import functools
 import pathlib
 import platform
 import sys
@@ -110,6 +111,18 @@ class Task:
             return getattr(prepare_stdlib(), split)
         return open_tokens(pathlib.Path(self.source) / f"{split}.tokens")
 
+    @functools.cached_property
+    def _validation(self) -> TokenFile:
+        return self.tokens("validation")
+
+    def held_out_loss(self, params: Any, batches: int) -> float:
+        # On one device, so that the sequences do not depend on the number of workers.
+        held_out = eval_batches(self._validation, EVAL_ROWS, self.length, batches)
+        params = jax.device_put(params, jax.devices()[0])
+        result = evaluate(self.model(), params, held_out, make_mesh(1), "data")
+        assert result is not None
+        return result.loss
+
 
 def train_point(
     task: Task,
@@ -133,14 +146,7 @@ def train_point(
     params = models.init_params(config, task.seed)
     all_reduce_bytes = gasloc_jax.local_sgd().bytes_per_round(params, workers)
     step_bytes = all_reduce_bytes if average_gradients else round.wire_bytes(params) / local_steps
-    state, validation = round.init(params), task.tokens("validation")
-
-    def loss(params: Any, batches: int) -> float:
-        # On one device, so that the sequences do not depend on the number of workers.
-        held_out = eval_batches(validation, EVAL_ROWS, task.length, batches)
-        result = evaluate(config, jax.device_put(params, jax.devices()[0]), held_out, make_mesh(1), "data")
-        assert result is not None
-        return result.loss
+    state, loss = round.init(params), task.held_out_loss
 
     curve = [[0, loss(params, task.eval_batches), 0.0]]
 

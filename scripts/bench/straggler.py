@@ -17,13 +17,17 @@ import statistics
 import tempfile
 from typing import Any
 
+import jax
+import numpy as np
+
+from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
 from scripts.bench._links import straggler_report as report
-from scripts.bench._links.straggler_worker import METHODS, Task, model
+from scripts.bench._links.straggler_worker import METHODS, Task, held_out_loss, model
 
 WORKERS = 4
 SLOW = WORKERS - 1  # the worker with the slow link
@@ -47,23 +51,12 @@ class Settings(Task):
 
 def losses(folder: pathlib.Path) -> dict[int, float]:
     """The loss of the workers' mean model after each round whose parameters are in the folder."""
-    import jax
-    import numpy as np
-
-    from scape_gasloc import models
-    from scape_gasloc.data import eval_batches
-    from scape_gasloc.evaluate import evaluate
-    from scape_gasloc.train.mesh import make_mesh
-
-    config, curve, validation = model(), {}, prepare_stdlib().validation
-    treedef = jax.tree.structure(models.abstract_params(config))
+    curve = {}
+    treedef = jax.tree.structure(models.abstract_params(model()))
     for number in sorted({int(path.name.split("-")[0]) for path in folder.glob("*.npz")}):
         loaded = [list(np.load(path).values()) for path in folder.glob(f"{number}-*.npz")]
         mean = treedef.unflatten([sum(x) / len(loaded) for x in zip(*loaded, strict=True)])
-        held_out = eval_batches(validation, 32, config.max_length, 6)
-        result = evaluate(config, jax.device_put(mean), held_out, make_mesh(1), "data")
-        assert result is not None
-        curve[number] = result.loss
+        curve[number] = held_out_loss(mean)
     return curve
 
 

@@ -1,13 +1,11 @@
-"""Measures the swarm under faults, and with a slow link.
+"""Measures the swarm under faults: of four members one is killed and one is stopped for a while, and a fifth joins.
 
     python scripts/bench/swarm.py --out docs/results/swarm
-    python scripts/bench/swarm.py --out runs/swarm --cases faults --rounds 30 --stop-secs 10 --seeds 1
+    python scripts/bench/swarm.py --out runs/swarm --rounds 30 --stop-secs 10 --seeds 1
 
 Every member is a process behind a link of a known speed (scape_gasloc/launch, for Linux with iproute2), and trains
-straggler.py's Llama of 0.1 M parameters. Bytes are those that the interfaces count. The cases:
-
-    faults      of four members one is killed and one is stopped for a while, and a fifth joins
-    slow_link   one of four links has a tenth of the speed: the time to the loss of straggler.py's DiLoCo
+straggler.py's Llama of 0.1 M parameters. Bytes are those that the interfaces count. Undisturbed runs give the loss to
+compare with.
 
 Writes swarm.json, the tables as swarm.md and tables.json, and swarm.png. A run that swarm.json has with the same settings is
 kept, so an interrupted bench continues where it was.
@@ -18,7 +16,6 @@ import importlib.metadata
 import json
 import os
 import pathlib
-import shlex
 import sys
 import tempfile
 from typing import Any
@@ -27,34 +24,27 @@ from rich.console import Console
 
 from pallas_kernels.workers._memory.heap import keep_heap
 from scape_gasloc.commands import _command
-from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench
 from scripts.bench._lib.processes import ROOT
 from scripts.bench._swarm import report
-from scripts.bench._swarm.plans import CASES, Plan
+from scripts.bench._swarm.plans import Plan, faults
 from scripts.bench._swarm.plans import Settings as Runs
 from scripts.bench._swarm.run import HOSTS, carry_out
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings(Runs):
-    """Cases of the swarm."""
+    """A swarm under faults."""
 
     out: pathlib.Path
     """Folder for the results."""
-    cases: tuple[str, ...] = tuple(CASES)
-    """Cases to run. Other results in the folder are kept."""
-    only: str = ""
-    """Of these cases, only the runs whose names contain this."""
     again: bool = False
-    """Measure the chosen runs again, even if they are kept."""
+    """Measure the runs again, even if they are kept."""
 
 
-def plans_of(settings: Settings) -> list[Plan]:
-    """The chosen runs, each once."""
-    if unknown := [name for name in settings.cases if name not in CASES]:
-        raise ValueError(f"cases must be among {', '.join(CASES)}, got {', '.join(unknown)}.")
+def check(settings: Settings) -> None:
+    """Raises ValueError for settings with which there is no run."""
     for name in (field.name for field in dataclasses.fields(Runs)):
         if (value := getattr(settings, name)) <= 0:
             raise ValueError(f"--{name.replace('_', '-')} must be above 0, got {value}.")
@@ -62,10 +52,6 @@ def plans_of(settings: Settings) -> list[Plan]:
         raise ValueError(
             f"--rounds must be at least 20, got {settings.rounds}: faults need rounds between them."
         )
-    plans = {plan.name: plan for name in settings.cases for plan in CASES[name](settings)}
-    if not (chosen := [plan for name, plan in plans.items() if settings.only in name]):
-        raise ValueError(f"--only must be part of a run's name, got {settings.only!r}: {'; '.join(plans)}.")
-    return chosen
 
 
 def versions(plan: Plan) -> dict[str, str]:
@@ -74,40 +60,33 @@ def versions(plan: Plan) -> dict[str, str]:
     return {name: importlib.metadata.version(name) for name in names}
 
 
-def stored(path: pathlib.Path) -> dict[str, Any]:
-    return json.loads(path.read_text()) if path.exists() else {"runs": {}}
-
-
 def start_hosts(cache: str) -> Workers:
-    cluster = Cluster(HOSTS)
-    if not cluster.shaped:
-        cluster.close()
-        raise SystemExit(f"{cluster.note}\nWithout links of a known speed there is nothing to measure.")
     environment = {
         "JAX_PLATFORMS": "cpu",
         "JAX_COMPILATION_CACHE_DIR": os.environ.get("JAX_COMPILATION_CACHE_DIR", cache),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "PYTHONPATH": str(ROOT),
     }
-    return Workers(cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment)
+    return Workers(
+        bench.shaped(HOSTS), [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment
+    )
 
 
 def main(settings: Settings) -> dict[str, Any]:
+    check(settings)
     keep_heap()
     path, console = settings.out / "swarm.json", Console()
-    result = stored(path)
+    result = json.loads(path.read_text()) if path.exists() else {"runs": {}}
     wanted = [
         plan
-        for plan in plans_of(settings)
+        for plan in faults(settings)
         if settings.again or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
     ]
-    command = f"python scripts/bench/swarm.py {shlex.join(sys.argv[1:])}"
-    made_by = bench.provenance("bench/swarm") | {"cores": len(os.sched_getaffinity(0)), "command": command}
+    made_by = bench.provenance("bench/swarm") | {"cores": len(os.sched_getaffinity(0))}
     with tempfile.TemporaryDirectory() as cache, start_hosts(cache) as hosts:
         for plan in wanted:
             with tempfile.TemporaryDirectory() as folder:
                 run = carry_out(hosts, plan, pathlib.Path(folder))
-            result = stored(path)  # another case may have run meanwhile, on another core
             result["runs"][plan.name] = {"plan": plan.stored(), "versions": versions(plan), **made_by, **run}
             bench.save(path, result)
             console.print(report.line(result["runs"][plan.name]), soft_wrap=True)

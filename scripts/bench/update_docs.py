@@ -23,12 +23,13 @@ from scape_gasloc._pipes import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Row, markdown
+from scripts.bench._links import straggler_report as straggler
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
 
-# The methods that the pages show, by their names in whitening.py, convergence.py and gossip.py.
+# The methods that the pages show, by their names in whitening.py, convergence.py, gossip.py and straggler.py.
 HEADLINE = {
     "AdamW": "AdamW", "Muon": "Muon", "onebit": "`onebit`", "whitened onebit": "whitened `onebit`",
     "whitened onebit, density 0.25": "whitened `onebit`, density 0.25", "SCAPE, density 0.1": "SCAPE, density 0.1",
@@ -49,11 +50,9 @@ IN_ROUNDS = {
     "local_gossip": "gossip without an outer step", "noloco": "NoLoCo", "diloco_int2": "DiLoCo, 2 bits",
     "diloco_int1": "DiLoCo, 1 bit",
 }  # fmt: skip
-# The pages' words for those of the benches' own tables.
-WORDS = {
+SLOW_LINK = {
     "diloco": "DiLoCo", "gasloc_1peer": "GASLoC, 1 peer", "gasloc_1peer_adapt": "with adaptive steps",
-    "gasloc_1peer_int8_adapt": "with adaptive steps and int8", "s to DiLoCo's loss": "seconds to DiLoCo's loss",
-    "idle, fast": "fast workers idle", "steps, fast": "steps of a fast worker", "steps, slow": "steps of the slow worker",
+    "gasloc_1peer_int8_adapt": "with adaptive steps and int8",
 }  # fmt: skip
 
 
@@ -125,6 +124,18 @@ def gossip() -> Iterator[Row]:
         yield row(name, loss(f"{method}:10"), loss(f"{method}:30"), f"{_times_fewer(method):.0f}")
 
 
+def slow_link() -> Iterator[Row]:
+    runs = [run for run in read("straggler/straggler.json")["runs"] if run["share"] == 0.1]
+    for run in runs:
+        yield {
+            "method": SLOW_LINK[run["method"]],
+            "seconds to DiLoCo's loss": f"{straggler.to_base(run, runs)[0]:.0f}",
+            "fast workers idle": f"{straggler.fast_idle(run):.0%}",
+            "steps of a fast worker": f"{np.mean(run['mean_steps'][:-1]):.1f}",
+            "steps of the slow worker": f"{run['mean_steps'][-1]:.1f}",
+        }
+
+
 def update() -> Iterator[Row]:
     found = read("bench_step.json")["methods"]
     ratios = {
@@ -166,13 +177,14 @@ def _beside_pytorch(part: str) -> Iterator[Row]:
 def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
     """A table that a bench has written, without some columns."""
     return lambda: (
-        {WORDS.get(key, key): WORDS.get(cell, cell) for key, cell in row.items() if key not in without}
-        for row in read(file)[name]
+        {key: cell for key, cell in row.items() if key not in without} for row in read(file)[name]
     )
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
-    **{table.__name__: table for table in (methods, loss_for_bytes, gossip, update, shared_memory)},
+    **{
+        table.__name__: table for table in (methods, loss_for_bytes, gossip, slow_link, update, shared_memory)
+    },
     "race": _of("race/tables.json", "race"),
     "race_steps": _of("race/tables.json", "steps"),
     "whitening": _of("whitening/tables.json", "methods"),
@@ -180,7 +192,6 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_limits": _of("whitening/tables.json", "limits"),
     "finetune": _of("finetune/tables.json", "methods"),
     "whitening_cost": _of("whitening/cost.json", "cost"),
-    "slow_link": _of("swarm/tables.json", "slow_link", "of its time", "idle, slow"),
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
     "step": lambda: _beside_pytorch("step"),
     "pretrained": lambda: _beside_pytorch("pretrained"),

@@ -19,7 +19,7 @@ def test_members_are_killed_stopped_and_joined(tmp_path):
     with Cluster(4, bandwidth="1gbit") as cluster:
         if not cluster.shaped:
             pytest.skip(cluster.note)
-    options = "--cases faults --rounds 30 --local-steps 2 --step-ms 300 --stop-secs 5 --seeds 1 --every 15"
+    options = "--rounds 30 --local-steps 2 --step-ms 300 --stop-secs 5 --seeds 1 --every 15"
     command = [sys.executable, "scripts/bench/swarm.py", "--out", tmp_path, *options.split()]
     done = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -60,8 +60,6 @@ def test_a_long_wait_counts_for_its_fault_alone():
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"cases": ("fault",)}, "cases must be among"),
-        ({"only": "nothing"}, "--only must be part"),
         ({"mbit": 0.0}, "--mbit must be above 0"),
         ({"rounds": 5}, "--rounds must be at least"),
     ],

@@ -16,14 +16,19 @@ from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers
 
 
-def start(workers: int, module: str, task: Any, kind: type, console: Console, **options: Any) -> Workers:
-    """Starts workers that run a module of scripts. Its command line has the settings in `task` that are fields of `kind`."""
-    cluster = Cluster(workers)
-    shaped = f"{workers} workers, each on a link of its own, whose speed is set for each measurement"
-    console.print(shaped if cluster.shaped else cluster.note)
+def shaped(workers: int, **links: Any) -> Cluster:
+    """A cluster with links of a known speed; raises SystemExit if this machine cannot make them."""
+    cluster = Cluster(workers, **links)
     if not cluster.shaped:
         cluster.close()
-        raise SystemExit("Without links of a known speed there is nothing to measure.")
+        raise SystemExit(f"{cluster.note}\nWithout links of a known speed there is nothing to measure.")
+    return cluster
+
+
+def start(workers: int, module: str, task: Any, kind: type, console: Console, **options: Any) -> Workers:
+    """Starts workers that run a module of scripts. Its command line has the settings in `task` that are fields of `kind`."""
+    cluster = shaped(workers)
+    console.print(f"{workers} workers, each on a link of its own, whose speed is set for each measurement")
     fields = [(field.name, getattr(task, field.name)) for field in dataclasses.fields(kind)]
     arguments = [word for name, value in fields for word in (f"--{name.replace('_', '-')}", str(value))]
     command = [sys.executable, "-m", f"scripts.{module}", *arguments]

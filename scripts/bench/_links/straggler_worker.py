@@ -67,8 +67,20 @@ METHODS: dict[str, tuple[Callable[[int], gasloc_jax.OuterOptimizer], bool]] = {
 }
 
 
-def model() -> models.LlamaConfig:
-    return Model().model()
+_MODEL = Model()
+model = _MODEL.model
+
+
+def local_step(learning_rate: float) -> gasloc_jax.LocalStep:
+    """The model's step of AdamW."""
+    warm_up = optax.linear_schedule(0.0, learning_rate, 100)
+    inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(warm_up, b2=0.95, weight_decay=0.1))
+    return gasloc_jax.make_local_step(models.loss_fn(model()), inner)
+
+
+def held_out_loss(params: Any) -> float:
+    """The model's loss on 192 sequences of the validation text."""
+    return _MODEL.held_out_loss(params, 6)
 
 
 class Trainer:
@@ -78,9 +90,7 @@ class Trainer:
         make, adapt = METHODS[method]
         outer, workers = make(task.seed), jax.process_count()
         self.task, config = task, model()
-        warm_up = optax.linear_schedule(0.0, task.learning_rate, 100)
-        inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(warm_up, b2=0.95, weight_decay=0.1))
-        local = gasloc_jax.make_local_step(models.loss_fn(config), inner)
+        local = local_step(task.learning_rate)
         self.round = gasloc_jax.make_round(local, outer, gasloc_jax.make_mesh(workers))
         self.params = models.init_params(config, task.seed)
         settings = OuterConfig(name="gasloc", local_steps=task.local_steps, adapt=adapt)

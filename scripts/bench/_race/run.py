@@ -16,11 +16,11 @@ from scape_gasloc import models
 from scape_gasloc.config import ModelConfig, ScheduleConfig
 from scape_gasloc.data import eval_batches, make_loader
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.interface import LINK
 from scape_gasloc.report import metrics
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._lib import english
+from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._race.plan import CONTESTANTS
 from scripts.bench._race.task import (
@@ -67,9 +67,7 @@ class Track:
     def _records(self, run: Run, mbit: float | None, most_secs: float) -> list[dict[str, Any]]:
         links: dict[str, Any] = {"bandwidth": mbit * 1e6, "latency": self.round_trip_secs / 2} if mbit else {}
         said: collections.deque[str] = collections.deque(maxlen=40)
-        with tempfile.TemporaryDirectory() as name, Cluster(WORKERS, **links) as cluster:
-            if not cluster.shaped:
-                raise SystemExit(f"The race needs links of a known speed, but there are {cluster.note}.")
+        with tempfile.TemporaryDirectory() as name, shaped(WORKERS, **links) as cluster:
             folder, is_ours = pathlib.Path(name), CONTESTANTS[run.contestant].is_ours
             command, environment = (self._ours if is_ours else self._peer)(run, folder, mbit is None)
             cluster.start(

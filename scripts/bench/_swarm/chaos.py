@@ -19,10 +19,10 @@ from rich.console import Console
 
 from scape_gasloc.checkpoint import finished
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
-from scape_gasloc.launch import Cluster
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
+from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import POLL_SECS, ROOT, Group
 
 # Mistyped settings that are each member's own choice.
@@ -295,10 +295,7 @@ def disturbed(
     environment: dict[str, str],
 ) -> Row:
     """Runs the swarm; returns what `Chaos` has recorded, and its last losses."""
-    cluster = Cluster(BROKEN + 1, bandwidth=MBIT * 1e6)
-    if not cluster.shaped:
-        cluster.close()
-        raise SystemExit(f"A swarm's faults need links of a known speed. {cluster.note}")
+    cluster = shaped(BROKEN + 1, bandwidth=MBIT * 1e6)
     environment = environment | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
     with Workers(
         cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment

@@ -46,11 +46,6 @@ def step_rate(rows: list[Row]) -> float:
     return sum(row["steps"] for row in rows) / sum(row["end"] - row["start"] for row in rows)
 
 
-def idle(rows: list[Row]) -> float:
-    """The share of time without local steps, as straggler.py has it."""
-    return 1 - sum(row["stepped"] - row["start"] for row in rows) / rows[-1]["end"]
-
-
 def overrun(run: Row) -> float:
     """By which share the local steps took longer than their pace: 0 if the cores kept up."""
     rows = [row for rows in run["members"] for row in rows]
@@ -65,10 +60,10 @@ def loss_at(run: Row, name: str, value: float) -> float:
 
 
 def references(runs: dict[str, Row], run: Row) -> list[Row]:
-    """The undisturbed runs of the same task, with as many workers as the run had at its start, by their seeds."""
+    """The undisturbed runs of the same task, by their seeds."""
 
     def same(plan: Row) -> tuple[object, ...]:
-        return len(plan["links"]), *(plan["task"][key] for key in ("local_steps", "rows", "learning_rate"))
+        return tuple(plan["task"][key] for key in ("local_steps", "rows", "learning_rate"))
 
     found = [
         other
@@ -78,8 +73,3 @@ def references(runs: dict[str, Row], run: Row) -> list[Row]:
         and other["plan"]["task"]["rounds"] >= run["plan"]["task"]["rounds"]
     ]
     return sorted(found, key=lambda other: other["plan"]["task"]["seed"])
-
-
-def named(runs: dict[str, Row], beginning: str) -> dict[str, Row]:
-    """The runs whose names begin like that."""
-    return {name: run for name, run in sorted(runs.items()) if name.startswith(beginning)}

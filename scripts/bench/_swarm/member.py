@@ -4,30 +4,21 @@ import time
 
 import jax
 import numpy as np
-import optax
 
 import gasloc_jax
 from pallas_kernels.workers._memory.heap import keep_heap
 from scape_gasloc import models
-from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member, Task
+from scripts.bench._links.straggler_worker import local_step, model
+from scripts.bench._swarm.task import Member
 
 PORT = 7447
-
-
-def local_step(task: Task, config: models.LlamaConfig) -> gasloc_jax.LocalStep:
-    """straggler.py's step of AdamW."""
-    warm_up = optax.linear_schedule(0.0, task.learning_rate, WARM_UP_STEPS)
-    adamw = optax.adamw(warm_up, b2=B2, weight_decay=WEIGHT_DECAY)
-    return gasloc_jax.make_local_step(
-        models.loss_fn(config), optax.chain(optax.clip_by_global_norm(1.0), adamw)
-    )
 
 
 def make_swarm(member: Member) -> gasloc_jax.Swarm:
     return gasloc_jax.Swarm(
         join=[] if member.join is None else [f"tcp/{member.join}:{PORT}"],
         listen=f"tcp/{member.address}:{PORT}",
-        password=member.options["password"],
+        password=member.password,
         name=f"member-{member.number}",
         slot=member.number,
         wait_for=member.wait_for,
@@ -38,9 +29,9 @@ def make_swarm(member: Member) -> gasloc_jax.Swarm:
 
 def main(member: Member) -> None:
     keep_heap()
-    task, config = member.task, models.LlamaConfig(**member.options["model"])
-    step, params = local_step(task, config), models.init_params(config, task.seed)
-    outer = gasloc_jax.gasloc(None, gasloc_jax.random_pairs(task.seed), **member.options.get("outer", {}))
+    task = member.task
+    step, params = local_step(task.learning_rate), models.init_params(model(), task.seed)
+    outer = gasloc_jax.gasloc(None, gasloc_jax.random_pairs(task.seed))
     with make_swarm(member) as swarm:
         run_round = gasloc_jax.make_round(step, outer, swarm)
         # The halves of an ordinary round compile the large programs before the member joins.

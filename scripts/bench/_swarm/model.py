@@ -9,15 +9,11 @@ from jax.flatten_util import ravel_pytree
 import gasloc_jax
 from scape_gasloc import models
 from scape_gasloc.config import WORKER_AXIS
-from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data import make_loader
 from scape_gasloc.data.corpus import prepare_stdlib
-from scape_gasloc.evaluate import evaluate
-from scape_gasloc.train.mesh import make_mesh
-from scripts.bench._links.straggler_worker import model
-from scripts.bench._swarm.member import local_step
-from scripts.bench._swarm.task import Task
+from scripts.bench._links.straggler_worker import held_out_loss, local_step, model
+from scripts.bench._swarm.task import WORKERS, Task
 
-WORKERS = 4
 _corpus = functools.cache(prepare_stdlib)
 
 
@@ -47,21 +43,17 @@ def text(task: Task, member: int) -> np.ndarray:
 
 def loss(vector: Any) -> float:
     """The loss on straggler.py's held-out text, for all parameters as one vector."""
-    config, params = model(), ravel_pytree(_initial(0))[1](vector)
-    held_out = eval_batches(_corpus().validation, 32, config.max_length, 6)
-    result = evaluate(config, params, held_out, make_mesh(1), "data")
-    assert result is not None
-    return result.loss
+    return held_out_loss(ravel_pytree(_initial(0))[1](vector))
 
 
-def undisturbed(task: Task, workers: int, every: int) -> list[dict[str, Any]]:
+def undisturbed(task: Task, every: int) -> list[dict[str, Any]]:
     """Trains by GASLoC in one process, without links or pauses; returns the loss of the mean model every few rounds."""
     outer = gasloc_jax.gasloc(None, gasloc_jax.random_pairs(task.seed), WORKER_AXIS)
-    run_round = gasloc_jax.make_round(local_step(task, model()), outer, workers)
+    run_round = gasloc_jax.make_round(local_step(task.learning_rate), outer, WORKERS)
     state, curve = run_round.init(_initial(task.seed)), []
-    for done, batches in enumerate(np.stack([text(task, n) for n in range(workers)], 1), 1):
+    for done, batches in enumerate(np.stack([text(task, n) for n in range(WORKERS)], 1), 1):
         state, _ = run_round(state, {"tokens": batches}, task.local_steps)
         if done % every == 0 or done == task.rounds:
             mean = ravel_pytree(run_round.mean_params(state))[0]
-            curve.append({"round": done, "steps": done * workers * task.local_steps, "loss": loss(mean)})
+            curve.append({"round": done, "steps": done * WORKERS * task.local_steps, "loss": loss(mean)})
     return curve

@@ -1,6 +1,5 @@
 """Tables of swarm.py."""
 
-import json
 import statistics
 from collections.abc import Callable, Iterator
 
@@ -8,8 +7,6 @@ import numpy as np
 
 from scripts.bench._lib import study as _study
 from scripts.bench._lib.common import commands
-from scripts.bench._lib.processes import ROOT
-from scripts.bench._links import straggler_report as straggler
 from scripts.bench._swarm import figures
 from scripts.bench._swarm.picture import picture
 from scripts.bench._swarm.task import Row
@@ -17,7 +14,6 @@ from scripts.bench._swarm.task import Row
 __all__ = ["line", "markdown", "picture", "tables"]
 
 Runs = dict[str, Row]
-STRAGGLER = ROOT / "docs" / "results" / "straggler" / "straggler.json"
 WORDS = {"kill": "is killed", "stop": "is stopped", "continue": "continues", "join": "joins"}
 NOISE = 2.0  # standard deviations over the seeds
 
@@ -32,7 +28,7 @@ def line(run: Row) -> str:
 
 def faults(runs: Runs) -> Iterator[Row]:
     """What each fault does to the members that it does not strike."""
-    for run in figures.named(runs, "faults").values():
+    if run := runs.get("faults"):
         first = None
         for phase in figures.phases(run):
             members = [found for rows in figures.bystanders(run) if (found := phase.of(rows))]
@@ -53,7 +49,7 @@ def faults(runs: Runs) -> Iterator[Row]:
 
 
 def faults_loss(runs: Runs) -> Iterator[Row]:
-    for run in figures.named(runs, "faults").values():
+    if run := runs.get("faults"):
         last, others = run["curve"][-1], figures.references(runs, run)
         for name, words in (("steps", "tokens"), ("round", "rounds")) if others else ():
             losses = np.array([figures.loss_at(other, name, last[name]) for other in others])
@@ -67,45 +63,6 @@ def faults_loss(runs: Runs) -> Iterator[Row]:
             }
 
 
-def slow_link(runs: Runs) -> Iterator[Row]:
-    """The stored runs of straggler.py are shown if they have the same task."""
-    stored = json.loads(STRAGGLER.read_text()) if STRAGGLER.exists() else {"runs": [], "settings": {}}
-    ours, others = [], [run for run in stored["runs"] if run["share"] == 0.1]
-    for name, run in figures.named(runs, "slow link").items():
-        plan, stretch = run["plan"], run["plan"]["stretch"]
-        task = plan["task"] | {
-            "step_ms": plan["task"]["step_ms"] / stretch,
-            "mbit": plan["links"][0] * stretch,
-        }
-        shared = ("local_steps", "rows", "step_ms", "learning_rate", "mbit")
-        if not np.allclose([task[key] for key in shared], [stored["settings"].get(key, 0) for key in shared]):
-            others = []
-        ours.append(
-            {
-                "method": name.replace("slow link", "swarm"),
-                "share": 0.1,
-                "curve": [[point["at"] / stretch, point["loss"]] for point in run["curve"]],
-                "idle": [figures.idle(rows) for rows in run["members"]],
-                "mean_steps": [statistics.fmean(row["steps"] for row in rows) for rows in run["members"]],
-            }
-        )
-    for run in others + ours if ours else ():
-        (secs, part), fast = straggler.to_base(run, others), straggler.fast_idle(run)
-        yield {
-            "method": run["method"],
-            "s to DiLoCo's loss": f"{secs:.0f}"
-            if secs
-            else f"over {run['curve'][-1][0]:.0f}"
-            if others
-            else "",
-            "of its time": "" if part is None else f"{part:.2f}",
-            "idle, fast": f"{fast:.0%}",
-            "idle, slow": f"{run['idle'][-1]:.0%}",
-            "steps, fast": f"{statistics.fmean(run['mean_steps'][:-1]):.1f}",
-            "steps, slow": f"{run['mean_steps'][-1]:.1f}",
-        }
-
-
 def pace(runs: Runs) -> Iterator[Row]:
     """Whether the machine kept up."""
     for name, run in sorted(runs.items()):
@@ -113,7 +70,7 @@ def pace(runs: Runs) -> Iterator[Row]:
             yield {"run": name, "steps over their pace": f"{figures.overrun(run):.1%}"}
 
 
-TABLES: tuple[Callable[[Runs], Iterator[Row]], ...] = (faults, faults_loss, slow_link)
+TABLES: tuple[Callable[[Runs], Iterator[Row]], ...] = (faults, faults_loss)
 
 
 def tables(result: Row) -> dict[str, list[Row]]:

@@ -1,6 +1,5 @@
 """Carries out one run of swarm.py: starts its members behind their links, disturbs them, and collects what they recorded."""
 
-import dataclasses
 import pathlib
 import secrets
 import signal
@@ -12,12 +11,11 @@ import numpy as np
 
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
-from scripts.bench._links.straggler_worker import model as config
 from scripts.bench._swarm import model
 from scripts.bench._swarm.plans import Event, Plan
-from scripts.bench._swarm.task import Member, Row
+from scripts.bench._swarm.task import WORKERS, Member, Row
 
-HOSTS = 5
+HOSTS = WORKERS + 1
 POLL_SECS = 0.05
 STANDSTILL_SECS = 300.0
 
@@ -27,39 +25,35 @@ class Run:
 
     def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path):
         self.hosts, self.plan, self.folder = hosts, plan, folder
-        self.first, self.password = len(plan.links), secrets.token_urlsafe()
-        self.members = [
-            self._member(n) for n in range(self.first + sum(e.kind == "join" for e in plan.events))
-        ]
+        self.password = secrets.token_urlsafe()
+        self.members = [self._member(number) for number in range(HOSTS)]
         self.running: set[int] = set()
         self.happened: list[Row] = []
 
     def _member(self, number: int) -> Member:
-        is_first = number < self.first
+        is_first = number < WORKERS
         disturbed = {event.member for event in self.plan.events if event.kind in ("kill", "stop")}
-        through = 0 if is_first else min(set(range(self.first)) - disturbed)
+        through = 0 if is_first else min(set(range(WORKERS)) - disturbed)
         return Member(
             task=self.plan.task,
             folder=self.folder,
             number=number,
             address=address(number),
             join=None if number == through else address(through),
-            wait_for=self.first if is_first else 1,
-            options=self.plan.options | {"model": dataclasses.asdict(config()), "password": self.password},
+            wait_for=WORKERS if is_first else 1,
+            password=self.password,
         )
 
     def start(self) -> None:
         """Loads all members, also one that joins later, so that no import takes the cores while the others train."""
-        self.hosts.cluster.set_bandwidth(self.plan.links[0] * 1e6)
-        for number, mbit in enumerate(self.plan.links):
-            self.hosts.cluster.set_bandwidth(mbit * 1e6, number)
+        self.hosts.cluster.set_bandwidth(self.plan.mbit * 1e6)
         for member in self.members:
             np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
             self._start(
                 member.number, [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
             )
             self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
-        for member in self.members[: self.first]:
+        for member in self.members[:WORKERS]:
             member.file("go").touch()
 
     def disturb(self) -> None:
@@ -174,7 +168,7 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
 def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path) -> Row:
     """Returns each member's rounds, the events, the loss curve and each host's bytes. Times count from the first step."""
     if plan.system == "undisturbed":
-        return {"curve": model.undisturbed(plan.task, len(plan.links), plan.every)}
+        return {"curve": model.undisturbed(plan.task, plan.every)}
     with Run(hosts, plan, folder) as run:
         before = run.sent_bytes()
         run.start()

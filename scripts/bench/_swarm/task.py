@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-B2, WEIGHT_DECAY, WARM_UP_STEPS = 0.95, 0.1, 100  # of the inner AdamW, as in straggler.py
+WORKERS = 4  # members at the start
 POLL_SECS = 0.02
 Row = dict[str, Any]
 
@@ -47,7 +47,7 @@ class Member:
     address: str
     join: str | None  # the address of a member
     wait_for: int  # members of the first round; 1 for one that joins later
-    options: dict[str, Any]
+    password: str
 
     def argument(self) -> str:
         return json.dumps(dataclasses.asdict(self), default=str)
