@@ -4,7 +4,6 @@
     python scripts/bench/peers.py --parts exchange --cases "2 processes"
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
-pretrained: the same with a model from the hub, beside transformers.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
 whitening: a step with and without it.
 start: seconds from the command to the end of the first step.
@@ -20,7 +19,6 @@ import importlib.util
 import json
 import os
 import pathlib
-import socket
 import subprocess
 import sys
 import tempfile
@@ -33,13 +31,14 @@ import numpy as np
 from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
+from scape_gasloc.launch._cluster import _free_port
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "pretrained", "exchange", "whitening", "start"]
+Part = Literal["step", "exchange", "whitening", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,11 +71,6 @@ CONTESTANTS = {
         "ours, heap returned": Contestant("ours", "heap returned"),
         "ours, no C compiler": Contestant("ours", "adamw", {"SCAPE_NATIVE": "0"}),
     },
-    "pretrained": {
-        "transformers": Contestant("torch", "eager", is_base=True),
-        "transformers, heap kept": Contestant("torch", "eager", HEAP_KEPT),
-        "ours": Contestant("ours", "adamw"),
-    },
     "exchange": {
         "PyTorch DDP": Contestant("torch", "eager", is_base=True),
         **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
@@ -92,11 +86,6 @@ CASES: dict[str, dict[str, Any]] = {
         "5 M, 16 x 128 of 8192 tokens": Task(4, 256, 8192, length=128, batch=16),
         "11 M, 4 x 512 bytes": Task(6, 384, 257, length=512, batch=4),
     },
-    "pretrained": {
-        "SmolLM2-135M, 2 x 256 tokens": Task(
-            1, 64, 257, length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M"
-        )
-    },
     "exchange": {
         "2 processes": Task(6, 384, 257, length=8, batch=1, processes=2, is_linear=True),
         "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),
@@ -105,7 +94,6 @@ CASES: dict[str, dict[str, Any]] = {
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
     "start": {name: name for name in ("demo", "scape-demo")},
 }
-_PACKAGES = {"step": ("torch",), "pretrained": ("torch", "transformers"), "exchange": ("torch",)}
 
 
 @contextlib.contextmanager
@@ -145,16 +133,10 @@ def take_turn(group: list[Any], task: Task) -> dict[str, float]:
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         weights = f"{stack.enter_context(tempfile.TemporaryDirectory())}/weights.npz"
-        if not task.pretrained:
-            np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
+        np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
         groups, losses = {}, {}
         for name, (side, form, environment, _) in contestants.items():
-            with socket.create_server(("127.0.0.1", 0)) as free:
-                own = dataclasses.asdict(task) | {
-                    "form": form,
-                    "weights": weights,
-                    "port": free.getsockname()[1],
-                }
+            own = dataclasses.asdict(task) | {"form": form, "weights": weights, "port": _free_port()}
             commands = [
                 ["-m", f"scripts.bench._peers.{side}", json.dumps(own | {"rank": n})]
                 for n in range(task.processes)
@@ -234,7 +216,7 @@ def main(settings: Settings) -> dict[str, Any]:
         raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {idle}.")
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
-    packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES.get(part, ())}]
+    packages = ["jax", *{"torch" for part, _ in chosen if part in ("step", "exchange")}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
     result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}

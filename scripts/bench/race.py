@@ -15,14 +15,13 @@ with iproute2.
 import dataclasses
 import functools
 import pathlib
-from typing import Any
+import subprocess
 
 from scape_gasloc.commands import _command
 from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
 from scripts.bench._lib.english import SHAPES
-from scripts.bench._lib.processes import torchft_versions
-from scripts.bench._lib.study import Study, finished, write_table
+from scripts.bench._lib.study import Missing, Study, finished, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import ROUND, UNSHAPED, Run
@@ -56,14 +55,6 @@ class Settings:
     """Whether the peers use torch.compile, which needs a C++ compiler."""
 
 
-class _NotRunError(Exception):
-    """A run is not in the journal."""
-
-
-def _not_run(run: Run) -> dict[str, Any]:
-    raise _NotRunError
-
-
 def _check(settings: Settings) -> None:
     if unknown := [name for name in settings.contestants if name not in plan.CONTESTANTS]:
         raise ValueError(
@@ -75,8 +66,13 @@ def _check(settings: Settings) -> None:
         raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
-    if settings.text:
-        torchft_versions(settings.peer_python)
+    # The import fails with some versions of torchft's dependencies.
+    python, code = settings.peer_python, "import torchft"
+    if settings.text and (not python or subprocess.run([python, "-c", code], capture_output=True).returncode):
+        raise ValueError(
+            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
+            "environment of its own."
+        )
 
 
 def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Path) -> None:
@@ -104,8 +100,8 @@ def main(settings: Settings) -> None:
     finishers = {}
     for name in plan.CONTESTANTS:
         try:
-            finishers[name] = plan.shortest(Study(runs, _not_run), base, name)
-        except _NotRunError:
+            finishers[name] = plan.shortest(Study(runs), base, name)
+        except Missing:
             if name == plan.BASELINE:
                 raise ValueError(f"{settings.out} lacks runs of {name}. Give --text to train them.") from None
     timed = journal.read(timings)

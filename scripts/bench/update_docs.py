@@ -194,7 +194,6 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
     "step": lambda: _beside_pytorch("step"),
-    "pretrained": lambda: _beside_pytorch("pretrained"),
     "exchange": lambda: _beside_pytorch("exchange"),
     "whitening_step": lambda: _beside_pytorch("whitening"),
     "start": lambda: _beside_pytorch("start"),

@@ -47,10 +47,6 @@ class Settings:
     """Only write cost.json: the operations and memory of llama500m on an H100. It needs `make gpu-compile`, but no GPU."""
 
 
-def _missing(run: Run) -> dict[str, Any]:
-    raise tables.Missing
-
-
 class _Shared(Study[Run]):
     """A larger size needs the tuning of a smaller one. If another process has that run in hand, this one waits for it."""
 
@@ -61,7 +57,7 @@ class _Shared(Study[Run]):
 
 def tables_of(out: pathlib.Path) -> dict[str, list[Row]]:
     """The rows of the tables by name, without empty tables."""
-    study = Study(out / "runs.jsonl", _missing)
+    study = Study[Run](out / "runs.jsonl")
     return {name: rows for name, table in tables.TABLES.items() if (rows := list(table(study)))}
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import pathlib
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 from scape_gasloc._files import Place
+from scape_gasloc.launch._cluster import _free_port
 from scape_gasloc.report import metrics
 from scripts.bench._lib.hosts import Host
 
@@ -23,21 +23,6 @@ HEAP_KEPT = {
     "MALLOC_ARENA_MAX": "1",
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
-
-
-def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
-    """Of torch and torchft in the environment of --peer-python; ValueError if it lacks one."""
-    # The import fails with some versions of torchft's dependencies.
-    code = (
-        "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
-    )
-    done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
-    if done is None or done.returncode:
-        raise ValueError(
-            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
-            "environment of its own."
-        )
-    return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))
 
 
 class Group:
@@ -61,9 +46,7 @@ class Group:
     ):
         hosts, count = ((), count) if isinstance(count, int) else (count, len(count))
         command = [sys.executable, str(program), *arguments]
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            address = f"127.0.0.1:{free.getsockname()[1]}"
+        address = f"127.0.0.1:{_free_port()}"
         self.files = [folder / f"process-{index}.txt" for index in range(count)]
         self.processes: list[subprocess.Popen] = []
         for index, path in enumerate(self.files):

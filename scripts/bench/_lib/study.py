@@ -18,22 +18,28 @@ Row = dict[str, Any]
 Point = TypeVar("Point", bound=Any)  # a frozen dataclass, which says all about a run
 
 
+class Missing(Exception):
+    """A run is not in the journal, and the study is not to train it."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Study(Generic[Point]):
     """Runs that are trained when they are first asked for. Several processes may fill one journal.
 
     Attributes:
       journal: a file with a line of JSON for each run.
-      train: from a point to its results, which include "loss".
+      train: from a point to its results, which include "loss". Without it, a run that the journal lacks raises Missing.
     """
 
     journal: pathlib.Path
-    train: Callable[[Point], dict[str, Any]]
+    train: Callable[[Point], dict[str, Any]] | None = None
 
     def result(self, point: Point) -> dict[str, Any]:
         """The results of a run, from the journal if it has them."""
         if (run := finished(self.journal, type(point)).get(point)) is not None:
             return run
+        if self.train is None:
+            raise Missing
         began = time.perf_counter()
         run = _journal.add(self.journal, {"point": dataclasses.asdict(point), **self.train(point)})
         print(

@@ -11,8 +11,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
-from scape_gasloc.config._model_section import section_for
-from scape_gasloc.evaluate.trained import hf_here
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
@@ -21,15 +19,6 @@ def model_of(task: Task) -> models.Config:
         name: getattr(task, name) for name in ("vocab_size", "n_layers", "width", "n_heads")
     }
     return ModelConfig("tiny_gpt", max_length=task.length, ff_width=4 * task.width, **shape).build()
-
-
-def _model_and_params(task: Task, sharding: NamedSharding) -> tuple[models.Config, Any]:
-    if not task.pretrained:
-        return model_of(task), models.init_params(model_of(task), sharding=sharding)
-    shape, params = models.import_hf(hf_here(task.pretrained))
-    return ModelConfig(**section_for(shape, "tiny"), dtype="float32").build(), jax.device_put(
-        params, sharding
-    )
 
 
 def linear_loss(params: Any, batch: Any) -> jax.Array:
@@ -53,7 +42,8 @@ def make_step(task: Task) -> Callable[[], float]:
         )
     mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
-    model, params = _model_and_params(task, whole)
+    model = model_of(task)
+    params = models.init_params(model, sharding=whole)
     name, *density = task.form.replace("heap returned", "adamw").removeprefix("whitened ").split(" d=")
     options = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"} | (
         {"b1": B1, "b2": B2} if name == "adamw" else {}

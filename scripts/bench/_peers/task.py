@@ -28,7 +28,6 @@ class Task:
         False  # the loss is a product of the parameters with noise, whose gradient costs one pass
     )
     period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
-    pretrained: str = ""  # a model of the hub, in place of the GPT
     form: str = ""
     rank: int = 0
     port: int = 0

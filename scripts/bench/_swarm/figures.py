@@ -37,10 +37,6 @@ def bystanders(run: Row) -> list[list[Row]]:
     return [rows for number, rows in enumerate(run["members"]) if number not in struck]
 
 
-def step_secs(run: Row) -> float:
-    return run["plan"]["task"]["step_ms"] * 1e-3
-
-
 def step_rate(rows: list[Row]) -> float:
     """Local steps a second, over these rounds with their exchanges."""
     return sum(row["steps"] for row in rows) / sum(row["end"] - row["start"] for row in rows)
@@ -51,7 +47,8 @@ def overrun(run: Row) -> float:
     rows = [row for rows in run["members"] for row in rows]
     stops = [event["at"] for event in run["events"] if event["kind"] == "stop"]
     rows = [row for row in rows if not any(row["start"] < at < row["stepped"] for at in stops)]
-    return sum(r["stepped"] - r["start"] for r in rows) / sum(r["steps"] * step_secs(run) for r in rows) - 1
+    paced_secs = sum(row["steps"] for row in rows) * run["plan"]["task"]["step_ms"] * 1e-3
+    return sum(row["stepped"] - row["start"] for row in rows) / paced_secs - 1
 
 
 def loss_at(run: Row, name: str, value: float) -> float:

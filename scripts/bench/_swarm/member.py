@@ -51,7 +51,6 @@ def main(member: Member) -> None:
             row = {"round": swarm.round, "start": start, "stepped": stepped, "end": time.monotonic()}
             row |= {"steps": int(np.asarray(metrics["local_steps"])[0]), "kept": swarm.round == number + 1}
             row |= {name: len(getattr(swarm.last, name)) for name in ("on_time", "late", "missed")}
-            row["seen"] = len(swarm.members())
             member.record(row, jax.device_get(jax.tree.leaves(state.params)))
         member.wait_for_end()
 

@@ -63,13 +63,6 @@ def faults_loss(runs: Runs) -> Iterator[Row]:
             }
 
 
-def pace(runs: Runs) -> Iterator[Row]:
-    """Whether the machine kept up."""
-    for name, run in sorted(runs.items()):
-        if run["plan"]["system"] == "swarm":
-            yield {"run": name, "steps over their pace": f"{figures.overrun(run):.1%}"}
-
-
 TABLES: tuple[Callable[[Runs], Iterator[Row]], ...] = (faults, faults_loss)
 
 
@@ -82,8 +75,8 @@ def markdown(result: Row) -> str:
     runs = list(result["runs"].values())
     versions = {f"{name} {version}" for run in runs for name, version in run["versions"].items()}
     machines = {f"Linux {run['kernel']}, Python {run['python']}, cores: {run['cores']}" for run in runs}
-    found = tables(result) | {"pace": list(pace(result["runs"]))}
-    parts = [f"## {name}\n\n{_study.markdown(rows)}\n" for name, rows in found.items() if rows]
+    parts = [f"## {name}\n\n{_study.markdown(rows)}\n" for name, rows in tables(result).items()]
+    parts += [f"- {line(run)}\n" for run in runs]
     return "\n".join(
         [f"{'; '.join(sorted(machines))}; {', '.join(sorted(versions))}.\n", commands(runs), *parts]
     )

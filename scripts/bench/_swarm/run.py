@@ -11,12 +11,12 @@ import numpy as np
 
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
+from scripts.bench._lib.processes import POLL_SECS
 from scripts.bench._swarm import model
 from scripts.bench._swarm.plans import Event, Plan
 from scripts.bench._swarm.task import WORKERS, Member, Row
 
 HOSTS = WORKERS + 1
-POLL_SECS = 0.05
 STANDSTILL_SECS = 300.0
 
 
@@ -152,14 +152,12 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
         at = max(ends)
         latest = [[row["round"] for row in own if counts(n, row, at)][-1:] for n, own in enumerate(rows)]
         vectors = [member.params(last[0]) for member, last in zip(run.members, latest, strict=True) if last]
-        mean = np.mean(vectors, 0)
         points.append(
             {
                 "round": done,
                 "at": at,
                 "steps": sum(row["steps"] for own in rows for row in own if row["end"] <= at),
-                "loss": model.loss(mean),
-                "distance": float(np.linalg.norm(vectors - mean) / np.sqrt(len(vectors))),
+                "loss": model.loss(np.mean(vectors, 0)),
             }
         )
     return points

@@ -8,14 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from scripts.bench._lib.study import Row, Study, with_error
+from scripts.bench._lib.study import Missing, Row, Study, with_error
 from scripts.bench._whitening import plan
 from scripts.bench._whitening.plan import DENSE, METHODS, MUON, SEEDS, WHITENED
 from scripts.bench._whitening.point import TUNED_SIZE, Run
-
-
-class Missing(Exception):
-    """A run is not in the journal, and the study is not to train it."""
 
 
 class Task(NamedTuple):
