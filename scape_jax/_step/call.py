@@ -117,7 +117,7 @@ class Call:
         signature = inspect.signature(weight_of)
         by_name = dict(zip(inspect.signature(self.loss.fn).parameters, args, strict=False)) | kwargs
         wanted = {name: by_name.get(name, args[self.loss.at]) for name in signature.parameters}
-        if len(wanted) > 1 and all(x is not args[self.loss.at] for x in wanted.values()):
+        if all(x is not args[self.loss.at] for x in wanted.values()):
             return weight_of(**wanted)
         with_none = [p for p, x in given.items() if p in self.batch_places or x is None]
         for places in (self.batch_places, with_none):

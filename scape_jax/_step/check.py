@@ -20,7 +20,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr
 
 from pallas_kernels.workers._mesh.user_mesh import mesh_with, typed_spec
 from scape_jax._step.call import Arrays, Call, Loss
-from scape_jax._step.flow import BATCH, OWN_KEY, WRONG_ROWS, Operation
+from scape_jax._step.flow import BATCH, OWN_KEY, Operation, summed_axes
 from scape_jax._step.on_workers import on_workers
 from scape_jax._step.traced import Trace
 
@@ -75,7 +75,7 @@ def _compared(call: Call) -> tuple["_Found", "_Shown"]:
 
 def _cause(call: Call, args: Any, kwargs: Any, shown: "_Shown", found: "_Found") -> str:
     for axis in range(max(x.ndim for x in call.arrays.batch)):
-        with contextlib.suppress(*WRONG_ROWS):  # the rows cannot lie there
+        with contextlib.suppress(Exception):  # the rows cannot lie there
             if axis != call.loss.batch_axis:
                 other = Call(dataclasses.replace(call.loss, batch_axis=axis), args, kwargs)
                 there, of_axis = _compared(other)
@@ -97,6 +97,11 @@ def _cause(call: Call, args: Any, kwargs: Any, shown: "_Shown", found: "_Found")
             "The loss, or a term of it, is a sum over the rows or has a fixed divisor, such as the batch size of the "
             f"settings, but each call gets only 1/{found.parts} of the rows. Make it a mean over the rows that it gets: "
             "divide by len(x)."
+        )
+    if hasattr(call.loss.fn, "batch_weight"):
+        return (
+            "batch_weight must be the sum that every term of the loss divides by. If the terms have different divisors, "
+            "leave it out, and divide outside of any scan or remat."
         )
     return (
         "The loss must be a mean of terms that each depend on one row. If it is a mean over masked targets, declare their "
@@ -238,7 +243,7 @@ class _Shown:
 
     is_sum: bool = False  # the loss grows with the rows
     pairs_rows: bool = False  # an array grows with their square
-    normalises: bool = False  # what is summed over the rows comes back to each
+    normalises: bool = False  # what is summed over the rows is taken off each
     draws_alike: bool = False  # numbers for each row come from a key that all workers have
 
     @classmethod
@@ -261,17 +266,20 @@ class _Shown:
             sizes = [sum(getattr(x.aval, "size", 0) for x in getattr(y.eqn, side)[:1]) for y in (op, other)]
             return sizes[1] / sizes[0] if sizes[0] else 1
 
+        needed = {flow.results[loss].step}  # by the loss, and not only by what is logged
+        for i, op in reversed(list(enumerate(flow.operations))):
+            needed |= {x.step for x in op.inputs if i in needed}
         summed: set[int | None] = set()  # the operations whose results follow from a sum over the rows
         pairs_rows = normalises = draws_alike = False
         for i, (op, other) in enumerate(zip(flow.operations, twice.operations, strict=True)):
             name, grown = op.eqn.primitive.name, growth(op, other, "outvars")
             follows = any(x.step in summed for x in op.inputs)
             if follows or (
-                name == "reduce_sum" and growth(op, other, "invars") > grown == 1 and op.inputs[0].sources
+                summed_axes(op.eqn) and growth(op, other, "invars") > grown == 1 and op.inputs[0].sources
             ):
                 summed.add(i)
-            pairs_rows |= grown > 3
-            normalises |= follows and grown > 1
+            pairs_rows |= grown > 3 and i in needed
+            normalises |= follows and grown > 1 and i in needed and name in ("add", "sub")
             draws_alike |= (
                 name == "random_bits" and grown > 1 and not op.inputs[0].sources & (OWN_KEY | BATCH)
             )

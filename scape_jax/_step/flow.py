@@ -19,12 +19,6 @@ from jax.extend.core import Literal, jaxprs_in_params
 
 BATCH, OWN_KEY, TRAINED = 1, 2, 4  # what a value may depend on, as bits
 
-WRONG_ROWS = (
-    TypeError,
-    ValueError,
-    AssertionError,
-)  # what a function raises that takes only a certain number of rows
-
 # The numbers of an equation and of the calls of jit around it. None stands for any other call, which cannot be entered.
 Place = tuple[int | None, ...]
 
@@ -40,7 +34,17 @@ _KEEPS = {
 }
 _KEEPS |= {"sharding_constraint", "device_put", "neg", "abs", "transpose", "slice", "split", "unstack"}
 _ADDS = {"add", "sub", "max", "min", "select_n"}
-_GUARDS = _ADDS | {"eq", "ne", "lt", "le", "gt", "ge", "clamp"}
+_GUARDS = _ADDS | {"eq", "ne", "lt", "le", "gt", "ge", "clamp", "concatenate", "stack"}
+_LINEAR = (_KEEPS - {"abs"}) | {
+    "add",
+    "sub",
+    "select_n",
+    "reduce_sum",
+    "psum",
+    "psum_invariant",
+    "concatenate",
+    "stack",
+}
 
 
 class Facts(NamedTuple):
@@ -51,6 +55,7 @@ class Facts(NamedTuple):
       size: the logarithm of its size.
       totals: if it is a count, such as `maximum(sum(mask), 1)`: the place and size of each sum in it.
       is_scaled: whether that count has been multiplied or divided, after which a bound means something else.
+      linear, bent: the places of the divisions by a count in whose quotient it is linear, and is not.
       step: the number of the operation that made it.
     """
 
@@ -58,6 +63,8 @@ class Facts(NamedTuple):
     size: float = 0.0
     totals: tuple[tuple[Place, float], ...] = ()
     is_scaled: bool = False
+    linear: frozenset[Place] = frozenset()
+    bent: frozenset[Place] = frozenset()
     step: int | None = None
 
 
@@ -103,8 +110,8 @@ class Flow:
     @functools.cached_property
     def divisions(self) -> list[tuple[Operation, int]]:
         """The operations that divide by a count, and which of their inputs it is."""
-        found = [(op, _divisor(op.eqn)) for op in self.operations]
-        return [(op, at) for op, at in found if at is not None and op.inputs[at].totals]
+        found = [(op, _divisor(op.eqn, op.inputs)) for op in self.operations]
+        return [(op, at) for op, at in found if at is not None]
 
     def _walk(self, jaxpr: Any, consts: Sequence[Facts], args: Sequence[Facts], around: Place) -> list[Facts]:
         known = dict(zip(jaxpr.constvars, consts, strict=False)) | dict(zip(jaxpr.invars, args, strict=True))
@@ -117,9 +124,8 @@ class Flow:
             results = self._called(eqn, inputs, place)
             if results is None:
                 self.operations.append(Operation(place, eqn, inputs))
-                results = [_after(eqn, inputs, place)._replace(step=len(self.operations) - 1)] * len(
-                    eqn.outvars
-                )
+                facts = _with_quotients(_after(eqn, inputs, place), eqn, inputs, place)
+                results = [facts._replace(step=len(self.operations) - 1)] * len(eqn.outvars)
             known.update(zip(eqn.outvars, results, strict=True))
         return [read(x) for x in jaxpr.outvars]
 
@@ -135,23 +141,10 @@ class Flow:
             return self._walk(inner[0], consts, inputs, place)
         branches = [self._walk(x, (), inputs[len(inputs) - len(x.invars) :], (*place, None)) for x in inner]
         results = [max(of_one, key=lambda x: x.sources) for of_one in zip(*branches, strict=True)]
-        if name == "scan":  # what it adds to a carry grows with its length
-            own = {id(x) for x in inner[0].invars}
-            own |= {
-                id(e.outvars[0])
-                for e in inner[0].eqns
-                if e.primitive.name in _KEEPS and id(e.invars[0]) in own
-            }
-            added = {
-                e.outvars[0]
-                for e in inner[0].eqns
-                if e.primitive.name == "add" and own & {*map(id, e.invars)}
-            }
+        for i in _added_up(inner[0], eqn) if name == "scan" else ():
             more = math.log(eqn.params["length"] or 1)
-            for i, (x, outer) in enumerate(zip(inner[0].outvars, eqn.outvars, strict=True)):
-                if not isinstance(x, Literal) and x in added and x.aval.shape == outer.aval.shape:
-                    totals = tuple((at, size + more) for at, size in results[i].totals)
-                    results[i] = results[i]._replace(size=results[i].size + more, totals=totals)
+            totals = tuple((at, size + more) for at, size in results[i].totals)
+            results[i] = results[i]._replace(size=results[i].size + more, totals=totals)
         return [x._replace(sources=_sources(inputs)) for x in results]
 
 
@@ -159,19 +152,53 @@ def _sources(inputs: Sequence[Facts]) -> int:
     return functools.reduce(operator.or_, (x.sources for x in inputs), 0)
 
 
-def _divisor(eqn: Any) -> int | None:
-    name = eqn.primitive.name
-    if name not in ("div", "integer_pow") or not jnp.issubdtype(eqn.outvars[0].aval.dtype, np.floating):
+def _added_up(body: Any, scan: Any) -> list[int]:
+    """The numbers of the results that are carried, and to which each pass adds."""
+    given, added = {id(x) for x in body.invars}, set()
+    for eqn in body.eqns:
+        if any(id(x) in given for x in eqn.invars):
+            given |= {id(eqn.outvars[0])} if eqn.primitive.name in _KEEPS else set()
+            added |= {id(eqn.outvars[0])} if eqn.primitive.name == "add" else set()
+    pairs = enumerate(zip(body.outvars, scan.outvars, strict=True))
+    return [i for i, (x, outer) in pairs if id(x) in added and x.aval.shape == outer.aval.shape]
+
+
+def _divisor(eqn: Any, inputs: list[Facts]) -> int | None:
+    """Which input is the divisor, if the operation divides by what may be a count."""
+    name, power = eqn.primitive.name, eqn.params.get("y")
+    if name == "pow":
+        power = getattr(eqn.invars[1], "val", None)
+    at = 1 if name == "div" else 0 if name in ("pow", "integer_pow") and np.all(power == -1) else None
+    if at is None or not jnp.issubdtype(eqn.outvars[0].aval.dtype, np.floating):
         return None
-    return 1 if name == "div" else 0 if eqn.params["y"] == -1 else None
+    return at if _may_be_count(inputs[at].sources, eqn.invars[at]) else None
+
+
+def _may_be_count(sources: int, variable: Any) -> bool:
+    # Every softmax and every norm has sums with a result for each row. Leaving them out spares most losses a trace.
+    return bool(sources & (BATCH | OWN_KEY)) and not (variable.aval.shape and sources & TRAINED)
+
+
+def _with_quotients(facts: Facts, eqn: Any, inputs: list[Facts], place: Place) -> Facts:
+    name = eqn.primitive.name
+    if name in ("eq", "ne", "is_finite"):  # guards against 0 / 0
+        return facts
+    linear = frozenset().union(*(x.linear for x in inputs))
+    bent = frozenset().union(*(x.bent for x in inputs))
+    others = [(x, v) for x, v in zip(inputs, eqn.invars, strict=True) if not x.linear]
+    is_factor = len(others) == 1 and (name in ("mul", "dot_general") or (name == "div" and inputs[0].linear))
+    # A mean times a number of this part's own, as its share of the targets is, has been weighted by its author.
+    is_weighted = facts.sources & TRAINED and any(x.sources == BATCH and not v.aval.shape for x, v in others)
+    if name not in _LINEAR and (not is_factor or (is_weighted and name != "div")):
+        linear, bent = frozenset(), bent | linear
+    return facts._replace(linear=linear | {place} if _divisor(eqn, inputs) is not None else linear, bent=bent)
 
 
 def _after(eqn: Any, inputs: list[Facts], place: Place) -> Facts:
     """Of the results of an operation."""
     name, facts = eqn.primitive.name, Facts(_sources(inputs), _size(eqn, inputs))
-    if name in ("reduce_sum", "dot_general") and facts.sources & (BATCH | OWN_KEY):
-        # Every softmax and every norm has sums with a result for each row. Leaving them out spares most losses a trace.
-        is_count = not eqn.outvars[0].aval.shape or (name == "reduce_sum" and not facts.sources & TRAINED)
+    if name == "reduce_sum" or (name == "dot_general" and not eqn.outvars[0].aval.shape):
+        is_count = _may_be_count(facts.sources, eqn.outvars[0])
         return facts._replace(totals=((place, facts.size),)) if is_count else facts
     counts = [x for x in inputs if x.totals]
     if not counts or any(x.sources and not x.totals for x in inputs):
@@ -187,24 +214,30 @@ def _after(eqn: Any, inputs: list[Facts], place: Place) -> Facts:
 
 def _size(eqn: Any, inputs: list[Facts]) -> float:
     name, sizes = eqn.primitive.name, [x.size for x in inputs]
-    if name in _KEEPS:
+    if name in _GUARDS and eqn.outvars[0].aval.dtype == bool:
+        return 0.0
+    if name in (*_KEEPS, "gather", "dynamic_slice") or (name == "reduce_sum" and not summed_axes(eqn)):
         return sizes[0]
     if name in ("mul", "div"):
         return sizes[0] + (sizes[1] if name == "mul" else -sizes[1])
-    if name == "integer_pow":
-        return sizes[0] * eqn.params["y"]
+    if name == "integer_pow" or (name == "pow" and _divisor(eqn, inputs) is not None):
+        return sizes[0] * eqn.params.get("y", -1)
     if name in _ADDS or name in ("concatenate", "stack"):
         terms = inputs[name == "select_n" :]
         # A constant beside a value of the batch is a bound or an epsilon.
         sizes = [x.size for x in terms if x.sources & BATCH] or [x.size for x in terms]
         return float(np.logaddexp.reduce(sizes)) - (0.0 if name in _ADDS else math.log(len(sizes)))
+    if name == "scatter-add":
+        return sizes[2] + math.log((eqn.invars[2].aval.size or 1) / (eqn.outvars[0].aval.size or 1))
+    if axes := summed_axes(eqn):
+        return sizes[0] + sum(math.log(eqn.invars[0].aval.shape[axis] or 1) for axis in axes)
     # Of an unknown function nothing follows but that it stays the same if its inputs do. The factor keeps sizes small.
-    size = sizes[0] if name == "reduce_sum" else 0.137 * sum(sizes) / max(1, len(sizes))
-    summed = (
-        eqn.params["dimension_numbers"][0][0]
-        if name == "dot_general"
-        else eqn.params["axes"]
-        if name == "reduce_sum"
-        else ()
-    )
-    return size + sum(math.log(eqn.invars[0].aval.shape[axis] or 1) for axis in summed)
+    axes = eqn.params["dimension_numbers"][0][0] if name == "dot_general" else ()
+    size = 0.137 * sum(sizes) / max(1, len(sizes))
+    return size + sum(math.log(eqn.invars[0].aval.shape[axis] or 1) for axis in axes)
+
+
+def summed_axes(eqn: Any) -> list[int]:
+    """Those of a sum, which under a vmap may be a psum; none of other operations."""
+    is_sum = eqn.primitive.name.startswith(("reduce_sum", "psum"))
+    return [axis for axis in eqn.params["axes"] if isinstance(axis, int)] if is_sum else []

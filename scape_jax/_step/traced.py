@@ -15,9 +15,10 @@ from pallas_kernels.workers._mesh.retraced import sum_over_workers
 from pallas_kernels.workers._models.gradients import UNWEIGHTED, Evaluated, evaluate
 from pallas_kernels.workers._models.model import Changes
 from pallas_kernels.workers._models.state import is_key, is_raw_key, own_key, own_keys
+from pallas_kernels.workers._models.weights import micro_batches
 from scape_jax._step.call import Arrays, Call
 from scape_jax._step.counts import Counts
-from scape_jax._step.flow import BATCH, OWN_KEY, TRAINED, WRONG_ROWS, Facts, Flow, constant, has_doubled
+from scape_jax._step.flow import BATCH, OWN_KEY, TRAINED, Facts, Flow, constant, has_doubled
 from scape_jax._step.worker_step import shares
 
 
@@ -80,12 +81,17 @@ class Trace:
         """None if the function takes only this number of rows."""
         try:
             return self.twice.flow
-        except WRONG_ROWS:
+        except Exception:
             return None
 
     def reads_batch(self, result: int) -> bool:
         _, used = dce_jaxpr(self.jaxpr, [i == result for i in range(len(self.jaxpr.outvars))])
         return any(used[-len(self.arrays.batch) :])
+
+    def grows(self, result: int) -> bool:
+        """Whether it is a sum over the rows."""
+        other = self.flow_of_twice
+        return other is not None and has_doubled(self.flow.results[result].size, other.results[result].size)
 
     def kind(self, i: int) -> str | int:
         """How the parts' auxiliary arrays of this number become one.
@@ -100,12 +106,8 @@ class Trace:
         doubled = self.twice.like[0][i] if x.ndim else x
         if x.shape == doubled.shape:
             if jnp.issubdtype(x.dtype, jnp.inexact):
-                other = self.flow_of_twice
-                return (
-                    "sum"
-                    if other and has_doubled(self.flow.results[i].size, other.results[i].size)
-                    else "mean"
-                )
+                # Beside a loss that grows too, as with a fixed divisor for each device, it is meant as the loss is.
+                return "sum" if self.grows(i) and not self.grows(len(self.like[0])) else "mean"
             if not self.reads_batch(i):
                 return "same"
             if not is_key(x) and jnp.issubdtype(x.dtype, jnp.integer):
@@ -157,19 +159,22 @@ class Worker:
         """
         accumulate = self.call.loss.accumulate
         state, first = own_keys(arrays.state, worker), worker * accumulate
-        micro = [x.reshape(accumulate, -1, *x.shape[1:]) for x in arrays.batch] if accumulate > 1 else None
+        micro = micro_batches(arrays.batch, accumulate) if accumulate > 1 else None
         batch = arrays.batch if micro is None else [x[0] for x in micro]
         self.trace = trace = Trace(self.call, Arrays(arrays.trained, state, arrays.shared, batch))
         self.kinds = [trace.kind(i) for i in range(len(trace.like[0]))]
         counts, divisors = Counts([], {}), {}
-        if self.parts > 1 and not hasattr(self.call.loss.fn, "batch_weight") and trace.flow.divisions:
-            counts = Counts.of(trace.flow, trace.flow_of_twice)
+        if self.parts > 1 and not hasattr(self.call.loss.fn, "batch_weight"):
+            counts = Counts.of(trace.flow, lambda: trace.flow_of_twice, trace.flow.results[len(self.kinds)])
         if counts.uses:
             divisors = self._divisors(counts, micro, first)
 
         def run(trained: list[Any], state: list[Any], batch: list[Any], number: jax.Array) -> Any:
             results = counts.results(trace.jaxpr, [*trace.consts(number), *trained, *state, *batch], divisors)
-            aux, loss, changes = jax.tree.structure(trace.like).unflatten(results)
+            (exact, loss, _), (aux, _, changes) = map(jax.tree.structure(trace.like).unflatten, results)
+            for i, kind in enumerate(self.kinds if counts.uses else ()):
+                if kind in ("mean", "sum") and not trace.flow.results[i].bent & set(counts.uses):
+                    aux[i] = exact[i]
             return loss, self._sorted(aux, [*trained, *state], batch, number), changes
 
         part, share = _Part(state, first), shares(self.call.weight, weight)

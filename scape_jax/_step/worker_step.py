@@ -14,7 +14,7 @@ from pallas_kernels.workers._mesh.replica import Parts
 from pallas_kernels.workers._models.gradients import evaluate
 from pallas_kernels.workers._models.model import WHOLE, Changes, Rest
 from pallas_kernels.workers._models.state import agreed, own_keys
-from pallas_kernels.workers._models.weights import share_of
+from pallas_kernels.workers._models.weights import micro_batches, share_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import applied, step_was_taken
 from scape_jax._core.density import Level
@@ -108,7 +108,7 @@ def _shares(
     """
     weight_of = getattr(loss_fn, "batch_weight", None)
     if weight_of is None and collectives.axis_size(axis_name) * accumulate > 1:
-        part = jax.tree.map(lambda x: x.reshape(accumulate, -1, *x.shape[1:])[0], batch)
+        part = jax.tree.map(lambda x: x[0], micro_batches(batch, accumulate))
         check_weights(
             lambda model, part: model[1].run(loss_fn, model[0], part, has_aux)[0], (params, rest), part
         )

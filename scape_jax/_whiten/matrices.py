@@ -13,7 +13,6 @@ from scape_jax._core.layout import is_named_dense
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
 _TO_HEADS = re.compile(r"(^|/)(query|key|value|[qkv]_proj)/kernel")
 _FROM_HEADS = re.compile(r"(^|/)(out|o_proj)/kernel")
-_HAS_A_THIN_SIDE = re.compile(r"conv|lora", re.IGNORECASE)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,8 +58,9 @@ def _matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
     if min(rows, columns) < 2 or 0 in stack:
         return None
     # An axis of heads or layers is shorter than the matrix's sides. One in front that is longer is such a side itself.
-    is_window = len(stack) > 1 and stack[-1] == stack[-2]
-    is_unclear = max(stack, default=0) > min(rows, 4 * columns) and not (
-        is_window or _HAS_A_THIN_SIDE.search(name)
+    longest = max(stack, default=0)
+    is_window = (
+        ("conv" in name.lower() or stack[-1:] == stack[-2:-1]) and longest <= columns and rows != columns
     )
+    is_unclear = longest > min(rows, 4 * columns) and not (is_window or "lora" in name.lower())
     return Matrices(math.prod(stack), rows, columns, bool(_EMBEDDING.search(name)), is_unclear)

@@ -151,8 +151,8 @@ def _init(params: Any) -> WhitenState:
     if unclear := [name for (name, _), kind in pairs if kind and kind.is_unclear]:
         warn(
             f"whiten leaves {len(unclear)} parameter(s) as they are, such as {unclear[0]!r}, since their last two axes do "
-            "not look like the matrix. To have them whitened, store layers first and heads merged, as (layers, inputs, "
-            "heads * size). To silence this warning, leave them out by optax.masked."
+            "not look like the matrix. To have them whitened, store layers and windows first and heads merged, as (layers, "
+            "inputs, heads * size). To silence this warning, leave them out by optax.masked."
         )
 
     def each(make: Any) -> Any:

@@ -39,6 +39,9 @@ HARMLESS = {
         h + jax.vmap(jax.random.normal)(jax.random.split(key, len(h)))[:, None, None]
     ),
     "batch statistics": lambda key, h: normalised(h),
+    "statistics under vmap": lambda key, h: jax.vmap(
+        lambda x: x - jax.lax.pmean(x, "rows"), axis_name="rows"
+    )(h),
     "bfloat16": lambda key, h: (h.astype(jnp.bfloat16) @ W.astype(jnp.bfloat16)).astype(jnp.float32),
 }
 
@@ -94,7 +97,7 @@ def test_any_other_difference(loss):
         jax.set_mesh(mesh_of()),
         pytest.raises(ValueError, match="must be a mean of terms that each depend on one row"),
     ):
-        ours(lambda w, x: loss(x @ w)).check(W, X)
+        ours(lambda w, x: (loss(x @ w), jnp.std(x @ w)), has_aux=True).check(W, X)
 
 
 def test_the_rows_on_another_axis():

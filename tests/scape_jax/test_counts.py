@@ -59,6 +59,12 @@ MEANS = {
     "two means": lambda e, m: jnp.mean(e * m) / jnp.mean(m),
     "weights": lambda e, m: jnp.sum(e * (m / m.sum(keepdims=True))),
     "lengths": lambda e, m: jnp.vdot(e, m) / jnp.clip(jnp.count_nonzero(m, axis=1).sum(), 1),
+    "float power": lambda e, m: jnp.sum(e * m) * m.sum() ** -1.0,
+    "stacked": lambda e, m: (
+        jnp.stack([(e * m).sum(), (e * ~m).sum()]) / jnp.stack([m.sum(), (~m).sum()])
+    ).sum(),
+    "added in Python": lambda e, m: (e * m).sum() / sum(row.sum() for row in m),
+    "without NaN": lambda e, m: jnp.nan_to_num(plain(e, m)),
     "guarded": lambda e, m: (e * m).sum() / jnp.where(m.sum() == 0, 1, m.sum()),
 }
 
@@ -105,6 +111,8 @@ def test_a_mask_that_each_worker_draws():
 
 TOLD = {
     "in a scan": lambda e, m: jnp.divide(*in_chunks(e, m)),
+    "in a fori_loop": lambda e, m: (e * m).sum() / jax.lax.fori_loop(0, 6, lambda t, n: n + m[:, t].sum(), 0),
+    "by segments": lambda e, m: (e * m).sum() / jax.ops.segment_sum(m.ravel() * 1.0, m.ravel() * 0, 1)[0],
     "under remat": jax.checkpoint(plain),
     "in a branch": lambda e, m: jax.lax.cond(m.any(), plain, lambda e, m: 0.0, e, m),
     "a bounded mean": lambda e, m: jnp.mean(e * m) / jnp.maximum(jnp.mean(m), 0.1),
@@ -118,6 +126,59 @@ def test_a_count_that_cannot_be_reached_names_batch_weight(name):
     with jax.set_mesh(mesh_of()), pytest.warns(UserWarning, match="loss_fn.batch_weight = ") as told:
         jax.eval_shape(ours(masked(TOLD[name])), W, BATCH)
     assert told[0].filename == __file__
+
+
+FULL = BATCH | {"mask": BATCH["mask"] | (np.arange(6) < 2)}
+
+
+def of_each_worker(fn):
+    parts = jax.tree.map(lambda x: x.reshape(4, 2, *x.shape[1:]), FULL)
+    return jax.tree.map(lambda x: x.mean(0), jax.vmap(lambda part: fn(W, part))(parts))
+
+
+def test_batch_statistics_with_a_mask_stay_each_workers_own():
+    def loss_fn(w, batch):
+        e, m = errors(w, batch) + 30, batch["mask"]
+        return jnp.mean(jnp.cos((e - plain(e, m)) / jnp.sqrt(plain(e**2, m) - plain(e, m) ** 2)))
+
+    with jax.set_mesh(mesh_of()):
+        loss, _ = jax.jit(ours(loss_fn))(W, FULL)
+    assert_close(loss, of_each_worker(loss_fn), "bf16")
+
+
+def test_so_do_logged_functions_of_a_masked_mean():
+    def loss_fn(w, batch):
+        e = errors(w, batch)
+        loss = plain(e, batch["mask"])
+        return loss, (jnp.exp(loss / 8), plain(e, e > 1), loss * batch["mask"].sum())
+
+    with jax.set_mesh(mesh_of()):
+        (loss, aux), _ = jax.jit(ours(loss_fn, has_aux=True))(W, FULL)
+    whole, own = loss_fn(W, FULL), of_each_worker(loss_fn)[1]
+    assert_close((loss, aux), (whole[0], (*own[:2], whole[1][2])), "model")
+
+
+@long
+@pytest.mark.parametrize("how", ["weighted by hand", "a fixed divisor", "so many rows only"])
+def test_what_was_written_for_pmap_stays_right(how):
+    def loss_fn(w, batch):
+        e, m = errors(w, batch), batch["mask"]
+        if how == "so many rows only" and len(e) != 2:
+            raise RuntimeError("another number of rows")
+        share = m.sum() / jax.lax.pmean(m.sum(), "data")
+        loss = plain(e, m) * share if how == "weighted by hand" else e.sum() / 12
+        return loss, loss
+
+    parts = jax.tree.map(lambda x: x.reshape(4, 2, *x.shape[1:]), FULL)
+    (loss, aux), _ = jax.pmap(ours(loss_fn, has_aux=True), "data", in_axes=(None, 0))(W, parts)
+    wanted = plain(errors(W, FULL), FULL["mask"]) if how == "weighted by hand" else errors(W, FULL).mean()
+    assert_close([np.asarray(x)[0] for x in (loss, aux)], [wanted] * 2, "model")
+
+
+@long
+def test_micro_batches_of_rows_that_are_sharded_inside_the_workers():
+    with jax.set_mesh(mesh_of("explicit", data=2, fsdp=2)):
+        assert_as_jax(masked(plain), W, jax.device_put(BATCH, P(("data", "fsdp"))), accumulate=2)
 
 
 def test_the_advice_works_and_sums_stay_sums():
@@ -148,7 +209,7 @@ def test_sums_are_told_from_means(accumulate):
             e.T @ m,
             e.sum() / 48,
             e.mean() * len(e),
-            loss * m.sum(),
+            jnp.zeros(2).at[(e > 5).astype(int)].add(m),
             sum(e[:, 0]),
         ]
         means = [e.sum() * (0.5 / len(e)), e.mean(0), plain(e > 5, m), jnp.stack(list(e)).mean()]
@@ -160,6 +221,7 @@ def test_sums_are_told_from_means(accumulate):
 
 WEIGHTS = {
     "the batch's arguments": lambda a, b: b.sum(),
+    "one name": lambda mask: mask.sum(),
     "with None": lambda a, b, c: c.sum(),
     "by name": lambda x, positions=None, mask=None: mask.sum(),
 }

@@ -198,6 +198,7 @@ UNCLEAR = {
     "query/kernel": (32, 4, 2, 8),
     "wi": (32, 4, 96),
     "wo": (96, 32, 4),
+    "conv/weight": (32, 32, 3, 3),
 }
 CLEAR = {
     "stem": (7, 7, 3, 16),

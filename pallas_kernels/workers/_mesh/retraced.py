@@ -160,7 +160,7 @@ def _operation(eqn: Any, axes: tuple[str, ...], args: list[Any]) -> Any:
         return jax.shard_map(lambda *x: tuple(body(*x)), axis_names=manual, check_vma=False, **specs)(*args)
     if params.get("axes") == (_LATER,):
         return jax.lax.psum(args, axes)
-    if name in ("pvary", "psum", "psum_invariant"):
+    if name in ("pvary", "psum", "psum_invariant") and any(isinstance(a, str) for a in params["axes"]):
         raise ValueError(
             "a loss function whose sharding annotations name the workers' axis cannot use collectives. Take that axis out "
             "of the annotations."

@@ -10,7 +10,7 @@ from jax import lax
 
 from pallas_kernels.workers._mesh.shared_map import one_by_one
 from pallas_kernels.workers._models.model import Changes, Rest, replaced
-from pallas_kernels.workers._models.weights import weighted
+from pallas_kernels.workers._models.weights import micro_batches, weighted
 
 # The name of auxiliary values that are no means, such as counts and predictions.
 UNWEIGHTED = "(unweighted)"
@@ -92,7 +92,7 @@ def _over_parts(
         if share is not None:
             loss, grads, aux = weighted((loss, grads, aux), share(batch))
         return Evaluated(loss, grads, aux, changes, jax.tree.map(lambda x: x[None], unweighted))
-    micro = jax.tree.map(lambda x: x.reshape(accumulate, -1, *x.shape[1:]), batch)
+    micro = micro_batches(batch, accumulate)
 
     # Shares of the mean are added up: dividing the sums after the loop would be one more pass over all gradients.
     def add(carry: Any, part: Any) -> Any:
