@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jax.extend import source_info_util
 from jax.extend.core import Literal
 
+from pallas_kernels.workers._models.model import Rest
 from scape_jax._compat import warn
 from scape_jax._core.worker_types import varying_like
 from scape_jax._step.flow import BATCH, TRAINED, Facts, Flow, Operation, Place, constant, has_doubled
@@ -47,23 +48,35 @@ def _masked_means(flow: Flow, twice: Callable[[], Flow | None], loss: Facts) -> 
     ]
 
 
-def check_weights(run: Callable[[Any, Any], Any], model: Any, batch: Any) -> None:
-    """For steps that take a count only from `batch_weight`: warns if `run(model, batch)` divides by one."""
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class Watched:
+    """A `Rest` for steps that take a count only from `batch_weight`, which warns if the loss divides by one."""
 
-    def flow_of(batch: Any) -> Flow:
-        closed = jax.make_jaxpr(run)(model, batch)
-        args = [Facts(TRAINED)] * len(jax.tree.leaves(model)) + [Facts(BATCH)] * len(jax.tree.leaves(batch))
-        return Flow.of(closed.jaxpr, [constant(x) for x in closed.consts], args)
+    rest: Rest
 
-    def twice() -> Flow | None:
-        try:
-            return flow_of(jax.tree.map(lambda x: jnp.concatenate([x, x]), batch))
-        except Exception:  # it takes only so many rows
-            return None
+    def run(self, loss_fn: Callable[..., Any], trained: Any, batch: Any, has_aux: bool) -> Any:
+        model = trained, self.rest
 
-    flow = flow_of(batch)
-    if _masked_means(flow, twice, flow.results[0]):
-        _warn_of_count()
+        def traced(batch: Any) -> tuple[Flow, Any, Any]:
+            run = lambda model, batch: model[1].run(loss_fn, model[0], batch, has_aux)  # noqa: E731
+            closed, like = jax.make_jaxpr(run, return_shape=True)(model, batch)
+            args = [Facts(TRAINED)] * len(jax.tree.leaves(model)) + [Facts(BATCH)] * len(
+                jax.tree.leaves(batch)
+            )
+            return Flow.of(closed.jaxpr, [constant(x) for x in closed.consts], args), closed, like
+
+        def twice() -> Flow | None:
+            try:
+                return traced(jax.tree.map(lambda x: jnp.concatenate([x, x]), batch))[0]
+            except Exception:  # it takes only so many rows
+                return None
+
+        flow, closed, like = traced(batch)
+        if _masked_means(dataclasses.replace(flow, results=flow.results[:1]), twice, flow.results[0]):
+            _warn_of_count()
+        results = jax.core.eval_jaxpr(closed.jaxpr, closed.consts, *jax.tree.leaves((model, batch)))
+        return jax.tree.structure(like).unflatten(results)
 
 
 def _warn_of_count() -> None:

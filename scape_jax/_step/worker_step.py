@@ -14,14 +14,14 @@ from pallas_kernels.workers._mesh.replica import Parts
 from pallas_kernels.workers._models.gradients import evaluate
 from pallas_kernels.workers._models.model import WHOLE, Changes, Rest
 from pallas_kernels.workers._models.state import agreed, own_keys
-from pallas_kernels.workers._models.weights import micro_batches, share_of
+from pallas_kernels.workers._models.weights import share_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import applied, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.layout import path_name
 from scape_jax._core.worker_types import AxisName, axes_of
-from scape_jax._step.counts import check_weights
+from scape_jax._step.counts import Watched
 
 
 def check_batch(batch: Any, num_workers: int, accumulate: int) -> None:
@@ -88,30 +88,25 @@ def loss_and_grads(
       >>> float(loss), float(grad)
       (2.0, 1.0)
     """
-    share = _shares(loss_fn, params, WHOLE, batch, axis_name, accumulate)
-    found = evaluate(loss_fn, params, WHOLE, batch, accumulate=accumulate, share=share)
+    share = _shares(loss_fn, batch, axis_name)
+    rest = _watched(WHOLE, loss_fn, axis_name, accumulate)
+    found = evaluate(loss_fn, params, rest, batch, accumulate=accumulate, share=share)
     return found.loss, found.grads
 
 
+def _watched(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulate: int) -> Any:
+    is_divided = collectives.axis_size(axis_name) * accumulate > 1
+    return Watched(rest) if is_divided and not hasattr(loss_fn, "batch_weight") else rest
+
+
 def _shares(
-    loss_fn: Any,
-    params: Any,
-    rest: Rest,
-    batch: Any,
-    axis_name: AxisName,
-    accumulate: int,
-    has_aux: bool = False,
+    loss_fn: Callable[..., Any], batch: Any, axis_name: AxisName
 ) -> Callable[[Any], jax.Array] | None:
     """A function from a part of this worker's batch to its weight over the mean weight of a worker's batch.
 
     None if batches have no weights.
     """
     weight_of = getattr(loss_fn, "batch_weight", None)
-    if weight_of is None and collectives.axis_size(axis_name) * accumulate > 1:
-        part = jax.tree.map(lambda x: x[0], micro_batches(batch, accumulate))
-        check_weights(
-            lambda model, part: model[1].run(loss_fn, model[0], part, has_aux)[0], (params, rest), part
-        )
     return shares(weight_of, mean_weight(weight_of, batch, axis_name))
 
 
@@ -190,11 +185,11 @@ def worker_step(
     found = evaluate(
         loss_fn,
         weights,
-        own_keys(rest, lax.axis_index(workers)),
+        _watched(own_keys(rest, lax.axis_index(workers)), loss_fn, axis_name, accumulate),
         batch,
         accumulate=accumulate,
         has_aux=has_aux,
-        share=_shares(loss_fn, weights, rest, batch, axis_name, accumulate, has_aux),
+        share=_shares(loss_fn, batch, axis_name),
         frozen=frozen,
     )
     params, new_state, metrics = update(
