@@ -13,7 +13,6 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from pallas_kernels.workers._mesh.retraced import sum_over_workers
 from pallas_kernels.workers._models.gradients import UNWEIGHTED, Evaluated, evaluate
-from pallas_kernels.workers._models.model import Changes
 from pallas_kernels.workers._models.state import is_key, is_raw_key, own_key, own_keys
 from pallas_kernels.workers._models.weights import micro_batches
 from scape_jax._step.call import Arrays, Call
@@ -172,6 +171,7 @@ class Worker:
         def run(trained: list[Any], state: list[Any], batch: list[Any], number: jax.Array) -> Any:
             results = counts.results(trace.jaxpr, [*trace.consts(number), *trained, *state, *batch], divisors)
             (exact, loss, _), (aux, _, changes) = map(jax.tree.structure(trace.like).unflatten, results)
+            # The whole batch's counts suit only what is averaged or added up, and is linear in the means.
             for i, kind in enumerate(self.kinds if counts.uses else ()):
                 if kind in ("mean", "sum") and not trace.flow.results[i].bent & set(counts.uses):
                     aux[i] = exact[i]
@@ -179,8 +179,7 @@ class Worker:
 
         part, share = _Part(state, first), shares(self.call.weight, weight)
         found = evaluate(run, arrays.trained, part, arrays.batch, accumulate=accumulate, share=share)  # type: ignore[arg-type]
-        changes: Changes = found.changes[:-1]
-        return found._replace(changes=changes)
+        return found._replace(changes=found.changes[:-1])
 
     def _divisors(self, counts: Counts, micro: list[Any] | None, first: jax.Array) -> Any:
         trace = self.trace
@@ -205,9 +204,8 @@ class Worker:
         if "grown" in self.kinds:
             # A number that follows from shapes, such as that of the targets, goes on growing with the rows. Others stay.
             twice, rows = self.trace.twice, [jnp.concatenate([x, x]) for x in batch]
-            doubled = jax.core.eval_jaxpr(
-                twice.jaxpr, twice.consts(number), *model, *rows
-            )  # XLA drops the rest
+            # XLA drops what only the other results need.
+            doubled = jax.core.eval_jaxpr(twice.jaxpr, twice.consts(number), *model, *rows)
             for i in (i for i, kind in enumerate(self.kinds) if kind == "grown"):
                 aux[i] = jnp.where(
                     doubled[i] == aux[i], aux[i], aux[i] + (doubled[i] - aux[i]) * (self.parts - 1)

@@ -101,7 +101,7 @@ def whiten(
       eps: added to F's eigenvalues, relative to their mean.
       every: steps between two inverse roots; 10 by default.
       axis_name: mesh axis (or axes) of the workers. None looks for that of the optimizer in the same optax.chain; if it is
-      not found, `update` asks for it.
+        not found, `update` asks for it.
 
     Raises:
       ValueError: a setting is outside its range.
