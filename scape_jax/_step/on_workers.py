@@ -72,7 +72,7 @@ def _on_one(worker: Worker, evaluate: Callable[..., Evaluated], arrays: Arrays) 
     axes = worker.call.loss.axes
     found = evaluate(arrays, lax.axis_index(axes), mean_weight(worker.call.weight, arrays.batch, axes))
     means, others = iter(found.aux["means"]), iter(found.unweighted)
-    same, sums, rows = {}, {}, {}
+    same, sums, extremes, rows = {}, {}, {}, {}
     for i, kind in enumerate(worker.kinds):
         x = next(means if worker.is_averaged(i) else others)
         if isinstance(kind, int):
@@ -80,6 +80,8 @@ def _on_one(worker: Worker, evaluate: Callable[..., Evaluated], arrays: Arrays) 
             rows[i] = x.reshape(-1, *x.shape[2:])
         elif kind == "sum":
             sums[i] = x.sum(axis=0, dtype=x.dtype)
+        elif kind in ("max", "min"):
+            extremes[i] = lax.pmax(x.max(0), axes) if kind == "max" else lax.pmin(x.min(0), axes)
         else:
             same[i] = x if worker.is_averaged(i) else x[0]
     sums = lax.psum(sums, axes)
@@ -87,7 +89,7 @@ def _on_one(worker: Worker, evaluate: Callable[..., Evaluated], arrays: Arrays) 
     # Statistics of a batch that is not finite would stay in the model for good.
     ok, pairs = jnp.isfinite(loss), zip(arrays.state, changes, strict=True)
     changes = [None if new is None else jnp.where(ok, _lying_like(new, old), old) for old, new in pairs]
-    return (loss, same | sums, changes), (found.grads, rows)
+    return (loss, same | sums | extremes, changes), (found.grads, rows)
 
 
 def _on_all(worker: Worker, mesh: AbstractMesh, arrays: Arrays) -> Any:

@@ -92,18 +92,38 @@ class Trace:
         other = self.flow_of_twice
         return other is not None and has_doubled(self.flow.results[result].size, other.results[result].size)
 
+    def extreme(self, result: int) -> str | None:
+        """Which of "max" and "min" over the rows it is, if any."""
+
+        def made_by(flow: Flow | None) -> Any:
+            return (
+                None
+                if flow is None or (step := flow.results[result].step) is None
+                else flow.operations[step].eqn
+            )
+
+        eqn = made_by(self.flow)
+        if eqn is None or eqn.primitive.name not in ("reduce_max", "reduce_min"):
+            return None
+        other = made_by(self.flow_of_twice)
+        return (
+            eqn.primitive.name[-3:] if other and other.invars[0].aval.size > eqn.invars[0].aval.size else None
+        )
+
     def kind(self, i: int) -> str | int:
         """How the parts' auxiliary arrays of this number become one.
 
         Returns:
-          "mean", "sum", "same" (a whole number that does not depend on the batch), "grown" (a number that does not either,
-          but may follow from its shape), or the dimension in which it has the batch's rows.
+          "mean", "sum", "max", "min", "same" (a whole number that does not depend on the batch), "grown" (a number that does
+          not either, but may follow from its shape), or the dimension in which it has the batch's rows.
         """
         x = self.like[0][i]
         if not x.ndim and jnp.issubdtype(x.dtype, jnp.number) and not self.reads_batch(i):
             return "grown"
         doubled = self.twice.like[0][i] if x.ndim else x
         if x.shape == doubled.shape:
+            if extreme := self.extreme(i):
+                return extreme
             if jnp.issubdtype(x.dtype, jnp.inexact):
                 # Beside a loss that grows too, as with a fixed divisor for each device, it is meant as the loss is.
                 return "sum" if self.grows(i) and not self.grows(len(self.like[0])) else "mean"

@@ -35,8 +35,8 @@ def value_and_grad(
         takes the arguments that hold the batch, or any of the loss function's by their names.
       argnums: the place of the parameters: a tree, an Equinox module, whose floating-point arrays are trained, or
         nnx.Modules, whose nnx.Params are; `nnx.DiffState(place, filter)` trains others.
-      has_aux: loss_fn returns (loss, any tree). Arrays in it with a row for each example come back whole, sums and counts
-        over the rows as those of all workers, and other floating-point arrays as means over the workers.
+      has_aux: loss_fn returns (loss, any tree). Arrays in it with a row for each example come back whole, sums, counts,
+        maxima and minima over the rows as those of all workers, and other floating-point arrays as means over the workers.
       axis_name: mesh axis (or axes) of the workers, as the optimizer has it.
       accumulate: micro-batches that each worker takes one after the other, with the memory of one.
       batch_argnums: places or names of the arguments that hold the batch. By default all arrays beside the parameters do,

@@ -213,7 +213,15 @@ def test_sums_are_told_from_means(accumulate):
             sum(e[:, 0]),
         ]
         means = [e.sum() * (0.5 / len(e)), e.mean(0), plain(e > 5, m), jnp.stack(list(e)).mean()]
-        return loss, (sums, means, e.sum() / jnp.prod(jnp.array(e.shape)), jnp.sum(w**2))
+        return loss, (
+            sums,
+            means,
+            e.sum() / jnp.prod(jnp.array(e.shape)),
+            jnp.sum(w**2),
+            e.max(),
+            e.min(0),
+            batch["mask"].sum(1).max(),
+        )
 
     with jax.set_mesh(mesh_of()):
         assert_as_jax(loss_fn, W, BATCH, has_aux=True, accumulate=accumulate)
