@@ -84,9 +84,8 @@ def run_whole(
         return jax.tree.map(lambda spec, x: join(x, spec, sizes), specs, parts, is_leaf=is_spec)
 
     loss = models.loss_fn(CONFIG)
-    step = scape_jax.make_train_step(
-        lambda parts, batch: loss(whole(parts), batch), tx, make_mesh(sizes["data"]), **options
-    )
+    of_parts = functools.wraps(loss)(lambda parts, batch: loss(whole(parts), batch))
+    step = scape_jax.make_train_step(of_parts, tx, make_mesh(sizes["data"]), **options)
     measured, parts, _, _ = run(step, jax.tree.map(lambda x, spec: split(x, spec, sizes), start, specs))
     return measured, on_host(whole(parts))
 

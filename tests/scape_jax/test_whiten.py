@@ -165,7 +165,9 @@ def test_how_the_parameters_of_flax_are_read():
 
 
 @pytest.mark.parametrize("chain", ["chain", "named", "nested", "injected"])
-def test_it_stands_still_when_the_optimizer_behind_it_skips_a_spike(chain):
+def test_a_spike_that_is_skipped_counts_as_any_other_gradient(chain):
+    """In any chain, which tells it nothing of the skip."""
+
     def make(decay=0.95):
         front, tx = scape_jax.whiten(decay=decay), scape_jax.adamw(0.1, skip_spike=1.0)
         if chain == "named":
@@ -176,12 +178,15 @@ def test_it_stands_still_when_the_optimizer_behind_it_skips_a_spike(chain):
 
     tx = optax.inject_hyperparams(make)() if chain == "injected" else make()
     params, update = uneven(0, 8, 8), jax.jit(tx.update)
-    states = [tx.init(params)]
+    state, alone = tx.init(params), scape_jax.whiten()
+    wanted = alone.init(params)
     for t, loss in enumerate((1.0, 9.0, 1.0)):
-        states.append(update(uneven(t, 8, 8), states[-1], params, value=loss)[1])
-    _, before, skipped, after = (optax.tree.get(state, "WhitenState") for state in states)
-    assert_bit_equal(skipped, before)
-    assert int(after.count) == 2 and (after.factor != before.factor).all()
+        updates, state = update(uneven(t, 8, 8) * loss**4, state, params, value=loss)
+        assert bool(updates.any()) == (loss == 1)
+        _, wanted = alone.update(uneven(t, 8, 8), wanted)
+    found = optax.tree.get(state, "WhitenState")
+    assert int(found.count) == 3
+    np.testing.assert_allclose(found.factor, wanted.factor, atol=1e-6)
 
 
 @pytest.mark.parametrize(
