@@ -1,5 +1,6 @@
 """Slips in a user's own step that would pass without a word: dense traffic, workers that drift apart, lost steps."""
 
+import math
 import re
 from typing import Any
 
@@ -121,8 +122,10 @@ def _kept_lowered(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
     results = _compat.program_results(ctx)
     # Another result may have the state's shape by chance.
     shardings = [sharding for kind, sharding in results if kind == x.type]
-    of_all = ([inside, *x.type.shape], [inside, *x.type.shape[1:]])
-    if inside and shardings and not any(getattr(kind, "shape", None) in of_all for kind, _ in results):
+    # The buffers of all workers, perhaps of several islands, are a result that is so many times larger.
+    own, shapes = x.type.shape, [getattr(kind, "shape", []) for kind, _ in results]
+    sizes = [math.prod(shape) for shape in shapes if len(own) == 1 or shape[-1:] == own[-1:]]
+    if inside and shardings and all(size % (inside * math.prod(own) or 1) for size in sizes):
         warn(
             "the optimizer's state is returned as if it were the same on all replicas, by out_axes=None or an empty spec, "
             "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
