@@ -10,6 +10,7 @@ from scape_jax._baselines.demo import DemoState, demo
 from scape_jax._baselines.distributed_lion import DistributedLionState, distributed_lion
 from scape_jax._baselines.sparseloco import SparseLoCoState, sparseloco
 from scape_jax._baselines.topk import TopKState, topk, topk_gradients
+from scape_jax._compress.transformation import CompressState, compress
 from scape_jax._core.adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.elastic import resize_workers
@@ -35,6 +36,7 @@ from scape_jax._whiten.transformation import WhitenState, whiten
 __all__ = [
     "STATIC_ARGS",
     "AllReduceState",
+    "CompressState",
     "DemoState",
     "DistributedLionState",
     "LingeringOneBitState",
@@ -56,6 +58,7 @@ __all__ = [
     "all_reduce_gradients",
     "check_equal_on_workers",
     "collective_operand_bytes",
+    "compress",
     "demo",
     "distributed_lion",
     "keep_heap",

@@ -36,7 +36,7 @@ ROOMS = (
 
 # The folders of the libraries from the top down; those of one entry do not import each other.
 LAYERS = {
-    "scape_jax": ("_step", "_scape _onebit _whiten _baselines", "_entry", "_core", "_compat"),
+    "scape_jax": ("_step", "_compress _scape _onebit _whiten _baselines", "_entry", "_core", "_compat"),
     "gasloc_jax": ("_with_gossip _make_round", "swarm", "_round", "_outer", "_gossip", "_checks _compat"),
 }
 

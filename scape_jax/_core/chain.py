@@ -11,7 +11,7 @@ import optax
 from pallas_kernels.workers._arrays.finite import any_nonfinite
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_rates, decays
-from scape_jax._core.exchange import communicates, communicating_states
+from scape_jax._core.exchange import after_exchange, communicates, communicating_states
 from scape_jax._core.kept import after
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.wire import wire_bytes
@@ -111,15 +111,23 @@ def keep_if(ok: jax.Array, new_state: Any, old_state: Any) -> Any:
 
 
 def behind(front: optax.GradientTransformationExtraArgs, tx: Optimizer) -> Optimizer:
-    """`optax.chain(front, tx)` inside a worker, which keeps all that `tx` knows of its exchange, and its `apply`."""
+    """`optax.chain(front, tx)` inside a worker, which keeps all that `tx` knows of its exchange, and its `apply`.
+
+    If `front` has an exchange, `tx` must have none.
+    """
+    exchanges = hasattr(front, "wire")
 
     def call(method: Any, grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
-        grads, first = front.update(grads, state[0], params, parts=extra.get("parts"))
+        own = {name: extra[name] for name in ("value", "nonfinite") if exchanges and name in extra}
+        grads, first = front.update(grads, state[0], params, parts=extra.get("parts"), **own)
+        extra = after_exchange(extra, first) if exchanges else extra
         results, second = method(grads, state[1], params, **extra)
         return results, (keep_if(step_was_taken(state[1], second), first, state[0]), second)
 
     made = Optimizer(optax.chain(front, tx).init, functools.partial(call, tx.update))
     made.__dict__.update(vars(tx), apply=tx.apply and functools.partial(call, tx.apply))
+    if exchanges:
+        made.wire = front.wire  # type: ignore[attr-defined]
     if (sharded := tx.sharded) is not None:
         made.sharded = sharded._replace(
             weights=lambda params, state: sharded.weights(params, state[1]),

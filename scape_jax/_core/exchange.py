@@ -64,6 +64,21 @@ def communicating_states(opt_state: Any) -> list[Any]:
     return [x for x in jax.tree.leaves(opt_state, is_leaf=communicates) if communicates(x)]
 
 
+def step_stats(opt_state: Any) -> StepStats:
+    """The statistics of a step. `compress` only hands on a gradient, so an optimizer of ours behind it says more."""
+    states = communicating_states(opt_state)
+    return next((x for x in states if not getattr(type(x), "hands_on", False)), states[0]).stats
+
+
+def after_exchange(extra: dict[str, Any], state: Any) -> dict[str, Any]:
+    """The further arguments of update for an optimizer that gets the result of the exchange whose new state this is.
+
+    With each worker's own loss or flag, the workers would not all skip the same steps.
+    """
+    loss = {"value": step_stats(state).loss} if extra.get("value") is not None else {}
+    return {name: x for name, x in extra.items() if name != "nonfinite"} | loss
+
+
 class Control(NamedTuple):
     """The two float32 scalars that travel with every exchange."""
 
@@ -185,16 +200,24 @@ class Exchange:
         Returns:
           (this worker's clip factor, the averages of `dense`, statistics as means over workers, whether the step is taken).
         """
-        parts, control = gradients.parts, gradients.control
-        squares = sum_of_squares(gradients.float32, None if parts is None else parts.copies)
-        squares, control = _over_devices(squares, control, parts)
-        factor = clip_factor(jnp.sqrt(squares), self.clip_norm)
+        squares, factor, control = self.own_norm(gradients)
         payload = [jnp.stack([squares, factor]), *(factor * gradients.float32[i] for i in dense)]
         (mean_of_both, *means), control = all_reduce_mean(
             payload, control, self.axis_name, bundle=bool(dense)
         )
-        stats, ok = self.decide_step(mean_of_both[0], control, old, None)
-        return factor, means, stats._replace(clip_factor=mean_of_both[1]), ok
+        return factor, means, *self.decide_own(mean_of_both, control, old)
+
+    def own_norm(self, gradients: Gradients) -> tuple[jax.Array, jax.Array, Control]:
+        """(this worker's squared norm, its clip factor, its control scalars), the same on all its devices."""
+        parts = gradients.parts
+        squares = sum_of_squares(gradients.float32, None if parts is None else parts.copies)
+        squares, control = _over_devices(squares, gradients.control, parts)
+        return squares, clip_factor(jnp.sqrt(squares), self.clip_norm), control
+
+    def decide_own(self, means: jax.Array, control: Control, old: StepStats) -> tuple[StepStats, jax.Array]:
+        """`decide_step` from the workers' means of squared norm and clip factor."""
+        stats, ok = self.decide_step(means[0], control, old, None)
+        return stats._replace(clip_factor=means[1]), ok
 
     def for_residual(self, grads: list[jax.Array]) -> list[jax.Array]:
         """The gradients without what is not finite, which a residual would keep for good.

@@ -10,7 +10,7 @@ from scape_jax._core.worker_types import AxisName
 
 
 def to_owners(words: jax.Array, moves: jax.Array, axis_name: AxisName) -> tuple[jax.Array, jax.Array]:
-    """ONE all-to-all of uint32 words (W, n) and flags (W, f), of which row w is for owner w.
+    """ONE all-to-all of unsigned words (W, n) and flags (W, f), of which row w is for owner w.
 
     Returns:
       (the words of every worker for this owner, (W, n); the flags of its part that any worker has set, (f,)).

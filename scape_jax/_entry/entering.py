@@ -101,7 +101,7 @@ class Entry:
     def call(self, method: str, updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         """`update` or `apply`."""
         if (step := extra.pop("in_step", None)) is not None:
-            return step.run(self.made, updates, state, params, extra)
+            return step.run(self.made, self.workers, updates, state, params, extra)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_own)
         if is_equinox(params):  # whose leaves without a gradient may be anything
             is_leaf = lambda x: x is None or is_own(x)  # noqa: E731

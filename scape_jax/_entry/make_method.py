@@ -23,7 +23,7 @@ from scape_jax._entry.entering import entering
 
 def make_method(
     state: type,
-    step: Callable[[Any, dict[str, Any], Any, Any], tuple[Any, dict[str, Any]]],
+    step: Callable[..., tuple[Any, ...]],
     sent_bytes: Callable[[Any, int], int | WireBytes],
     *,
     axis_name: AxisName,
@@ -34,6 +34,7 @@ def make_method(
     clip_norm: float | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
+    piggyback: bool = False,
 ) -> Optimizer:
     """An optax transformation that exchanges gradients as you write it, and works wherever those of this package do.
 
@@ -59,6 +60,9 @@ def make_method(
       skip_nonfinite: skip the step if a gradient is not finite on any worker. With False all get a tree of NaN, and `step`
         gets zeros in place of such entries.
       skip_spike: as in `scape`.
+      piggyback: the 16 bytes travel in your own messages, which saves a round trip; `sent_bytes` counts them. `step` then
+        gets them as a fifth argument, float32 (4,) with this worker's squared norm first, and returns their mean over the
+        workers as a third result. Its gradients may then not be finite, and the fields of such a step are not kept.
 
     Raises:
       ValueError: `state` lacks a field, or a setting is outside its range.
@@ -95,10 +99,11 @@ def make_method(
         if isinstance(sent := sent_bytes(params, num_workers), WireBytes):
             return sent
         own = OWN_NORM_BYTES + CONTROL_BYTES
-        dense = ring_all_reduce_bytes(own, num_workers)
+        dense = 0 if piggyback else ring_all_reduce_bytes(own, num_workers)
         return step_bytes(params, num_workers, num_entries(params), values_bytes=int(sent), dense_bytes=dense)
 
-    tx = rule_with_buffers(state, step, Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike), init)
+    exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
+    tx = rule_with_buffers(state, step, exchange, init, piggyback)
     if learning_rate is not None:
         tx = make_optimizer(tx, learning_rate, weight_decay, weight_decay_mask)
     return entering(tx, axis_name, learning_rate, wire=wire)

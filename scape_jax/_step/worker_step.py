@@ -18,7 +18,7 @@ from pallas_kernels.workers._models.weights import share_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import applied, step_was_taken
 from scape_jax._core.density import Level
-from scape_jax._core.exchange import communicating_states
+from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.worker_types import AxisName, axes_of
 from scape_jax._step.counts import Watched
@@ -152,7 +152,7 @@ def optimizer_step(
         update = optax.with_extra_args_support(tx).update
         updates, new_state = update(grads, opt_state, params, **extra)
         new_params, new_state = applied(params, updates, opt_state, new_state)
-    stats = communicating_states(new_state)[0].stats._asdict()
+    stats = step_stats(new_state)._asdict()
     return new_params, new_state, {name: value for name, value in stats.items() if value is not None}
 
 

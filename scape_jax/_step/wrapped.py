@@ -19,7 +19,7 @@ from pallas_kernels.workers._mesh.replica import Replica
 from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, behind
 from scape_jax._core.density import WARM_UP, Level
-from scape_jax._core.exchange import communicating_states
+from scape_jax._core.exchange import after_exchange, communicating_states
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._core.worker_types import AxisName, axes_of
 from scape_jax._step.on_parts import on_parts
@@ -34,6 +34,7 @@ class _Call(NamedTuple):
     params: Any
     results: Any
     new_state: Any
+    workers: tuple[str, ...]
 
 
 @jax.tree_util.register_static
@@ -45,9 +46,21 @@ class _InStep:
     replica: Replica | None
     calls: list[_Call]
 
-    def run(self, tx: Optimizer, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:
-        """`tx.update`."""
+    def run(
+        self,
+        tx: Optimizer,
+        workers: tuple[str, ...],
+        grads: Any,
+        state: Any,
+        params: Any,
+        extra: dict[str, Any],
+    ) -> Any:
+        """`tx.update`, whose axes are `workers`."""
         extra["value"] = extra.pop("own_value")
+        names = lambda tree: {name for name, _ in named_leaves(tree)}  # noqa: E731
+        for call in self.calls:
+            if call.workers and not call.tx.in_front and names(grads) & names(call.grads):
+                extra = after_exchange(extra, call.new_state)
         if self.level is not None:
             extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
         update = tx.update
@@ -60,7 +73,7 @@ class _InStep:
                 update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
         results = update(grads, state, params, **extra)
         # Copies of the trees: what stands behind may change the containers in place.
-        self.calls.append(_Call(tx, *jax.tree.map(lambda x: x, (grads, state, params, *results))))
+        self.calls.append(_Call(tx, *jax.tree.map(lambda x: x, (grads, state, params, *results)), workers))
         return results
 
 
@@ -136,7 +149,8 @@ def _learn(made: Optimizer, calls: list[_Call], given: tuple[Any, ...], returned
     made.learning_rate = calls[0].tx.learning_rate
     shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
     if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):
-        kinds = [(call.tx.wire, jax.tree.map(lambda _: 0, call.grads)) for call in calls]
+        sending = [call for call in calls if call.workers] or calls
+        kinds = [(call.tx.wire, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
         made.wire = functools.partial(_wire, kinds)
 
 

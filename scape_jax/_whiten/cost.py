@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from scape_jax._whiten.matrices import matrices_of
+from scape_jax._core.matrices import matrices_of
 from scape_jax._whiten.roots import stretches
 from scape_jax._whiten.transformation import EVERY
 

@@ -31,10 +31,10 @@ from pallas_kernels._gram import gram
 from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_jax._compat import warn
 from scape_jax._core.checks import check_number, check_whole_number
+from scape_jax._core.matrices import Matrices, matrices_of
 from scape_jax._core.own_state import check_own_part
 from scape_jax._core.worker_types import AxisName, varying_like
 from scape_jax._entry.in_front import in_front
-from scape_jax._whiten.matrices import Matrices, matrices_of
 from scape_jax._whiten.roots import FLOOR, MARGIN, NARROW, inverse_root, stretches
 
 EVERY = 10

@@ -34,20 +34,20 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     if run.density < 1:
         del free["steps"]  # the warm-up of the density is compiled
     trainer = _trainer(dataclasses.replace(run, **free), model)
-    groups = functools.partial(_groups, tokens, run)
-    result = english.train(trainer, model, run, _numbers(run), groups, text, snapshots)
+    groups = functools.partial(groups_of, tokens, run)
+    result = english.train(trainer, model, run, numbers_of(run), groups, text, snapshots)
     return result | {"mean_bytes": result["bytes"] if run.outer else _mean_bytes(run, model)}
 
 
 def _mean_bytes(run: Run, model: models.LlamaConfig) -> int:
     """Of a step, with those of the density warm-up."""
-    wire, params = _rule(run, "data", 1.0, _numbers(run)).wire, models.abstract_params(model)
+    wire, params = _rule(run, "data", 1.0, numbers_of(run)).wire, models.abstract_params(model)
     early = range(1, round(DENSITY_WARMUP * run.steps) + 2)
     *sent, final = (wire(params, num_workers=run.workers, step=step).total_bytes for step in (*early, None))
     return int(sum(sent) + (run.steps - len(early)) * final) // run.steps
 
 
-def _groups(tokens: TokenFile, run: Run, done: int) -> Iterator[np.ndarray]:
+def groups_of(tokens: TokenFile, run: Run, done: int) -> Iterator[np.ndarray]:
     rows = run.batch // LENGTH
     if not run.unlike:
         shape = {"global_batch": rows, "length": LENGTH, "seed": run.seed}
@@ -60,7 +60,7 @@ def _groups(tokens: TokenFile, run: Run, done: int) -> Iterator[np.ndarray]:
         yield tokens.read_windows(starts.reshape(-1), LENGTH + 1).reshape(ROUND, rows, -1)
 
 
-def _numbers(run: Run) -> dict[str, Any]:
+def numbers_of(run: Run) -> dict[str, Any]:
     return {name: getattr(run, name) for name in NUMBERS}
 
 
@@ -88,7 +88,7 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
     return scape_jax.scape(rate, program.density, **common)
 
 
-def _optimizer(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
+def optimizer_of(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
     def scaled(part: str, factor: Any) -> Any:
         return optax.masked(optax.scale(factor), lambda params: {name: name == part for name in params})
 
@@ -103,12 +103,12 @@ def _optimizer(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
 @functools.lru_cache(4)
 def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
     axis_name = None if program.outer else "data"
-    tx = english.holding(_numbers(Run()), functools.partial(_optimizer, program, axis_name))
+    tx = english.holding(numbers_of(Run()), functools.partial(optimizer_of, program, axis_name))
     if program.outer:
         topology = gasloc_jax.complete() if program.outer == "diloco" else gasloc_jax.random_ring()
         return english.in_rounds(model, tx, program.workers, ROUND, topology=topology)
     # Dense methods take the same steps with any number of workers, and one is the quickest.
     is_dense = program.optimizer in ("adamw", "muon") and not program.whiten
-    rule = _rule(program, "data", 1.0, _numbers(Run()))
+    rule = _rule(program, "data", 1.0, numbers_of(Run()))
     sent = rule.wire(models.abstract_params(model), num_workers=program.workers)
     return english.in_steps(model, tx, 1 if is_dense else program.workers, sent.total_bytes)

@@ -21,7 +21,7 @@ from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.models._cache import Cache, cache_shape, extend
 from scape_gasloc.train._hardware import flops_per_token
 from scape_gasloc.train._memory import estimate_memory
-from scape_jax._whiten.matrices import matrices_of
+from scape_jax._core.matrices import matrices_of
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models import reference_numpy as reference

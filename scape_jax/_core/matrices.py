@@ -1,4 +1,4 @@
-"""Which parameters are whitened, and how each is read as a stack of matrices."""
+"""Which parameters are matrices, and how each is read as a stack of them. The shapes of stored states depend on it."""
 
 import dataclasses
 import math

@@ -1,0 +1,1 @@
+"""`compress`: an all-reduce of few bits in front of any optimizer."""

@@ -1,0 +1,136 @@
+"""Takes matrices apart into their strong directions and a rotated rest, puts them together, and learns those directions.
+
+`scape_jax.plain.compress_step` has the equations. Arrays are (K, long, short) or the like, for K matrices of one
+shape, and their memory is (K, n).
+"""
+
+import functools
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from pallas_kernels.few_bits import hadamard
+from scape_jax._compress.layout import Stack
+
+DECAY = 0.95  # of what all workers remember
+INERTIA = (
+    1e-6  # the old directions get this weight in a sketch, so that they stay where no gradient says otherwise
+)
+STRONG_FLOOR, COLUMN_FLOOR = 1e-4, 1e-2  # of a power, against the mean one
+
+# At a GPU's default precision the parts would not add up to the matrix.
+dot = functools.partial(jnp.matmul, precision="highest")
+
+
+class Frame(NamedTuple):
+    """What the workers agree on for a step, without a message.
+
+    Attributes:
+      across, down: V (K, short, r) and U (K, long, s), the strong directions as orthonormal columns.
+      sizes: (K, 1, r) and (K, 1, s), the usual size of the gradient in each.
+      columns: (K, 1, short), the usual size of the rest in each column, with this step's signs.
+    """
+
+    across: jax.Array
+    down: jax.Array
+    sizes: tuple[jax.Array, jax.Array]
+    columns: jax.Array
+
+
+def signs(numbers: jax.Array) -> jax.Array:
+    """+1 or -1 for each uint32, as if at random. It is MurmurHash3's last stage, which any framework can repeat."""
+    x = (numbers ^ numbers >> 16) * np.uint32(0x85EBCA6B)
+    x = (x ^ x >> 13) * np.uint32(0xC2B2AE35)
+    return jnp.where(x >> 31 == 0, np.float32(1), np.float32(-1))
+
+
+def first_memory(stack: Stack) -> jax.Array:
+    """Random directions and equal columns, too faint to outweigh any gradient."""
+    sketches = [signs(jnp.arange(side * rank, dtype=jnp.uint32)) for side, rank in stack.memory[:2]]
+    return jnp.tile(INERTIA * jnp.concatenate([*sketches, jnp.ones(stack.short, jnp.float32)]), stack.count)
+
+
+def _remembered(memory: jax.Array, stack: Stack) -> list[jax.Array]:
+    pieces = jax.lax.split(memory, [math.prod(shape) for shape in stack.memory], axis=1)
+    return [x.reshape(stack.count, *shape) for x, shape in zip(pieces, stack.memory, strict=True)]
+
+
+def _size(power: jax.Array, floor: float) -> jax.Array:
+    return jnp.sqrt(power / power.mean(-1, keepdims=True) + floor)
+
+
+def _directions(sketch: jax.Array) -> tuple[jax.Array, jax.Array]:
+    if not sketch.size:
+        return sketch, sketch[:, :1]
+    q, r = jnp.linalg.qr(sketch)
+    power = jnp.diagonal(r, axis1=1, axis2=2)[:, None]
+    return jnp.where(power < 0, -q, q), _size(jnp.abs(power), STRONG_FLOOR)
+
+
+def frame_of(memory: jax.Array, count: jax.Array, stack: Stack) -> Frame:
+    *sketches, power = _remembered(memory, stack)
+    (across, down), sizes = zip(*map(_directions, sketches), strict=True)
+    return Frame(across, down, sizes, _size(power.mT, COLUMN_FLOOR) * flips(count, stack))
+
+
+def flips(count: jax.Array, stack: Stack) -> jax.Array:
+    """(1, 1, short), new in every step: under fixed axes, the residual of a steady gradient can grow large."""
+    first = count.astype(jnp.uint32) * np.uint32(stack.short)
+    return signs(first + jnp.arange(stack.short, dtype=jnp.uint32))[None, None]
+
+
+def rotated(x: jax.Array, stack: Stack) -> jax.Array:
+    """Mixes neighbours in a row, so that they lie on a bell curve. It is its own inverse."""
+    turn = hadamard(stack.block) / np.float32(math.sqrt(stack.block))
+    return dot(x.reshape(-1, stack.block), turn).reshape(x.shape)
+
+
+def _strong(of_rows: jax.Array, of_columns: jax.Array, frame: Frame) -> jax.Array:
+    """A V^T + U B^T, in one product."""
+    return dot(jnp.concatenate([of_rows, frame.down], 2), jnp.concatenate([frame.across, of_columns], 2).mT)
+
+
+def apart(x: jax.Array, frame: Frame, stack: Stack) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """The three parts of `Stack.parts`, in each of which the numbers of a row have about one size."""
+    of_rows = dot(x, frame.across)
+    of_columns = dot(frame.down.mT, x).mT - dot(frame.across, dot(of_rows.mT, frame.down))
+    rest = (x - _strong(of_rows, of_columns, frame)) * (1 / frame.columns)
+    rest = jnp.pad(rest, ((0, 0), (0, 0), (0, stack.width - stack.short)))
+    return of_rows / frame.sizes[0], of_columns / frame.sizes[1], rotated(rest, stack)
+
+
+def _natural(parts: list[jax.Array], frame: Frame, stack: Stack) -> tuple[jax.Array, jax.Array, jax.Array]:
+    rest = rotated(parts[2], stack)[..., : stack.short] * frame.columns
+    return parts[0] * frame.sizes[0], parts[1] * frame.sizes[1], rest
+
+
+def together(
+    means: list[jax.Array],
+    lost: list[jax.Array],
+    flags: list[jax.Array],
+    memory: jax.Array,
+    frame: Frame,
+    stack: Stack,
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """(the mean gradient, this worker's residual, the new memory), from the parts after their exchange.
+
+    flags: the rows and the columns in which any worker had something to send. The others stay 0, which one bit cannot say.
+    """
+    is_used = flags[0][:, :, None] & flags[1][:, None, :]
+    of_rows, of_columns, rest = _natural(lost, frame, stack)
+    residual = jnp.where(is_used, _strong(of_rows, of_columns, frame) + rest, 0.0)
+    of_rows, of_columns, rest = _natural(means, frame, stack)
+    mean = jnp.where(is_used, _strong(of_rows, of_columns, frame) + rest, 0.0)
+
+    # One step of a power iteration for each side, in which every gradient counts alike, also a spike.
+    norm = jnp.linalg.norm(mean, axis=(1, 2), keepdims=True)
+    inverse = jnp.where(norm > 0, 1 / norm, 0.0)
+    a, b = of_rows * inverse, of_columns * inverse
+    across = dot(a.mT, mean).mT * inverse + INERTIA * frame.across
+    down = dot(mean, b) * inverse - dot(a, dot(frame.across.mT, b)) + INERTIA * frame.down
+    power = jnp.square(rest * inverse).sum(1) + INERTIA / stack.short
+    news = jnp.concatenate([jax.lax.collapse(x, 1) for x in (across, down, power)], axis=1)
+    return mean, residual, DECAY * memory + news

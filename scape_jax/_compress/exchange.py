@@ -1,0 +1,125 @@
+"""The workers' mean of rows that are rounded on both ways, in two collectives: one to the owners and one back.
+
+Each worker owns an equal share of the rows of every array. What rounding loses is returned to the caller, who sends it
+later (DoubleSqueeze, arXiv 1905.05957). An owner's own rows do not travel and so lose nothing. Their place holds what the
+owner's answer loses, W times, so that the mean over the workers of what is lost is exactly what the answer lacks.
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from scape_jax._compress.codec import decoded, encoded
+from scape_jax._core import collectives
+from scape_jax._core.owners import from_owners, to_owners
+from scape_jax._core.worker_types import AxisName
+
+
+class Exchanged(NamedTuple):
+    """Like the arguments of `rounded_mean`. All but `lost` is the same on all workers, bit for bit."""
+
+    means: list[jax.Array]
+    lost: list[jax.Array]
+    exact: list[jax.Array]
+    flags: list[jax.Array]
+    note: jax.Array
+
+
+def rounded_mean(
+    arrays: Sequence[jax.Array],
+    bits: Sequence[int],
+    exact: Sequence[jax.Array],
+    flags: Sequence[jax.Array],
+    note: jax.Array,
+    axis_name: AxisName,
+) -> Exchanged:
+    """Averages float32 arrays (..., n), each in its number of bits.
+
+    Args:
+      exact: float32 arrays that are averaged without rounding.
+      flags: bool arrays, of which an entry becomes true if it is on any worker.
+      note: a few float32 numbers, also averaged. Every owner gets all of them.
+    """
+    workers, me = collectives.axis_size(axis_name), collectives.worker_index(axis_name)
+    shares = [_shares(x.reshape(math.prod(x.shape[:-1]), x.shape[-1]), workers) for x in arrays]
+    numbers = _shares(_flat(exact, jnp.float32), workers)
+    numbers = jnp.concatenate([numbers, jnp.tile(note[None], (workers, 1))], axis=1)
+    sent = [encoded(x, b) if x.size else ((), x) for x, b in zip(shares, bits, strict=True)]
+    message = [_bytes(numbers), [codes for codes, _ in sent]]
+
+    words, marks = to_owners(
+        _joined(message, 1), _shares(jnp.packbits(_flat(flags, bool)), workers), axis_name
+    )
+    arrived, codes = _cut(words, message)
+    answers, lost = [], []
+    for x, b, (_, error), others in zip(shares, bits, sent, codes, strict=True):
+        answer, error = _answer(x, error, others, me, b) if x.size else ((), x)
+        answers.append(answer)
+        lost.append(error)
+
+    words, marks = from_owners(_joined([_bytes(_numbers(arrived).mean(0)), answers], 0), marks, axis_name)
+    arrived, codes = _cut(words, message)
+    means = [decoded(*c, b) if c else jnp.zeros(x.shape) for x, b, c in zip(shares, bits, codes, strict=True)]
+    numbers, notes = jnp.split(_numbers(arrived), [-note.size + numbers.shape[1]], axis=1)
+    return Exchanged(
+        means=[_like(x, like) for x, like in zip(means, arrays, strict=True)],
+        lost=[_like(x, like) for x, like in zip(lost, arrays, strict=True)],
+        exact=_pieces(numbers.reshape(-1), exact),
+        flags=_pieces(jnp.unpackbits(marks.reshape(-1)).astype(bool), flags),
+        note=notes[0],
+    )
+
+
+def _answer(
+    shares: jax.Array, lost: jax.Array, arrived: tuple[jax.Array, jax.Array], me: jax.Array, bits: int
+) -> tuple[tuple[jax.Array, jax.Array], jax.Array]:
+    """(the owner's rounded mean of its rows; what this worker has lost of all rows)."""
+    is_own = (jnp.arange(len(shares)) == me)[:, None, None]
+    own = lax.dynamic_index_in_dim(shares, me, keepdims=False)
+    mean = (own + jnp.where(is_own, 0.0, decoded(*arrived, bits)).sum(0)) / len(shares)
+    answer, error = encoded(mean, bits)
+    return answer, lax.dynamic_update_index_in_dim(lost, len(shares) * error, me, 0)
+
+
+def _shares(x: jax.Array, workers: int) -> jax.Array:
+    """(R, ...) -> (W, R / W, ...), filled with zeros."""
+    x = jnp.pad(x, [(0, -len(x) % workers)] + [(0, 0)] * (x.ndim - 1))
+    return x.reshape(workers, len(x) // workers, *x.shape[1:])
+
+
+def _like(shares: jax.Array, like: jax.Array) -> jax.Array:
+    return shares.reshape(-1)[: like.size].reshape(like.shape)
+
+
+def _flat(arrays: Sequence[jax.Array], dtype: type) -> jax.Array:
+    return jnp.concatenate([jnp.zeros(0, dtype), *(x.reshape(-1) for x in arrays)])
+
+
+def _pieces(flat: jax.Array, like: Sequence[jax.Array]) -> list[jax.Array]:
+    ends = itertools.accumulate(x.size for x in like)
+    return [flat[end - x.size : end].reshape(x.shape) for x, end in zip(like, ends, strict=True)]
+
+
+def _bytes(numbers: jax.Array) -> jax.Array:
+    return lax.bitcast_convert_type(numbers, jnp.uint8)
+
+
+def _numbers(data: jax.Array) -> jax.Array:
+    return lax.bitcast_convert_type(data, jnp.float32)
+
+
+def _joined(tree: list, axis: int) -> jax.Array:
+    """The bytes of a tree, one array after the other, along this axis."""
+    return jnp.concatenate([lax.collapse(x, axis) for x in jax.tree.leaves(tree)], axis)
+
+
+def _cut(words: jax.Array, like: list) -> list:
+    """Undoes `_joined` for (W, n)."""
+    leaves, treedef = jax.tree.flatten(like)
+    pieces = lax.split(words, [x.size // len(x) for x in leaves], axis=1)
+    return treedef.unflatten([piece.reshape(x.shape) for piece, x in zip(pieces, leaves, strict=True)])

@@ -1,0 +1,175 @@
+"""`compress`: the workers' mean gradient in few bits, for whatever optimizer stands behind it.
+
+`scape_jax.plain.compress_step` has the equations, and docs/algorithms.md the reasons for them.
+"""
+
+import functools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from scape_jax._compress import directions
+from scape_jax._compress.exchange import rounded_mean
+from scape_jax._compress.layout import BITS, Stack, groups_of, sent_bytes, stacks_of
+from scape_jax._core import collectives
+from scape_jax._core.chain import Optimizer
+from scape_jax._core.exchange import StepStats
+from scape_jax._core.worker_types import AxisName
+from scape_jax._entry.make_method import make_method
+
+SPIKE = 8.0  # times the usual norm
+
+
+class CompressState(NamedTuple):
+    """State of `compress`. It does not depend on `bits`.
+
+    Attributes:
+      count: int32 (), exchanges of finite gradients so far.
+      residual: float32 (W, *shape) for each parameter. Its mean over the workers is what the optimizer has yet to get.
+      memory: float32 (n,) for each matrix, else None. The strong directions, and the size of each column.
+      usual_norm: float32 (), the recent peak of `stats.grad_norm`, which tells a spike.
+      stats: `grad_norm` is the root mean square of the workers' own norms.
+    """
+
+    count: jax.Array  # type: ignore[assignment]
+    residual: optax.Updates
+    memory: Any
+    usual_norm: jax.Array
+    stats: StepStats
+
+    per_worker = ("residual",)
+    hands_on = True
+
+
+def compress(axis_name: AxisName = "data", bits: int = 2) -> Optimizer:
+    """Averages the workers' gradients in few bits. Put it in front of your optimizer, and change nothing else.
+
+    The result is an ordinary gradient, the same on all workers bit for bit, so clipping, `optax.MultiSteps` and
+    `optax.apply_if_finite` go behind it. A few strong directions of each matrix travel in four bits, and the rest in `bits`.
+    What rounding loses is sent in later steps. Vectors and very small matrices travel in float32, and a single worker gets
+    its gradient back as it is.
+
+    A step has one all-to-all and one all-gather. The state has a little over 4 bytes per parameter. A row or column that has
+    never had a gradient stays exactly 0. If a gradient is not finite on any worker, all get NaN and keep their state.
+
+    Args:
+      axis_name: mesh axis (or axes) of the workers.
+      bits: 1, 2 or 4. For large matrices, 2 sends 1/14 of the bytes of float32, and 1 sends 1/27.
+
+    Raises:
+      ValueError: bits is another number.
+      TypeError: a parameter is not a real floating-point array; names its path.
+
+    Example:
+      >>> import jax, jax.numpy as jnp, optax, scape_jax
+      >>> tx = optax.chain(scape_jax.compress("data"), optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
+      >>> params = {"w": jax.ShapeDtypeStruct((4096, 1024), jnp.float32)}
+      >>> round(scape_jax.wire_bytes(params, num_workers=8, method="compress").ratio)
+      15
+
+    References:
+      Error feedback at workers and owners is DoubleSqueeze's, arXiv 1905.05957. The directions are tracked as in PowerSGD,
+      arXiv 1905.13727.
+    """
+    if isinstance(bits, bool) or not isinstance(bits, int) or bits not in BITS:
+        raise ValueError(
+            f"bits must be 1, 2 or 4, got {bits!r}. Use 2 for the loss of dense training, or 1 for about half the bytes."
+        )
+    return make_method(
+        CompressState,
+        functools.partial(_step, axis_name, bits),
+        functools.partial(sent_bytes, bits=bits),
+        axis_name=axis_name,
+        init=_first_fields,
+        skip_nonfinite=False,
+        piggyback=True,
+    )
+
+
+def _first_fields(params: Any) -> dict[str, Any]:
+    memory = [stack and directions.first_memory(stack) for stack in stacks_of(params)]
+    return {"memory": jax.tree.structure(params).unflatten(memory), "usual_norm": jnp.zeros((), jnp.float32)}
+
+
+def _step(
+    axis_name: AxisName,
+    bits: int,
+    grads: Any,
+    fields: dict[str, Any],
+    params: Any,
+    count: jax.Array,
+    note: jax.Array,
+) -> tuple[Any, dict[str, Any], jax.Array]:
+    # Leaves in the order of the parameters, whatever boxes Flax has put around them.
+    leaves, treedef = jax.tree.flatten(grads)
+    residuals, memories = (jax.tree.leaves(fields[name]) for name in ("residual", "memory"))
+    unsent = [g + e for g, e in zip(leaves, residuals, strict=True)]
+    if collectives.axis_size(axis_name) > 1:
+        means, residuals, memories, note = _exchanged(
+            unsent, stacks_of(grads), memories, count, note, bits, axis_name
+        )
+    else:
+        means, note = collectives.all_sum((unsent, note), axis_name)
+        residuals = list(map(jnp.zeros_like, residuals))
+
+    # What rounding leaves of a spike would drown the next gradients, long after clipping has dealt with the spike itself.
+    norm, usual = jnp.sqrt(note[0]), fields["usual_norm"]
+    limit = jnp.where(usual > 0, SPIKE * usual, norm)
+    residuals = [jnp.where(norm > limit, 0.0, e) for e in residuals]
+    usual = jnp.where(norm > 0, jnp.maximum(directions.DECAY * usual, jnp.minimum(norm, limit)), usual)
+    new = {"residual": residuals, "memory": memories, "usual_norm": [usual]}
+    return (
+        treedef.unflatten(means),
+        {k: jax.tree.structure(fields[k]).unflatten(x) for k, x in new.items()},
+        note,
+    )
+
+
+def _exchanged(
+    unsent: list[jax.Array],
+    stacks: list[Stack | None],
+    memories: list[jax.Array],
+    count: jax.Array,
+    note: jax.Array,
+    bits: int,
+    axis_name: AxisName,
+) -> tuple[list[jax.Array], list[jax.Array], list[jax.Array], jax.Array]:
+    """(means, residuals, memories, note) after the exchange."""
+    groups, whole = groups_of(stacks), [i for i, stack in enumerate(stacks) if not stack]
+    coded = {i: stack for i, stack in enumerate(stacks) if stack}
+    memory_of = {i: x.reshape(coded[i].count, -1) for i, x in zip(coded, memories, strict=True)}
+    known, parts, widths, flags = [], [], [], []
+    for stack, members in groups:
+        x = jnp.concatenate([upright(unsent[i], coded[i]) for i in members])
+        memory = jnp.concatenate([memory_of[i] for i in members])
+        known.append((memory, frame := directions.frame_of(memory, count, stack)))
+        parts += directions.apart(x, frame, stack)
+        widths += [part.bits for part in stack.parts(bits)]
+        flags += [x.any(2), x.any(1)]
+
+    found = rounded_mean(parts, widths, [unsent[i] for i in whole], flags, note, axis_name)
+
+    means, residuals = list(unsent), list(map(jnp.zeros_like, unsent))
+    for i, mean in zip(whole, found.exact, strict=True):
+        means[i] = mean
+    for n, (stack, members) in enumerate(groups):
+        own = found.means[3 * n : 3 * n + 3], found.lost[3 * n : 3 * n + 3], found.flags[2 * n : 2 * n + 2]
+        results = (
+            lax.split(x, [coded[i].count for i in members])
+            for x in directions.together(*own, *known[n], stack)
+        )
+        for i, *matrices, memory_of[i] in zip(members, *results, strict=True):
+            means[i], residuals[i] = (
+                (x.mT if coded[i].is_wide else x).reshape(unsent[i].shape) for x in matrices
+            )
+    return means, residuals, [x.reshape(-1) for x in memory_of.values()], found.note
+
+
+def upright(x: jax.Array, stack: Stack) -> jax.Array:
+    """(K, long, short)."""
+    if stack.is_wide:
+        return x.reshape(stack.count, stack.short, stack.long).mT
+    return x.reshape(stack.count, stack.long, stack.short)

@@ -1,0 +1,1 @@
+"""The study of `compress`: its runs, and its rivals."""

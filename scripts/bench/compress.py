@@ -1,0 +1,143 @@
+"""`compress` in front of AdamW and Muon, at the settings of their dense runs, beside other exchanges with the same bytes.
+
+    python scripts/bench/compress.py --text data/ladder --out runs/compress --parts main --sizes 0.3
+    python scripts/bench/compress.py --text data/ladder --out runs/compress
+    python scripts/bench/compress.py --out runs/compress
+
+The first command trains the smallest models, the second runs the whole study, and the third only writes the tables. A
+command resumes where it was stopped. Several commands may fill one folder at once, one for each core or GPU.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import pathlib
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from scape_gasloc.commands import _command
+from scripts.bench._compress.run import Run, train
+from scripts.bench._lib.english import key_of
+from scripts.bench._lib.folder import bind_to_text, claim
+from scripts.bench._lib.study import Missing, Row, Study, with_error, write_table
+
+SEEDS = {0.3: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
+# The dense runs, as the study of whitening has tuned them: the settings, and the learning rate of each size.
+OPTIMIZERS = {
+    "AdamW": (Run("adamw", b1=0.95, workers=4), {0.3: 0.0113, 1.0: 0.0113, 3.0: 0.00283}),
+    "Muon": (Run("muon", momentum=0.95, workers=4), {0.3: 0.016, 1.0: 0.0113, 3.0: 0.008}),
+}
+# Name -> the part of the study, the exchange and its bits.
+EXCHANGES = {
+    "`compress`": ("main", "compress", 2),
+    "`compress`, `bits=1`": ("main", "compress", 1),
+    "float32, summed in another order": ("control", "dense", 0),
+    "plain quantiser, 6 levels": ("rivals", "quantiser", 2),
+    "plain quantiser, 3 levels": ("rivals", "quantiser", 1),
+    "PowerSGD": ("rivals", "powersgd", 2),
+    "PowerSGD, lower rank": ("rivals", "powersgd", 1),
+}
+LIMITS: dict[str, dict[str, Any]] = {
+    "8 workers with unlike text": {"workers": 8, "unlike": True},
+    "32 workers of 64 tokens": {"workers": 32},
+    "8 times the batch": {"batch": 16384},
+}
+PARTS = ("main", "limits", "control", "rivals")
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
+    """The study of compress."""
+
+    out: pathlib.Path
+    """Folder for the runs on one text, and for their tables."""
+    text: pathlib.Path | None = None
+    """A folder that scape-gasloc prepare made. Without it nothing is trained."""
+    parts: tuple[str, ...] = PARTS
+    """main has compress, limits varies the workers, text and batch, control shows what rounding alone does, and rivals has
+    the other exchanges."""
+    sizes: tuple[float, ...] = tuple(SEEDS)
+    """Millions of parameters."""
+
+
+def dense_run(optimizer: str, size: float) -> Run:
+    run, rates = OPTIMIZERS[optimizer]
+    return replace(run, size=size, rate=rates[size])
+
+
+def twin(run: Run) -> Run:
+    """The dense run on the same batches. They depend on the number of workers only with unlike text."""
+    return replace(run, exchange="", bits=0, workers=run.workers if run.unlike else 4)
+
+
+def limit_run(optimizer: str, limit: str) -> Run:
+    return replace(dense_run(optimizer, min(SEEDS)), exchange="compress", bits=2, **LIMITS[limit])
+
+
+def tasks(settings: Settings) -> Iterator[list[Run]]:
+    """Runs that share a compiled step, in the order of the parts."""
+    for part in settings.parts:
+        for size in settings.sizes:
+            for optimizer in OPTIMIZERS:
+                runs = [limit_run(optimizer, x) for x in LIMITS if part == "limits" and size == min(SEEDS)]
+                dense = dense_run(optimizer, size)
+                runs += [replace(dense, exchange=x, bits=b) for of, x, b in EXCHANGES.values() if of == part]
+                seeds = (0,) if part == "limits" else SEEDS[size]
+                yield from (
+                    [replace(x, seed=seed) for seed in seeds] for run in runs for x in (twin(run), run)
+                )
+
+
+def _cell(study: Study[Run], run: Run, seeds: tuple[int, ...]) -> str:
+    """A dense run's loss, or how far another lies above its twin, over the seeds that there are."""
+    found = []
+    for one in (replace(run, seed=seed) for seed in seeds):
+        with contextlib.suppress(Missing):
+            found.append(study.result(one)["loss"] - (study.result(twin(one))["loss"] if run.exchange else 0))
+    return with_error(np.array(found), "+" if run.exchange else "") if found else ""
+
+
+def sizes_table(study: Study[Run]) -> Iterator[Row]:
+    for optimizer in OPTIMIZERS:
+        for name, (_, exchange, bits) in ({"float32": ("", "", 0)} | EXCHANGES).items():
+            runs = {size: replace(dense_run(optimizer, size), exchange=exchange, bits=bits) for size in SEEDS}
+            if any((cells := {f"{x:g} M": _cell(study, run, SEEDS[x]) for x, run in runs.items()}).values()):
+                ratios = []
+                for run in runs.values():
+                    with contextlib.suppress(Missing):
+                        ratios.append(study.result(twin(run))["bytes"] / study.result(run)["bytes"])
+                shares = ", ".join(f"1/{x:.1f}" for x in ratios) if bits else "1"
+                yield {"optimizer": optimizer, "exchange": name, "bytes, by size": shares} | cells
+
+
+def limits_table(study: Study[Run]) -> Iterator[Row]:
+    for limit in LIMITS:
+        if any((cells := {x: _cell(study, limit_run(x, limit), (0,)) for x in OPTIMIZERS}).values()):
+            yield {"setting": limit} | cells
+
+
+def main(settings: Settings) -> None:
+    """Trains what the folder lacks, and writes the tables."""
+    for name, known in (("parts", PARTS), ("sizes", SEEDS)):
+        if unknown := [x for x in getattr(settings, name) if x not in known]:
+            raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
+    journal, unfinished = settings.out / "runs.jsonl", settings.out / "unfinished"
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        study = Study(journal, functools.partial(train, settings.text, unfinished))
+        for runs in tasks(settings):
+            with claim(unfinished / f"{key_of(runs[0])}.lock") as is_ours:
+                for run in runs if is_ours else ():
+                    study.result(run)
+    elif not journal.exists():
+        raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
+    for name, table in (("sizes", sizes_table), ("limits", limits_table)):
+        if rows := list(table(Study[Run](journal))):
+            write_table(settings.out, name, rows)
+
+
+if __name__ == "__main__":
+    _command.run(main, Settings, __doc__)
