@@ -1,4 +1,4 @@
-"""SCAPE, onebit and whitening in a few lines each: one step of all workers for one matrix, beside its equations.
+"""SCAPE, onebit, compress and whitening in a few lines each: one step of all workers for one matrix, beside its equations.
 
 Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours;
 `_onebit/optimizer.py` says where its parts come from.
@@ -138,6 +138,78 @@ def onebit_step(
     q = _one_bit(s + momentum * m, now)  # times a size for each row, which the sign below does not see
     step = jnp.where(moves, jnp.sign(_rotated(q)).reshape(theta.shape), 0.0)
     return theta - learning_rate * (step + weight_decay * theta), m, r
+
+
+def compress_step(
+    e: Array, z: Array, y: Array, c: Array, g: Array, signs: Array, *, bits: int = 2
+) -> tuple[Array, Array, Array, Array, Array]:
+    """One exchange of `compress`; returns the gradient M for the optimizer, and the new (e, z, y, c).
+
+    With G^n the gradient of worker n, of m >= n rows and columns, and E^n what it has not sent yet:
+
+        V, U = the Q of Z and of Y                the strong directions of the shorter and of the longer side
+        X^n  = G^n + E^n
+             = A^n V^T + U B^nT + R^n             with A = X V and B = (X - A V^T)^T U; R is the rest
+        A, B = mean_n of A^n and B^n in 4 bits    each column divided by its usual size, which the R of Z or Y tells
+        R    = mean_n of R^n in `bits`            each column divided by the root of c, and each row rotated
+        M    = A V^T + U B^T + R
+        E^n  = the same sum of what was lost      so that mean_n E^n = mean_n X^n - M
+        Z    = 0.95 Z + M^T A / |M|^2             a power iteration on what all have received, so nothing travels for it
+        Y    = 0.95 Y + (M - A V^T) B / |M|^2
+        c    = 0.95 c + sum_i R_ij^2 / |M|^2
+
+    Args:
+      e, g: (W, m, n), where W divides m and n, and 16 divides n. e is 0 at first.
+      z, y, c: (n, r), (m, s) and (n,). At first z and y are small and random, and c is small and positive.
+      signs: (n,) of +1 and -1, new in every step and the same on all workers.
+
+    Example:
+      >>> import jax, jax.numpy as jnp
+      >>> from scape_jax.plain import compress_step
+      >>> g = jax.random.normal(jax.random.key(0), (4, 64, 32))
+      >>> m, e, *_ = compress_step(0 * g, jnp.eye(32, 2), jnp.eye(64, 2), jnp.ones(32), g, jnp.ones(32))
+      >>> bool(jnp.allclose(m + e.mean(0), g.mean(0), atol=1e-5))
+      True
+    """
+
+    def size(power: Array, floor: float) -> Array:
+        return jnp.diag(jnp.sqrt(power / power.mean() + floor))
+
+    def directions(sketch: Array) -> tuple[Array, Array]:
+        q, r = jnp.linalg.qr(sketch)
+        return q * jnp.sign(r.diagonal())[None], size(abs(r.diagonal()), 1e-4)
+
+    with jax.default_matmul_precision("highest"):
+        (v, v_size), (u, u_size), x = directions(z), directions(y), g + e
+        a = x @ v
+        b = (x - a @ v.T).mT @ u
+        turn = jnp.kron(jnp.eye(len(c) // 16), _rotated(jnp.eye(16))) @ size(c, 1e-2) @ jnp.diag(signs)
+        r, lost_r = _mean_in_bits(x - a @ v.T - u @ b.mT, turn, bits)
+        (a, lost_a), (b, lost_b) = _mean_in_bits(a, v_size, 4), _mean_in_bits(b, u_size, 4)
+        m, e = a @ v.T + u @ b.T + r, lost_a @ v.T + u @ lost_b.mT + lost_r
+        squares = jnp.sum(m**2)
+        z = 0.95 * z + m.T @ a / squares + 1e-6 * v
+        y = 0.95 * y + (m - a @ v.T) @ b / squares + 1e-6 * u
+        return m, e, z, y, 0.95 * c + jnp.sum(r**2, 0) / squares + 1e-6 / len(c)
+
+
+def _mean_in_bits(x: Array, basis: Array, bits: int) -> tuple[Array, Array]:
+    """(the mean of rows (W, m, n) as it arrives, what each worker has yet to send). They are rounded in this basis."""
+
+    def rounded(x: Array) -> Array:
+        step = abs(x).max(-1) / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * abs(x).mean(-1)
+        step, half = (
+            2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None],
+            2 ** (bits - 1),
+        )  # it travels in one byte
+        return step * (jnp.clip(jnp.floor(x / step), -half, half - 1) + 0.5)
+
+    x, (workers, rows, _) = x @ jnp.linalg.inv(basis), x.shape
+    is_owner = jnp.repeat(jnp.eye(workers, dtype=bool), rows // workers, axis=1)[..., None]
+    sent = jnp.where(is_owner, x, rounded(x))  # an owner's own rows do not travel
+    mean = sent.mean(0)  # THE FIRST collective, to the owners
+    answer = rounded(mean)  # THE SECOND, from the owners to all
+    return answer @ basis, jnp.where(is_owner, workers * (mean - answer)[None], x - sent) @ basis
 
 
 def whiten_step(

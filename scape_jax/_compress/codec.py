@@ -13,7 +13,7 @@ from jax import lax
 from pallas_kernels.few_bits import STEPS
 
 # The byte s stands for 2^((s - 128) / 2). Outside this range squares leave float32.
-_SCALES = np.float32([0, *2.0 ** ((np.arange(1, 256) - 128) / 2)])
+_SCALES = np.array([0, *2.0 ** ((np.arange(1, 256) - 128) / 2)], np.float32)
 
 
 def encoded(rows: jax.Array, bits: int) -> tuple[tuple[jax.Array, jax.Array], jax.Array]:
@@ -33,8 +33,9 @@ def encoded(rows: jax.Array, bits: int) -> tuple[tuple[jax.Array, jax.Array], ja
     return (functools.reduce(jnp.bitwise_or, pieces), scale), rows - (levels + 0.5) * step
 
 
-def decoded(codes: jax.Array, scale: jax.Array, bits: int) -> jax.Array:
+def decoded(message: tuple[jax.Array, jax.Array], bits: int) -> jax.Array:
     """The middle of each step. All workers get the same bits: there is one product, and no sum."""
+    codes, scale = message
     shifts = lax.broadcasted_iota(jnp.uint8, (*codes.shape[:-1], 8 // bits, 1), codes.ndim - 1) * np.uint8(
         bits
     )

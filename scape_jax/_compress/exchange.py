@@ -64,7 +64,7 @@ def rounded_mean(
 
     words, marks = from_owners(_joined([_bytes(_numbers(arrived).mean(0)), answers], 0), marks, axis_name)
     arrived, codes = _cut(words, message)
-    means = [decoded(*c, b) if c else jnp.zeros(x.shape) for x, b, c in zip(shares, bits, codes, strict=True)]
+    means = [decoded(c, b) if c else jnp.zeros(x.shape) for x, b, c in zip(shares, bits, codes, strict=True)]
     numbers, notes = jnp.split(_numbers(arrived), [-note.size + numbers.shape[1]], axis=1)
     return Exchanged(
         means=[_like(x, like) for x, like in zip(means, arrays, strict=True)],
@@ -81,7 +81,7 @@ def _answer(
     """(the owner's rounded mean of its rows; what this worker has lost of all rows)."""
     is_own = (jnp.arange(len(shares)) == me)[:, None, None]
     own = lax.dynamic_index_in_dim(shares, me, keepdims=False)
-    mean = (own + jnp.where(is_own, 0.0, decoded(*arrived, bits)).sum(0)) / len(shares)
+    mean = (own + jnp.where(is_own, 0.0, decoded(arrived, bits)).sum(0)) / len(shares)
     answer, error = encoded(mean, bits)
     return answer, lax.dynamic_update_index_in_dim(lost, len(shares) * error, me, 0)
 

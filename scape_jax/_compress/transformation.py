@@ -40,8 +40,8 @@ class CompressState(NamedTuple):
     usual_norm: jax.Array
     stats: StepStats
 
-    per_worker = ("residual",)
-    hands_on = True
+    per_worker = ("residual",)  # type: ignore[misc]
+    hands_on = True  # type: ignore[misc]
 
 
 def compress(axis_name: AxisName = "data", bits: int = 2) -> Optimizer:
@@ -141,7 +141,7 @@ def _exchanged(
     groups, whole = groups_of(stacks), [i for i, stack in enumerate(stacks) if not stack]
     coded = {i: stack for i, stack in enumerate(stacks) if stack}
     memory_of = {i: x.reshape(coded[i].count, -1) for i, x in zip(coded, memories, strict=True)}
-    known, parts, widths, flags = [], [], [], []
+    known, widths, flags, parts = [], [], [], list[jax.Array]()
     for stack, members in groups:
         x = jnp.concatenate([upright(unsent[i], coded[i]) for i in members])
         memory = jnp.concatenate([memory_of[i] for i in members])

@@ -24,9 +24,8 @@ from scape_jax._entry.own_gradient import SOURCE, OwnGradient, is_own
 from scape_jax._entry.placement import Placement, check_whole_in_workers
 from scape_jax._entry.preflight import check_equal_on_workers
 
-asking = contextvars.ContextVar(
-    "asking", default=False
-)  # whether `init` is called only to learn an axis_name
+# Whether `init` is called only to learn an axis_name.
+asking = contextvars.ContextVar("asking", default=False)
 
 
 class Answer(Exception):
@@ -102,6 +101,8 @@ class Entry:
         """`update` or `apply`."""
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.made, self.workers, updates, state, params, extra)
+        if self.workers:
+            slips.check_not_behind_compress(self.axis_name)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_own)
         if is_equinox(params):  # whose leaves without a gradient may be anything
             is_leaf = lambda x: x is None or is_own(x)  # noqa: E731

@@ -18,8 +18,8 @@ SOURCE = "gradients_of_workers"
 
 _ADVICE = (
     "Give it to an optimizer of scape_jax with the same axis_name, before any transformation that reads parameters or a "
-    "state. For an optimizer of optax, chain scape_jax.all_reduce_gradients(axis_name) before it. To add up micro-batches, "
-    "use accumulate= of value_and_grad."
+    "state. For an optimizer of optax, chain scape_jax.compress(axis_name) or scape_jax.all_reduce_gradients(axis_name) "
+    "before it. To add up micro-batches, use accumulate= of value_and_grad."
 )
 
 

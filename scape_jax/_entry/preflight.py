@@ -12,7 +12,9 @@ from pallas_kernels.workers._arrays.trees import named_leaves
 from pallas_kernels.workers._mesh.mapped import mapped
 from pallas_kernels.workers._mesh.replica import axes_in, is_spec
 from pallas_kernels.workers._models.start import check_start, placed
+from scape_jax._core.exchange import communicates, communicating_states
 from scape_jax._core.worker_types import AxisName, axes_of, own_on_workers, varying_axes
+from scape_jax._entry.slips import BEHIND
 
 
 def check_equal_on_workers(
@@ -48,8 +50,8 @@ def check_wrappers(state: Any, mesh: Any, axis_name: AxisName) -> None:
     """Raises ValueError if the state is that of a wrapper with which several workers would each go their own way."""
     if any(mesh.shape[a] > 1 for a in axes_of(axis_name)):
         for wrapper, trouble in _LOCAL_WRAPPERS.items():
-            if _holds(state, wrapper):
-                raise ValueError(f"tx must do the same on all workers, got {trouble}")
+            if _comes_too_early(state, wrapper):
+                raise ValueError(f"tx must do the same on all workers, got {trouble} {BEHIND}")
 
 
 def check_exchange(
@@ -120,9 +122,14 @@ def check_exchange(
         )
 
 
-def _holds(state: Any, kind: type) -> bool:
-    is_kind = lambda x: isinstance(x, kind)  # noqa: E731
-    return any(is_kind(x) for x in jax.tree.leaves(state, is_leaf=is_kind))
+def _comes_too_early(state: Any, kind: type) -> bool:
+    """Whether a wrapper of this kind stands around an exchange, or in front of all."""
+    is_behind = False
+    for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, kind) or communicates(x)):
+        if isinstance(node, kind) and (not is_behind or communicating_states(node)):
+            return True
+        is_behind |= communicates(node)
+    return False
 
 
 def _reduces_over(jaxpr: Any, axes: set[str]) -> bool:

@@ -164,6 +164,10 @@ def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
 
 # What optax does around the optimizer ----------------------------------------------------------------------------------
 
+BEHIND = (
+    "With scape_jax.compress, put it behind that: optax.chain(scape_jax.compress(...), your_whole_chain)."
+)
+
 _WRAPPERS = {
     "MultiSteps": (
         "optax.MultiSteps, which exchanges in every micro-step and has no room for each worker's own sum. Leave it out, "
@@ -181,7 +185,17 @@ def check_wrappers() -> None:
     """Raises ValueError inside a wrapper of optax that cannot work."""
     for caller in _compat.optax_callers():
         if (name := caller.partition(".")[0]) in _WRAPPERS:
-            raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]}")
+            raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]} {BEHIND}")
+
+
+def check_not_behind_compress(axis_name: Any) -> None:
+    """Warns in the update of an optimizer with an axis if `compress` has come before it in a chain."""
+    for chain in _compat.running_chains("update_fn"):
+        if any(getattr(type(state), "hands_on", False) for state in chain.get("new_state", ())):
+            warn(
+                f"an optimizer with axis_name={axis_name!r} stands behind scape_jax.compress and exchanges the gradients "
+                "a second time, so compressing them saves nothing. Build it without axis_name."
+            )
 
 
 def check_not_clipped(values: list[Any]) -> None:
@@ -193,7 +207,7 @@ def check_not_clipped(values: list[Any]) -> None:
             "gradients must reach the optimizer as each worker's own, but they were changed by a figure of all workers' "
             "together, as optax.clip_by_global_norm does. That is not the norm of their mean, which exists only after the "
             "exchange. Leave that out, and give the limit to the optimizer as clip_norm= (1.0 by default); it also skips "
-            "steps that are not finite."
+            f"steps that are not finite. {BEHIND}"
         )
 
 

@@ -29,12 +29,12 @@ class _Call(NamedTuple):
     """One of our optimizers as it was called in a trace."""
 
     tx: Optimizer
+    workers: tuple[str, ...]
     grads: Any
     state: Any
     params: Any
     results: Any
     new_state: Any
-    workers: tuple[str, ...]
 
 
 @jax.tree_util.register_static
@@ -73,7 +73,7 @@ class _InStep:
                 update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
         results = update(grads, state, params, **extra)
         # Copies of the trees: what stands behind may change the containers in place.
-        self.calls.append(_Call(tx, *jax.tree.map(lambda x: x, (grads, state, params, *results)), workers))
+        self.calls.append(_Call(tx, workers, *jax.tree.map(lambda x: x, (grads, state, params, *results))))
         return results
 
 

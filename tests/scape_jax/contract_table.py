@@ -30,6 +30,7 @@ COMMUNICATING = {
     "sparseloco": lambda axis: scape_jax.sparseloco(0.05, 0.25, block_size=64, axis_name=axis),
     "distributed_lion": lambda axis: scape_jax.distributed_lion(0.05, axis_name=axis),
     "powersgd": lambda axis: optax.chain(powersgd(2, axis), optax.sgd(0.05)),
+    "compress": lambda axis: optax.chain(scape_jax.compress(axis), optax.sgd(0.05)),
     "onebit": lambda axis: scape_jax.onebit(0.05, block_size=64, axis_name=axis),
     "onebit warm-up decay": lambda axis: scape_jax.onebit(
         0.05, 0.5, block_size=64, density_warmup_steps=2, weight_decay=0.1, axis_name=axis, linger=1

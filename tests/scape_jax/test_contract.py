@@ -174,7 +174,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         paths = [jax.tree_util.keystr(k) for k, spec in found if spec == PartitionSpec("data")]
         assert all(any(f".{f}" in p for f in per_worker) for p in paths)
         with_own = ("scape", "scale_by_scape", "topk", "demo", "sparseloco", "onebit", "distributed_lion")
-        assert bool(paths) == name.startswith((*with_own, "whitened", "powersgd"))
+        assert bool(paths) == name.startswith((*with_own, "whitened", "powersgd", "compress"))
 
 
 @pytest.mark.parametrize("name", ["adams", "scape", "topk adams"])

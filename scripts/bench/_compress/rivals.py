@@ -41,7 +41,7 @@ class _State(NamedTuple):
     residual: Any
     stats: scape_jax.StepStats
 
-    per_worker = ("residual",)
+    per_worker = ("residual",)  # type: ignore[misc]
 
 
 def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:

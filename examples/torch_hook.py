@@ -1,0 +1,170 @@
+"""The rule of scape_jax.compress as a communication hook for PyTorch's DDP. It needs only torch; copy it into your project.
+
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    model.register_comm_hook(CompressState(bits=2), compress_hook)
+
+Optimizer, clipping and learning rate stay as they were. `scape_jax.plain.compress_step` has the equations. Each bucket takes
+one all-to-all and one all-gather, for which the backward pass waits. The state needs no checkpoint: without it a resumed run
+lacks about one step's gradient, and learns the directions again.
+"""
+
+import math
+from collections.abc import Generator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.functional import pad
+
+EXACT, FLAGS = (
+    32,
+    0,
+)  # in the place of a number of bits: float32, and one bit that says "not 0 on some worker"
+
+
+class CompressState:
+    """bits: 1, 2 or 4. group: the process group of the DDP model; None for the default one."""
+
+    def __init__(self, bits: int = 2, group: Any = None):
+        if bits not in (1, 2, 4):
+            raise ValueError(f"bits must be 1, 2 or 4, got {bits!r}.")
+        self.bits, self.group = bits, group
+        self.matrices: dict[Tensor, dict[str, Tensor]] = {}
+
+
+def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """Replaces the bucket's gradients by their mean. One that is not finite on any worker is so on all."""
+    if dist.get_world_size(state.group) > 1:
+        with torch.no_grad(), torch.autocast(bucket.buffer().device.type, enabled=False):
+            steps = [
+                _step(state, *pair) for pair in zip(bucket.parameters(), bucket.gradients(), strict=True)
+            ]
+            parts = [next(step) for step in steps]
+            results = iter(_exchanged([part for own in parts for part in own], state.group))
+            for step, own in zip(steps, parts, strict=True):
+                step.send([next(results) for _ in own])
+    done: torch.futures.Future[Tensor] = torch.futures.Future()
+    done.set_result(bucket.buffer())
+    return done
+
+
+def _step(state: CompressState, parameter: Tensor, grad: Tensor) -> Generator[list, list, None]:
+    """Yields the (rows, bits) that travel, gets (mean, what was lost) of each, and overwrites the gradient."""
+    if grad.ndim < 2 or grad.numel() < 256 or min(len(grad), grad[0].numel()) < 8:
+        ((mean, _),) = yield [(grad.float().reshape(-1, 1), EXACT)]
+        grad.copy_(mean.view(grad.shape))
+        yield []
+    matrix = grad.flatten(1).T if len(grad) < grad[0].numel() else grad.flatten(1)
+    g, (m, n) = matrix.float().contiguous(), matrix.shape
+    if parameter not in state.matrices:
+        r, s = min(2 * (n // 32), 32), min(2 * math.ceil(n / 32), 48)
+        z, y = 1e-6 * _signs(0, n * r, g).view(n, r), 1e-6 * _signs(0, m * s, g).view(m, s)
+        count, c = g.new_zeros((), dtype=torch.int64), g.new_full((n,), 1e-6)
+        state.matrices[parameter] = dict(
+            count=count, usual=g.new_zeros(()), e=torch.zeros_like(g), z=z, y=y, c=c
+        )
+    old = state.matrices[parameter]
+    (v, v_size), (u, u_size), x = _directions(old["z"]), _directions(old["y"]), g + old["e"]
+    columns = (old["c"] / old["c"].mean() + 1e-2).sqrt() * _signs(old["count"] * n, n, g)
+    a = x @ v
+    b = x.T @ u - v @ (a.T @ u)
+    rest = _rotated(pad((x - a @ v.T - u @ b.T) / columns, (0, -n % 8)))
+    flags = pad(torch.cat([x.any(1), x.any(0)]).float(), (0, -(m + n) % 8)).view(-1, 8)
+    parts = [(a / v_size, 4), (b / u_size, 4), (rest, state.bits)]
+
+    *found, (flags, _), (squares, _) = yield [*parts, (flags, FLAGS), (g.square().sum().view(1, 1), EXACT)]
+
+    def joined(a: Tensor, b: Tensor, rest: Tensor) -> tuple[Tensor, ...]:
+        a, b, rest = a * v_size, b * u_size, _rotated(rest)[:, :n] * columns
+        return (a @ v.T + u @ b.T + rest) * flags.view(-1, 1)[:m] * flags.view(-1)[m : m + n], a, b, rest
+
+    (mean, a, b, rest), (e, *_), norm = *map(joined, *found), squares.sum().sqrt()
+    matrix.copy_(torch.where(norm.isfinite(), mean, math.nan))
+    mean, a, b, rest = (x * (1 / mean.norm()).nan_to_num(posinf=0.0) for x in (mean, a, b, rest))
+    limit = torch.where(old["usual"] > 0, 8 * old["usual"], norm)
+    new = dict(
+        count=old["count"] + 1,
+        usual=torch.where(norm > 0, torch.maximum(0.95 * old["usual"], norm.minimum(limit)), old["usual"]),
+        e=e * (norm <= limit),  # what rounding leaves of a spike would drown the next gradients
+        z=0.95 * old["z"] + mean.T @ a + 1e-6 * v,
+        y=0.95 * old["y"] + mean @ b - a @ (v.T @ b) + 1e-6 * u,
+        c=0.95 * old["c"] + rest.square().sum(0) + 1e-6 / n,
+    )
+    old.update({name: torch.where(norm.isfinite(), x, old[name]) for name, x in new.items()})
+    yield []
+
+
+def _exchanged(parts: list[tuple[Tensor, int]], group: Any) -> list[tuple[Tensor, Tensor]]:
+    """For each (rows, bits): (their mean as it arrives, what this worker has yet to send)."""
+    workers, me = dist.get_world_size(group), dist.get_rank(group)
+    bits = [b for _, b in parts]
+    shares = [pad(x, (0, 0, 0, -len(x) % workers)).unflatten(0, (workers, -1)) for x, _ in parts]
+    sent = list(map(_encoded, shares, bits))
+    message = torch.cat([x.flatten(1) for x in sent], 1)
+    arrived = torch.empty_like(message)
+
+    def read() -> list[Tensor]:
+        pieces = arrived.split([x[0].numel() for x in sent], 1)
+        return [_decoded(piece.view(x.shape), b) for piece, x, b in zip(pieces, sent, bits, strict=True)]
+
+    dist.all_to_all_single(arrived, message, group=group)
+    # An owner's own rows do not travel and lose nothing, so their place holds what its answer loses.
+    exact = [(x.sum(0) - x[me] + own[me]) / workers for x, own in zip(read(), shares, strict=True)]
+    dist.all_gather(list(arrived), torch.cat([x.flatten() for x in map(_encoded, exact, bits)]), group=group)
+    results = []
+    for (rows, b), own, codes, wanted, mean in zip(parts, shares, sent, exact, read(), strict=True):
+        lost = own - _decoded(codes, b)
+        lost[me] = workers * (wanted - mean[me])
+        results.append((mean.flatten(0, 1)[: len(rows)], lost.flatten(0, 1)[: len(rows)]))
+    return results
+
+
+def _encoded(rows: Tensor, bits: int) -> Tensor:
+    """The bytes of each row: its codes, and then its scale."""
+    if bits == EXACT or not rows.numel():
+        return rows.contiguous().view(torch.uint8) if rows.numel() else rows.byte()
+    if bits == FLAGS:
+        return sum((rows[..., i, None] > 0).byte() << i for i in range(8))
+    size, half = rows.abs(), 2 ** (bits - 1)
+    step = size.amax(-1, True) / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * size.mean(-1, True)
+    scale = ((2 * step.log2()).round() + 128).clamp(0, 255).byte()
+    codes = ((rows / _size(scale).clamp(min=1e-30)).floor().clamp(-half, half - 1) + half).byte()
+    return torch.cat([sum(x << bits * i for i, x in enumerate(codes.chunk(8 // bits, -1))), scale], -1)
+
+
+def _decoded(data: Tensor, bits: int) -> Tensor:
+    if bits == EXACT or not data.numel():
+        return (
+            data.flatten().clone().view(torch.float32).view(*data.shape[:-1], -1)
+            if data.numel()
+            else data.float()
+        )
+    if bits == FLAGS:
+        return torch.cat([data >> i & 1 for i in range(8)], -1).float()
+    codes = torch.cat([data[..., :-1] >> bits * i & 2**bits - 1 for i in range(8 // bits)], -1)
+    return (codes.float() - (2**bits - 1) / 2) * _size(data[..., -1:])
+
+
+def _size(scale: Tensor) -> Tensor:
+    return torch.exp2((scale.double() - 128) / 2).float() * (scale > 0)
+
+
+def _signs(first: int | Tensor, count: int, like: Tensor) -> Tensor:
+    x = (first + torch.arange(count, device=like.device)) % 2**32
+    x = (x ^ x >> 16) * 0x85EBCA6B % 2**32
+    return 1 - 2 * ((x ^ x >> 13) * 0xC2B2AE35 % 2**32 >> 31).float()
+
+
+def _directions(sketch: Tensor) -> tuple[Tensor, Tensor]:
+    q, r = torch.linalg.qr(sketch)
+    return torch.where(r.diagonal() < 0, -q, q), (
+        r.diagonal().abs() / r.diagonal().abs().mean() + 1e-4
+    ).sqrt()
+
+
+def _rotated(rows: Tensor) -> Tensor:
+    turn = rows.new_ones(1, 1)
+    while len(turn) < math.gcd(rows.shape[1], 16):
+        turn = torch.kron(rows.new_tensor([[1, 1], [1, -1]]) / math.sqrt(2), turn)
+    return (rows.reshape(-1, len(turn)) @ turn).view(rows.shape)

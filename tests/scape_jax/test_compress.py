@@ -1,0 +1,229 @@
+"""`compress` on given gradients: against the reference and the plain form, and what it promises of any gradient."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import PartitionSpec as P
+
+import scape_jax
+from scape_jax import plain, reference_compress
+from scape_jax._compress.layout import state_entries
+from tests.helpers import assert_bit_equal, long, make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
+
+SHAPE = (4, 1, 96, 64)
+
+
+@functools.cache
+def compiled(workers, bits):
+    """(init, update) for gradients with a leading axis of workers. Each worker's result comes back, too."""
+    tx, mesh = scape_jax.compress("data", bits), make_mesh(workers)
+
+    def init(grads):
+        return scape_jax.resize_workers(
+            scape_jax.compress(None).init(jax.tree.map(lambda g: g[0], grads)), workers
+        )
+
+    def on_worker(grads, state):
+        means, state = tx.update(jax.tree.map(lambda g: g[0], grads), state)
+        return jax.tree.map(lambda x: x[None], means), state
+
+    @jax.jit
+    def update(grads, state):
+        specs = P("data"), scape_jax.state_specs(state)
+        return jax.shard_map(on_worker, mesh=mesh, in_specs=specs, out_specs=specs)(grads, state)
+
+    return jax.jit(init), update
+
+
+def run(steps, bits=2, state=None):
+    """(the result of each step, the last state); all workers must get the same bits."""
+    init, update = compiled(len(jax.tree.leaves(steps[0])[0]), bits)
+    state, results = jax.device_get(init(steps[0])) if state is None else state, []
+    for grads in steps:
+        means, state = jax.device_get(update(grads, state))
+        assert all(x[0].tobytes() == y.tobytes() for x in jax.tree.leaves(means) for y in x)
+        results.append(jax.tree.map(lambda x: x[0], means))
+    return results, state
+
+
+def memory_of(reference):
+    arrays = reference.across, reference.down, reference.power
+    return np.concatenate([x.reshape(len(x), -1) for x in arrays], axis=1).ravel()
+
+
+def take_over(reference, state):
+    """So that one code that fell on the other side does not lead the two apart."""
+    memory, start = np.float64(state.memory).reshape(len(reference.power), -1), 0
+    for x in (reference.across, reference.down, reference.power):
+        x[:] = memory[:, start : (start := start + x[0].size)].reshape(x.shape)
+    reference.residual = np.float64(state.residual)
+
+
+@pytest.mark.parametrize(
+    ("shape", "bits"),
+    [
+        (SHAPE, 2),
+        pytest.param(SHAPE, 1, marks=long),
+        pytest.param(SHAPE, 4, marks=long),
+        pytest.param((3, 2, 70, 37), 1, marks=long),  # rows and shares are filled
+        pytest.param((8, 1, 130, 8), 2, marks=long),  # no strong direction of the shorter side
+    ],
+)
+def test_it_takes_the_steps_of_the_reference(shape, bits):
+    reference, state, steps = reference_compress.Compress(shape, bits), None, gradients(shape, 8)
+    steps[:, :, :, 5] = 0
+    steps[4] *= 100
+    for grads in steps:
+        (mean,), state = run([grads], bits, state)
+        assert_nearly_all_close(mean, reference.step(grads))
+        assert_nearly_all_close(state.residual, reference.residual)
+        assert np.linalg.norm(state.memory - memory_of(reference)) < 0.01 * np.linalg.norm(state.memory)
+        assert state.usual_norm == pytest.approx(reference.usual_norm, rel=1e-5)
+        take_over(reference, state)
+
+
+@pytest.mark.parametrize("bits", [1, pytest.param(2, marks=long)])
+def test_the_plain_form_takes_them_too(bits):
+    reference, step = (
+        reference_compress.Compress(SHAPE, bits),
+        jax.jit(plain.compress_step, static_argnames="bits"),
+    )
+    own = lambda: [reference.residual[:, 0], reference.across[0], reference.down[0], reference.power[0]]  # noqa: E731
+    for t, grads in enumerate(gradients(SHAPE, 4)):
+        signs = np.float32([reference_compress.sign(64 * t + j) for j in range(64)])
+        mean, residual, *memory = step(*map(np.float32, own()), grads[:, 0], signs, bits=bits)
+        assert_nearly_all_close(mean, reference.step(grads)[0])
+        assert_nearly_all_close(residual, own()[0])
+        for found, wanted in zip(memory, own()[1:], strict=True):
+            assert np.linalg.norm(found - wanted) < 0.01 * np.linalg.norm(wanted)
+
+
+def error_of(mean, grads):
+    return np.linalg.norm(mean - grads.mean(0)) / np.linalg.norm(grads.mean(0))
+
+
+def test_it_learns_the_strong_directions_and_loses_nothing():
+    steps = gradients(SHAPE, 30)
+    means, state = run(steps)
+    assert error_of(means[0], steps[0]) > 0.35 > 0.25 > error_of(means[-1], steps[-1])
+    np.testing.assert_allclose(np.sum(means, 0) + state.residual.mean(0), steps.mean(1).sum(0), atol=1e-5)
+
+
+def test_the_residual_of_a_steady_gradient_stays_small():
+    grads = gradients(SHAPE, 1)[0]
+    grads[0, 0, 3, 7] = 10.0
+    means, state = run([grads] * 100)
+    assert np.linalg.norm(state.residual) < np.linalg.norm(grads)
+    assert error_of(np.mean(means, 0), grads) < 0.01
+
+
+def test_rows_and_columns_without_a_gradient_stay_zero():
+    steps = gradients(SHAPE, 6)
+    steps[..., 10:20, :] = steps[..., 3] = 0
+    steps[4, 2, 0, 12, 4:] = 0.01  # one worker meets a rare token
+    means, _ = run(steps)
+    for t, mean in enumerate(means):
+        assert list(np.flatnonzero(~mean[0].any(1))) == [i for i in range(10, 20) if i != 12 or t < 4]
+        assert list(np.flatnonzero(~mean[0].any(0))) == [3]
+
+
+def test_gradients_of_zero_for_a_long_time_change_nothing_later():
+    steps = gradients(SHAPE, 12)
+    means, _ = run([0 * steps[0]] * 300 + list(steps))
+    assert not np.any(means[:300]) and error_of(means[-1], steps[-1]) < 0.25
+
+
+@pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
+def test_what_is_not_finite_reaches_all_and_stays_in_no_state(bad):
+    first, second = gradients(SHAPE, 2)
+    _, before = run([first])
+    second[2, 0, 90, 1] = bad
+    (mean,), after = run([second], state=before)
+    assert np.isnan(mean).all()
+    assert_bit_equal(after._replace(stats=None), before._replace(stats=None))
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+def test_the_step_after_a_spike_is_sound(workers):
+    steps = gradients(SHAPE, 12)
+    steps[10, :workers] *= 1e6
+    means, _ = run(steps)
+    assert error_of(means[10], steps[10]) < 0.25 and error_of(means[11], steps[11]) < 0.25
+
+
+@pytest.mark.parametrize("power", [-40, 40])
+def test_the_size_of_the_gradients_does_not_matter(power):
+    steps, factor = gradients(SHAPE, 2), np.float32(2.0**power)
+    assert_nearly_all_close(run(factor * steps)[0][-1] / np.float64(factor), run(steps)[0][-1])
+
+
+def test_one_worker_gets_its_gradient_and_what_others_have_left():
+    steps = gradients(SHAPE, 3)
+    _, state = run(steps[:1])
+    means, _ = run(steps[1:, :1], state=scape_jax.resize_workers(state, 1))
+    np.testing.assert_allclose(means[0], steps[1, 0] + state.residual.mean(0), atol=1e-7)
+    assert_bit_equal(means[1], steps[2, 0])
+
+
+MODEL = {
+    "embed": (1000, 40),
+    "head": (40, 1000),
+    "bytes": (32, 200),
+    "layers": {"mlp": (3, 64, 128), "norm": (3, 128)},
+    "conv": (3, 3, 64, 64),
+    "thin_conv": (3, 3, 16, 32),
+    "patches": (8, 8, 3, 64),
+    "query": {"kernel": (128, 4, 32)},
+    "heads": (128, 4, 32),
+    "lora_a": (3, 256, 8),
+    "bias": (77,),
+    "empty": (0, 4),
+    "temperature": (),
+}
+
+
+def like(shapes, *lead):
+    is_shape = lambda x: isinstance(x, tuple)  # noqa: E731
+    return jax.tree.map(
+        lambda shape: jax.ShapeDtypeStruct((*lead, *shape), jnp.float32), shapes, is_leaf=is_shape
+    )
+
+
+@long
+def test_every_kind_of_parameter_arrives():
+    rng = np.random.default_rng(0)
+    steps = [
+        jax.tree.map(lambda x: rng.standard_normal(x.shape, np.float32), like(MODEL, 3)) for _ in range(3)
+    ]
+    means, state = run(steps)
+    found = jax.tree.map(lambda e, *x: sum(x) + e.mean(0), state.residual, *means)
+    jax.tree.map(lambda x, *g: np.testing.assert_allclose(x, sum(g).mean(0), atol=1e-4), found, *steps)
+    for (path, mean), grads in zip(
+        jax.tree.leaves_with_path(means[0]), jax.tree.leaves(steps[0]), strict=True
+    ):
+        if mean.size:
+            is_whole = path[-1].key in ("norm", "bias", "temperature")
+            assert error_of(mean, grads) < 1e-6 if is_whole else 0.2 < error_of(mean, grads) < 0.5, path
+    assert state_entries(like(MODEL)) == sum(x.size for x in jax.tree.leaves((state.memory, means[0])))
+
+
+@pytest.mark.parametrize(("shapes", "bits", "least"), [(MODEL, 2, 11), ({"embed": (256_000, 2048)}, 1, 29)])
+def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least):
+    init, update = compiled(8, bits)
+    grads = like(shapes, 8)
+    found = scape_jax.collective_operand_bytes(update, grads, jax.eval_shape(init, grads))
+    sent = scape_jax.wire_bytes(like(shapes), num_workers=8, method="compress", bits=bits)
+    assert [found[f"num_{x}"] for x in ("all_reduce", "reduce_scatter", "all_gather")] == [0, 1, 1]
+    assert found["reduce_scatter"] == 8 * found["all_gather"] == 8 * sent.total_bytes / 14
+    assert sent.ratio > least
+
+
+@pytest.mark.parametrize("bits", [0, 3, 2.0, True, "2"])
+def test_other_bits_are_refused(bits):
+    with pytest.raises(ValueError, match="bits must be 1, 2 or 4"):
+        scape_jax.compress(bits=bits)
