@@ -262,6 +262,7 @@ class Checkpoints:
     ) -> tuple[Saved, dict[str, Any] | None]:
         """The checkpoint, and the trees to read from it if `resize` has to change them."""
         saved = self._saved(step)
+        saved.check_bits(config)
         saved.check_parts(config)
         to_resize = saved.of_other_workers(wanted, config) if resize else None
         resized = None

@@ -20,7 +20,8 @@ _MAY_CHANGE = (
     "outer.measure",
     "outer.evaluate_workers",
     "outer.leaving_drift",
-)  # without effect on the training
+    "optimizer.bits",
+)  # without effect on what the buffers mean
 
 
 class Saved:
@@ -92,10 +93,24 @@ class Saved:
                 f"settings, checkpoint -> now:{_listed(settings)}\n{advice}"
             )
 
+    def check_bits(self, config: Config) -> None:
+        """Raises ValueError unless both runs or neither have the state of `optimizer.bits`."""
+        before = update(Config(), self.settings)
+        if bool(before._bits) != bool(config._bits):
+            flags = f"--optimizer.bits {before._bits}"
+            if before._bits and config.optimizer.bits:  # the islands have shrunk to one worker
+                flags = f"--mesh.data {before.mesh.data}"
+            raise ValueError(
+                f"{self._name} was made {'with' if before._bits else 'without'} the state of optimizer.bits, unlike this "
+                f"run (nothing was loaded). Resume with {flags}, or start from its parameters: "
+                f"--checkpoint.parameters_from {quoted(self.run)}."
+            )
+
     def check_parts(self, config: Config) -> None:
         """Raises ValueError if the state depends on the devices of a worker, and these are divided in another way.
 
-        Each device makes its own masks for scape, rows for onebit, factors for whitening, and residual of a narrow payload.
+        Each device makes its own masks for scape, rows for onebit, factors for whitening, directions for bits, and residual
+        of a narrow payload.
         """
         owes = config.outer.has_residual
         keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if owes else []))

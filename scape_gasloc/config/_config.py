@@ -160,6 +160,14 @@ class Config(Settings):
         return self.mesh.data if self.outer.name == "none" else self.mesh.worker
 
     @property
+    def _bits(self) -> int:
+        """`optimizer.bits`, or 0 in islands of one worker, which send nothing inside and so need no residual.
+
+        A single worker without rounds keeps one, so that a run can shrink to it and grow again.
+        """
+        return 0 if self.outer.name != "none" and self.mesh.data == 1 else self.optimizer.bits
+
+    @property
     def tokens_per_step(self) -> int:
         return self.data.global_batch * self.data.length
 

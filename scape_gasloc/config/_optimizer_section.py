@@ -12,6 +12,7 @@ import scape_jax
 from scape_gasloc.config._fields import Settings
 from scape_gasloc.config._optimizers import OPTIMIZERS, Kind, names_taking
 from scape_gasloc.config._problems import require
+from scape_jax._compress.layout import BITS
 
 if TYPE_CHECKING:
     OptimizerName = str
@@ -94,6 +95,9 @@ class OptimizerConfig(Settings):
     whiten: bool = False
     """Each worker whitens its own gradients before the optimizer compresses them. That lowers the loss of scape and onebit
     and sends no more bytes, for about 2.5 bytes of state per parameter."""
+    bits: int = 0
+    """adamw, adams and muon average their gradients in about this many bits an entry: 1, 2 or 4, by `scape_jax.compress`.
+    Their other settings stay as they are. That takes 4.3 bytes of state per parameter. 0 disables it."""
 
     @property
     def _kind(self) -> Kind:
@@ -101,7 +105,7 @@ class OptimizerConfig(Settings):
 
     @property
     def is_sparse(self) -> bool:
-        return self._kind.compresses
+        return self._kind.compresses or self.bits > 0
 
     @property
     def has_density(self) -> bool:
@@ -109,12 +113,16 @@ class OptimizerConfig(Settings):
 
     @property
     def _title(self) -> str:
-        return f"whitened {self.name}" if self.whiten else self.name
+        return (
+            "whitened " * self.whiten
+            + self.name
+            + f" in {self.bits} bit{'s' * (self.bits > 1)}" * bool(self.bits)
+        )
 
     @property
     def _depends_on_parts(self) -> bool:
         """Whether the state fits only one division of the model over a worker's devices."""
-        return self._kind.has_rows or self.whiten
+        return self._kind.has_rows or self.whiten or self.bits > 0
 
     @property
     def offload_wanted(self) -> bool | Literal["auto"]:
@@ -184,6 +192,26 @@ class OptimizerConfig(Settings):
             f"clip_order before and staleness_power 0, got {self.name}, {self.implementation}, {self.clip_order} and "
             f"{self.staleness_power}. Set these, or leave the rule out.",
         )
+        if self.bits:
+            self._check_bits()
+
+    def _check_bits(self) -> None:
+        require(
+            self.bits in BITS,
+            f"optimizer.bits must be 0, 1, 2 or 4, got {self.bits}. 2 is usual, and 0 disables it.",
+        )
+        dense = " or ".join(name for name, kind in OPTIMIZERS.items() if not kind.compresses)
+        require(
+            not self._kind.compresses,
+            f"optimizer.bits needs optimizer.name {dense}, got {self.name}, which compresses in its own way. Choose one of "
+            "these, or use --optimizer.bits 0.",
+        )
+        for key in ("payload_dtype", "dense"):
+            require(
+                getattr(self, key) == getattr(OptimizerConfig, key),
+                f"optimizer.{key} must be left out with optimizer.bits, which decides how each parameter travels, got "
+                f"{getattr(self, key)}. Leave it out, or use --optimizer.bits 0.",
+            )
 
 
 def path_predicate(words: tuple[str, ...]) -> Callable[[str], bool]:

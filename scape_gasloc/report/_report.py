@@ -53,14 +53,13 @@ class RunResults:
 
     @property
     def label(self) -> str:
-        """Name of the folder, with optimizer and density unless it contains them."""
+        """Name of the folder, with optimizer and density or bits unless it contains them."""
         optimizer = self.config["optimizer"]
         kind = OPTIMIZERS.get(optimizer["name"])
         density = f" d={optimizer['density']:g}" if kind is None or kind.takes("density") else ""
+        inner = optimizer["name"] + (f" bits={optimizer['bits']}" if optimizer.get("bits") else density)
         outer = self.config.get("outer", {}).get("name", "none")
-        details = (
-            f"{optimizer['name']}{density}" if outer == "none" else f"{outer} of {optimizer['name']}{density}"
-        )
+        details = inner if outer == "none" else f"{outer} of {inner}"
         return self.folder.name if details in self.folder.name else f"{self.folder.name} ({details})"
 
 

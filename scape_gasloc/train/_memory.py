@@ -20,6 +20,7 @@ from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
+from scape_jax._compress.layout import state_entries
 from scape_jax._whiten.cost import Cost, cost_of
 
 _TRUSTED = 0.8  # share of the memory that recommended settings may take, since the estimate is not exact
@@ -162,20 +163,23 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
         size = offloadable + 0.25 + ages / workers
     if optimizer.offload != "off" and on_gpu and kind.takes("sharded") and config.outer.name == "none":
         return size - offloadable
-    return size + whitening
+    return size + whitening + (4 * state_entries(_part(config)) / parameters if config._bits else 0)
 
 
 def _whitening(config: Config) -> Cost:
     """What `optimizer.whiten` costs for a device's part of the model; nothing if it is off."""
-    if not config.optimizer.whiten:
-        return cost_of({})
+    return cost_of(_part(config) if config.optimizer.whiten else {})
+
+
+def _part(config: Config) -> Any:
+    """The shapes of the parameters on one device."""
     model, division = config.model.build(), division_of(config)
     params = models.abstract_params(model)
     if division is not None:
         names, sizes = zip(*division.sizes, strict=True)
         mesh: Any = jax.sharding.AbstractMesh(sizes, names)
         params = make_replica(params, models.param_specs(model, division), mesh, ()).part(params)
-    return cost_of(params)
+    return params
 
 
 def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> int:

@@ -32,7 +32,7 @@ _RATE_BY_WIDTH = 0.17
 _RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
 _WHITENING_SHARE = 0.25  # of the time of a step on a GPU
 _WITH_ROOTS = 1.5  # whitening on a CPU, over its products alone
-_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten"}
+_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten", "optimizer.bits"}
 
 
 def workers(config: Config, chosen: Collection[str], processes: int) -> dict[str, Any]:

@@ -11,11 +11,11 @@ from typing import Any
 
 import jax
 import numpy as np
-import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from scape_gasloc.config import WORKER_AXIS
 from scape_gasloc.distributed._processes import gathered
+from scape_jax._core.exchange import step_stats
 
 
 class WorkerFigures:
@@ -80,7 +80,7 @@ def _figures(per_worker: dict, steps: Any, dropped: Any, skipped: Any) -> dict[s
 
 def skipped_steps(state: Any) -> jax.Array:
     """Steps that each worker's inner optimizer skipped, (W,)."""
-    return optax.tree.get(state.inner, "stats").skipped
+    return step_stats(state.inner).skipped
 
 
 def own_bits(x: jax.Array) -> np.ndarray:

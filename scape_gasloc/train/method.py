@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import jax
-import optax
 
 import scape_jax
 from scape_gasloc import models
@@ -20,6 +19,7 @@ from scape_gasloc.data import BatchLoader
 from scape_gasloc.evaluate import place
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.optimizers import density_warmup_steps
+from scape_jax._core.exchange import step_stats
 
 _LONG_WARM_UP = 50  # steps, which take about as long as a compilation
 
@@ -213,7 +213,7 @@ class DataParallel(Method):
         return self.sent(step, 1)
 
     def skipped(self, opt_state: Any) -> int:
-        return int(optax.tree.get(opt_state, "stats").skipped)
+        return int(step_stats(opt_state).skipped)
 
     def failure(self, step: int, opt_state: Any) -> str | None:
         if self.skipped(opt_state) < step:

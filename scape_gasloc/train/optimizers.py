@@ -26,8 +26,10 @@ def make_optimizer(
     config: Config, schedule: Schedule, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
     """The optimizer that `config.optimizer` describes, with its exchange over `axis_name`."""
-    tx, factor = _at_one_rate(config, schedule, axis_name), config.optimizer.embedding_factor
+    bits, factor = config._bits, config.optimizer.embedding_factor
+    tx = _at_one_rate(config, schedule, None if bits else axis_name)
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
+    tx = behind(scape_jax.compress(axis_name, bits), tx) if bits else tx
     return behind(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
 
 
@@ -55,7 +57,7 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
     return with_methods(tx, update, apply)
 
 
-def _at_one_rate(config: Config, schedule: Schedule, axis_name: str) -> Any:
+def _at_one_rate(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
     o = config.optimizer
     arguments = dataclasses.asdict(o) | dict(
         weight_decay_mask=decay_mask(o),

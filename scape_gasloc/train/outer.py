@@ -15,6 +15,7 @@ from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of, update
 from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP
 from scape_gasloc.train._swarm_step import by_the_clock, make_swarm
+from scape_jax._core.exchange import step_stats
 
 
 def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
@@ -63,7 +64,7 @@ def local_step(loss_fn: Any, tx: optax.GradientTransformation, accumulate: int) 
     @functools.wraps(plain.step)  # keeps its attributes, which describe the batches
     def step(params, state, batch, *share):
         params, state, measured = plain.step(params, state, batch, *share)
-        stats = optax.tree.get(state, "stats")
+        stats = step_stats(state)
         return params, state, {**measured, "grad_norm": stats.grad_norm, "clip_factor": stats.clip_factor}
 
     return gasloc_jax.LocalStep(plain.init, step)

@@ -1,0 +1,105 @@
+"""`--optimizer.bits`: `compress` in front of the dense optimizers, in every kind of run."""
+
+import io
+import json
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import scape_jax
+from scape_gasloc import config as settings
+from scape_gasloc import models
+from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.report import metrics
+from scape_gasloc.train import build, train
+from scape_gasloc.train._memory import estimate_memory
+from scape_gasloc.train._state import abstract_state, restore
+from scape_gasloc.train.optimizers import make_optimizer
+from tests.helpers import long, make_mesh
+from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+
+BITS = {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": settings.OptimizerConfig.dense}
+ISLANDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2}
+
+
+@pytest.mark.parametrize(
+    "key, value, message",
+    [
+        ("bits", 3, "must be 0, 1, 2 or 4"),
+        ("name", "onebit", "needs optimizer.name adamw or adams or muon"),
+        ("payload_dtype", "bfloat16", "payload_dtype must be left out"),
+        ("dense", ["embed"], "dense must be left out"),
+        ("sharded", True, "sharded needs optimizer.name"),
+    ],
+)
+def test_settings_that_contradict_it_are_refused(key, value, message):
+    with pytest.raises(ValueError, match=message):
+        settings.update(settings.preset("tiny"), BITS | {f"optimizer.{key}": value})
+
+
+@pytest.mark.parametrize("data", [1, 2])
+def test_the_estimate_knows_its_state_which_islands_of_one_worker_lack(tmp_path, data):
+    config = tiny(write_corpus(tmp_path), **BITS, **ISLANDS, **{"mesh.data": data})
+    setup = build(config)
+    inner = jax.tree.leaves(abstract_state(setup)[1].inner)
+    held = sum(4 * np.prod(x.sharding.shard_shape(x.shape)) for x in inner)
+    assert held // setup.parameters == (8 if data == 1 else 12)
+    assert estimate_memory(config).optimizer_bytes == pytest.approx(held, rel=0.01)
+
+
+def test_all_workers_skip_a_step_for_the_nan_or_the_spike_of_one():
+    changes = {"optimizer.name": "muon", "optimizer.skip_spike": 1.0, "optimizer.embedding_factor": 2.0}
+    tx = make_optimizer(settings.update(settings.preset("tiny"), BITS | changes), lambda _: 1e-3, "data")
+    step = scape_jax.make_train_step(
+        lambda p, x: jnp.mean(x * (1 + p["embed"] ** 2).mean()), tx, make_mesh(2)
+    )
+    params = {"embed": jnp.ones(8)}
+    params, state = step.place(params), step.init(params)
+    for second, skipped, moves in ((1.0, 0, True), (np.nan, 1, False), (9.0, 2, False), (1.4, 2, True)):
+        before = np.array(params["embed"])
+        params, state, measured = step(params, state, np.float32([1.0, second]))
+        assert measured["skipped"] == skipped
+        assert [np.any(x.data != before) for x in params["embed"].addressable_shards] == [moves, moves]
+
+
+def losses_of(config, folder, resume=False):
+    out = io.StringIO()
+    if not resume:
+        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
+    assert train(build(config), folder, resume=resume, out=out).exit_code == 0
+    assert f"adamw in {config.optimizer.bits} bit" in out.getvalue()
+    return [record["loss"] for record in metrics.read(folder) if "loss" in record]
+
+
+@long
+@pytest.mark.parametrize("more", [{}, {"mesh.fsdp": 2}, ISLANDS], ids=["plain", "fsdp", "islands"])
+def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_path, more):
+    config, folder = tiny(write_corpus(tmp_path), **BITS, **more, **{"mesh.data": 2}), tmp_path / "run"
+    losses = losses_of(config, folder)
+    assert losses[-1] < 0.95 * losses[0]
+
+    def restored(**changes):
+        with Checkpoints(folder) as checkpoints:
+            return restore(build(settings.update(config, changes)), checkpoints)
+
+    with pytest.raises(ValueError, match=r"Resume with --optimizer.bits 2,"):
+        restored(optimizer={"bits": 0})
+    if "mesh.fsdp" in more:
+        with pytest.raises(ValueError, match="its state is of their parts"):
+            restored(mesh={"data": 4})
+        return
+    assert restored(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps
+    if more:
+        with pytest.raises(ValueError, match=r"Resume with --mesh.data 2,"):
+            restored(mesh={"data": 1})
+        return
+    assert restored(mesh={"data": 1}).step == config.run.steps
+    wire = scape_jax.wire_bytes(
+        models.abstract_params(config.model.build()), num_workers=2, method="compress"
+    )
+    assert json.loads((folder / "summary.json").read_text())["bytes_per_step"] == wire.total_bytes
+    with Checkpoints(folder) as checkpoints:
+        checkpoints.set_aside(after=config.run.steps - 1)
+    assert losses_of(config, folder, resume=True) == losses
