@@ -6,7 +6,8 @@
     python scripts/bench/finetune.py --out runs/finetune-study
 
 The third command runs the whole study, and the last only writes the table. Each run is `scape-gasloc train --config
-finetune`, at two learning rates. A command resumes where it was stopped, and several may fill one folder at once.
+finetune`, at two learning rates, or with `compress` at AdamW's alone. A command resumes where it was stopped, and several
+may fill one folder at once.
 """
 
 import dataclasses
@@ -26,11 +27,12 @@ from scripts.bench._lib.study import Row, Study, finished, rank, write_table
 
 _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optimizer.name onebit"
 _GASLOC = "--mesh.worker 4 --outer.name gasloc"
-_WHITENED = "--optimizer.whiten True"
-DENSE = "AdamW"
-# Name -> flags, and the lower of two learning rates. The other is three times as high.
+_ADAMW, _WHITENED = "--mesh.data 4 --optimizer.name adamw", "--optimizer.whiten True"
+DENSE, UNTUNED = "AdamW", "`compress`"
+# Name -> flags, and the lower of two learning rates. The other is three times as high. UNTUNED has only AdamW's.
 METHODS = {
-    DENSE: ("--mesh.data 4 --optimizer.name adamw", 3e-4),
+    DENSE: (f"{_ADAMW} --optimizer.bits 0", 3e-4),
+    UNTUNED: (f"{_ADAMW} --optimizer.bits 2", 3e-4),
     "onebit": (f"{_ONEBIT} --optimizer.whiten False", 1.5e-4),
     "SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1", 3e-4),
     "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
@@ -134,7 +136,7 @@ def _loss(model: str | pathlib.Path, tokens: pathlib.Path, out: pathlib.Path) ->
 
 
 def table(settings: Settings) -> Iterator[Row]:
-    """Each method that has both its runs, at the better rate."""
+    """Each method that has all its runs, at the better rate."""
     done = finished(settings.out / "runs.jsonl", Run)
     whole = [name for name in METHODS if all(run in done for run in _runs(settings, name))]
     best = {name: min(_runs(settings, name), key=lambda run: rank(done[run])) for name in whole}
@@ -160,7 +162,8 @@ def table(settings: Settings) -> Iterator[Row]:
 
 
 def _runs(settings: Settings, name: str) -> list[Run]:
-    return [Run(settings.model, name, float(f"{x * METHODS[name][1]:.2g}"), settings.steps) for x in (1, 3)]
+    factors = (1,) if name == UNTUNED else (1, 3)
+    return [Run(settings.model, name, float(f"{x * METHODS[name][1]:.2g}"), settings.steps) for x in factors]
 
 
 def main(settings: Settings) -> None:

@@ -27,6 +27,8 @@ def test_a_method_appears_at_its_better_rate_once_it_has_both(tmp_path):
     before, _, ours = (list(row.values()) for row in finetune.table(settings))
     assert before == ["before training", "", "4.000", "", "2.000", ""]
     assert ours == ["onebit", "0.00045", "3.100", "90 %", "2.500", "1/30"]
+    add(finetune.UNTUNED, 3e-4, 3.0, 20)  # which has no second rate
+    assert list(finetune.table(settings))[2]["bytes"] == "1/15"
 
 
 def test_the_table_follows_from_the_committed_runs():
