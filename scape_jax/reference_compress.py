@@ -90,7 +90,7 @@ class Compress:
             exchanged(b / u_size, 4),
             exchanged(rest / columns @ self.turn, self.bits),
         )
-        is_used = (x.any((0, 3), keepdims=True) & x.any((0, 2), keepdims=True))[0]
+        is_used = (abs(x).max((0, 3))[:, :, None] > 0) & (abs(x).max((0, 2))[:, None] > 0)
 
         def joined(which: int) -> tuple[np.ndarray, ...]:
             a, b, rest = (

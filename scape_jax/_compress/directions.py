@@ -11,6 +11,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax import lax
 
 from pallas_kernels.few_bits import hadamard
 from scape_jax._compress.layout import Stack
@@ -20,6 +21,7 @@ INERTIA = (
     1e-6  # the old directions get this weight in a sketch, so that they stay where no gradient says otherwise
 )
 STRONG_FLOOR, COLUMN_FLOOR = 1e-4, 1e-2  # of a power, against the mean one
+_TINY = 1e-18
 
 # At a GPU's default precision the parts would not add up to the matrix.
 dot = functools.partial(jnp.matmul, precision="highest")
@@ -54,7 +56,7 @@ def first_memory(stack: Stack) -> jax.Array:
 
 
 def _remembered(memory: jax.Array, stack: Stack) -> list[jax.Array]:
-    pieces = jax.lax.split(memory, [math.prod(shape) for shape in stack.memory], axis=1)
+    pieces = lax.split(memory, [math.prod(shape) for shape in stack.memory], axis=1)
     return [x.reshape(stack.count, *shape) for x, shape in zip(pieces, stack.memory, strict=True)]
 
 
@@ -63,11 +65,23 @@ def _size(power: jax.Array, floor: float) -> jax.Array:
 
 
 def _directions(sketch: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """The Q of its QR decomposition, and the sizes that R tells, by Gram and Schmidt.
+
+    LAPACK's result depends on a host's processor, and jaxlib's call of it for a stack can wait for XLA's threads forever.
+    """
     if not sketch.size:
         return sketch, sketch[:, :1]
-    q, r = jnp.linalg.qr(sketch)
-    power = jnp.diagonal(r, axis1=1, axis2=2)[:, None]
-    return jnp.where(power < 0, -q, q), _size(jnp.abs(power), STRONG_FLOOR)
+    rows = sketch.mT
+
+    def one(j: jax.Array, q: jax.Array) -> jax.Array:
+        row = lax.dynamic_slice_in_dim(rows, j, 1, axis=1)
+        for _ in range(2):  # the second time removes what rounding has left of the earlier rows
+            row -= dot(dot(row, q.mT), q)
+        length = jnp.linalg.norm(row, axis=2, keepdims=True)
+        return lax.dynamic_update_slice_in_dim(q, row / jnp.maximum(length, _TINY), j, axis=1)
+
+    q = lax.fori_loop(0, rows.shape[1], one, jnp.zeros_like(rows))
+    return q.mT, _size(jnp.abs((q * rows).sum(2))[:, None], STRONG_FLOOR)
 
 
 def frame_of(memory: jax.Array, count: jax.Array, stack: Stack) -> Frame:
@@ -132,5 +146,5 @@ def together(
     across = dot(a.mT, mean).mT * inverse + INERTIA * frame.across
     down = dot(mean, b) * inverse - dot(a, dot(frame.across.mT, b)) + INERTIA * frame.down
     power = jnp.square(rest * inverse).sum(1) + INERTIA / stack.short
-    news = jnp.concatenate([jax.lax.collapse(x, 1) for x in (across, down, power)], axis=1)
+    news = jnp.concatenate([lax.collapse(x, 1) for x in (across, down, power)], axis=1)
     return mean, residual, DECAY * memory + news

@@ -67,7 +67,7 @@ def check_exchange(
     """Checks that `update` turns local gradients into one update for all workers, and one state where specs say so.
 
     Nothing is run or compiled. shard_map's check_vma follows which values differ between workers; if a transformation
-    cannot be traced under it, only the presence of an all-reduce over the axis is checked.
+    cannot be traced under it, only the presence of a collective over the axis is checked.
 
     Args:
       update: the optimizer's update.
@@ -133,9 +133,10 @@ def _comes_too_early(state: Any, kind: type) -> bool:
 
 
 def _reduces_over(jaxpr: Any, axes: set[str]) -> bool:
-    """Whether an all-reduce over one of the axes appears anywhere in a jaxpr."""
+    """Whether an all-reduce or an all-gather over one of the axes appears anywhere in a jaxpr."""
     for eqn in jaxpr.eqns:
-        if eqn.primitive.name.startswith("psum") and axes & set(eqn.params.get("axes", ())):
+        is_collective = eqn.primitive.name.startswith(("psum", "all_gather"))
+        if is_collective and axes & set(axes_of(eqn.params.get("axes", eqn.params.get("axis_name")))):
             return True
         for value in eqn.params.values():
             for sub in value if isinstance(value, tuple | list) else (value,):

@@ -5,7 +5,7 @@
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
 exchange: exchange and update of 11 M parameters by several processes over loopback, beside DDP over gloo.
-whitening: a step with and without it.
+compress, whitening: a step with and without it.
 start: seconds from the command to the end of the first step.
 
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
@@ -38,7 +38,7 @@ from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "exchange", "whitening", "start"]
+Part = Literal["step", "exchange", "compress", "whitening", "start"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,6 +75,10 @@ CONTESTANTS = {
         "PyTorch DDP": Contestant("torch", "eager", is_base=True),
         **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
     },
+    "compress": {
+        "adamw": Contestant("ours", "adamw", is_base=True),
+        "with compress": Contestant("ours", "compress"),
+    },
     "whitening": {
         "onebit": Contestant("ours", "onebit", is_base=True),
         "whitened onebit": Contestant("ours", "whitened onebit"),
@@ -91,6 +95,7 @@ CASES: dict[str, dict[str, Any]] = {
         "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),
         "2, with the GPT on 8 tokens": Task(6, 384, 257, length=8, batch=1, processes=2),
     },
+    "compress": {"11 M, 2 processes of 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, processes=2)},
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
     "start": {name: name for name in ("demo", "scape-demo")},
 }

@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
+from scape_jax._core.chain import behind
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
@@ -44,13 +45,16 @@ def make_step(task: Task) -> Callable[[], float]:
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
     model = model_of(task)
     params = models.init_params(model, sharding=whole)
-    name, *density = task.form.replace("heap returned", "adamw").removeprefix("whitened ").split(" d=")
-    options = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"} | (
+    form = "adamw" if task.form in ("heap returned", "compress") else task.form
+    name, *density = form.removeprefix("whitened ").split(" d=")
+    options = {"weight_decay": WEIGHT_DECAY, "axis_name": None if task.form == "compress" else "data"} | (
         {"b1": B1, "b2": B2} if name == "adamw" else {}
     )
     tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
     if task.form.startswith("whitened"):
         tx = optax.chain(scape_jax.whiten(), tx)
+    if task.form == "compress":
+        tx = behind(scape_jax.compress(), tx)  # as the trainer has it
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )
