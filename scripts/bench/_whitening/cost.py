@@ -1,4 +1,4 @@
-"""What whitening adds to a step of llama500m, by the program that XLA compiles for eight H100s. No GPU is needed."""
+"""What whitening or `compress` adds to a step of llama500m, by XLA's program for eight H100s. No GPU is needed."""
 
 import json
 import math
@@ -16,6 +16,7 @@ from scripts.bench._lib.study import Row
 
 WAYS: dict[str, tuple[str, dict[str, object]]] = {
     "AdamW": ("llama500m", {"optimizer.name": "adamw"}),
+    "AdamW with compress": ("llama500m", {"optimizer.name": "adamw", "optimizer.bits": 2}),
     "onebit": ("llama500m-onebit", {"optimizer.whiten": False}),
     "whitened onebit": ("llama500m-onebit", {"optimizer.whiten": True}),
     "whitened SCAPE": ("llama500m", {"optimizer.whiten": True}),
@@ -41,7 +42,7 @@ def rows() -> Iterator[Row]:
 
 
 def operations(text: str) -> float:
-    """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
+    """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN and QR do not count."""
     computations = _computations(text)
 
     def sizes(types: str) -> list[int]:
