@@ -97,7 +97,7 @@ class OptimizerConfig(Settings):
     and sends no more bytes, for about 2.5 bytes of state per parameter."""
     bits: int = 0
     """adamw, adams and muon average their gradients in about this many bits an entry: 1, 2 or 4, by `scape_jax.compress`.
-    Their other settings stay as they are. That takes 4.3 bytes of state per parameter. 0 disables it."""
+    Their other settings stay as they are. That takes about 4.2 bytes of state per parameter. 0 disables it."""
 
     @property
     def _kind(self) -> Kind:

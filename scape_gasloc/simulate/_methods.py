@@ -25,11 +25,13 @@ class Method:
       name: shown in tables.
       make: makes an optimizer of scape_jax, which exchanges in every step, or an outer optimizer of gasloc_jax.
       fragments: parts of the model, of which each round exchanges one.
+      bits: of `scape_jax.compress`, if that makes the exchange.
     """
 
     name: str
     make: Callable[[], Any] = dataclasses.field(repr=False)
     fragments: int = 1
+    bits: int = 0
 
     @functools.cached_property
     def optimizer(self) -> Any:
@@ -94,6 +96,11 @@ def exchange_of(method: Method, params: Any, workers: int) -> Exchange:
 def scape_method(name: str, density: float, **options: Any) -> Method:
     """SCAPE at a density, with further options of `scape_jax.scape`."""
     return Method(name, lambda: scape_jax.scape(1e-3, density, axis_name="data", **options))
+
+
+def compressed_method(optimizer: str, bits: int) -> Method:
+    """A dense optimizer with `optimizer.bits`, whose exchange is all that the simulation needs."""
+    return Method(f"{optimizer}_{bits}bit", lambda: scape_jax.compress("data", bits), bits=bits)
 
 
 def _gasloc(topology: Callable[[], gasloc_jax.Topology], payload_dtype: Any = None) -> Callable[[], Any]:

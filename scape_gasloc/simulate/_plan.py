@@ -14,9 +14,15 @@ from scape_gasloc import models
 from scape_gasloc.config import Config
 from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.report._units import amount
-from scape_gasloc.simulate._methods import METHODS, Method, scape_method
+from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
-from scape_gasloc.train._hardware import Device, flops_per_token, update_secs, whitening_secs
+from scape_gasloc.train._hardware import (
+    Device,
+    compression_secs,
+    flops_per_token,
+    update_secs,
+    whitening_secs,
+)
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import make_outer
 
@@ -78,7 +84,11 @@ class Plan:
         return self._predict(configured(config), machine, self.workers, config.outer.delay)
 
     def _predict(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
-        params = models.abstract_params(self.config.model.build())
+        model = self.config.model.build()
+        if method.bits and self.device is not None:
+            secs = cast(float, machine.update_secs) + compression_secs(self.device, model)
+            machine = dataclasses.replace(machine, update_secs=secs)
+        params = models.abstract_params(model)
         return predict(
             method, params, workers, self.network, machine, local_steps=self.local_steps, delay=delay
         )
@@ -106,7 +116,9 @@ def configured(config: Config) -> Method:
     optimizer = config.optimizer
     density = f" d={optimizer.density:g}" if optimizer.has_density else ""
     return Method(
-        f"config: {optimizer._title}{density}", lambda: make_optimizer(config, lambda step: 0.0, "data")
+        f"config: {optimizer._title}{density}",
+        lambda: make_optimizer(config, lambda step: 0.0, "data"),
+        bits=optimizer.bits,
     )
 
 
@@ -123,7 +135,8 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     names = ("diloco", "gasloc_2peer", "gasloc_1peer", "gasloc_1peer_int8", "gasloc_1peer_fragments4")
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     every_step = (METHODS[name] for name in ("adams_bf16", "onebit", "onebit_d0.25"))
-    return [METHODS["adamw"], DENSE, *every_step, *sparse, *rounds]
+    few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "muon"))
+    return [METHODS["adamw"], DENSE, *every_step, *few_bits, *sparse, *rounds]
 
 
 def swarm_advice(plan: Plan, own: Prediction) -> list[str]:

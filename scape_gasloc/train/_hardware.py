@@ -16,6 +16,7 @@ except ImportError:  # Windows
 from scape_gasloc import models
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._problems import did_you_mean
+from scape_jax._compress.layout import stacks_of
 from scape_jax._whiten.cost import cost_of
 
 
@@ -47,6 +48,7 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
+_COMPRESS_BYTES = 200.0  # the same for `optimizer.bits`, in the program that XLA compiles for llama500m
 
 
 def usable_share() -> float:
@@ -101,6 +103,17 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
     """Seconds of one update by the optimizer of this `optimizer.name`, or by the "outer" optimizer."""
     moved = _OUTER_BYTES if optimizer == "outer" else OPTIMIZERS[optimizer].update_bytes
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)
+
+
+def compression_secs(device: Device, model: models.Config) -> float:
+    """Seconds that `optimizer.bits` adds to a step, without its small QR decompositions."""
+    stacks = filter(None, stacks_of(models.abstract_params(model)))
+    # Five products with the strong directions and three rotations, in full precision: at a sixteenth of the peak.
+    operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * x.block) for x in stacks)
+    moved = _COMPRESS_BYTES * models.num_params(model)
+    return 16 * operations / (UTILISATION * device.flops) + moved / (
+        _MEMORY_SHARE * device.memory_bytes_per_sec
+    )
 
 
 def whitening_secs(device: Device, model: models.Config) -> float:

@@ -66,17 +66,21 @@ def estimate_memory(
     # Masters in float32 and a bfloat16 copy to compute with. With optimizer.sharded the masters are part of its state.
     copies = 6 if model.dtype == "bfloat16" and not config.optimizer.sharded else 4
     outer = 0 if config.outer.name == "none" else _outer_bytes_per_parameter(config, on_gpu)
+    scratch = parameters * (8 if on_gpu else 12) if config._bits else 0  # fitted to XLA's own figures
     of_one = MemoryEstimate(
         parameters_bytes=parameters * copies,
         gradients_bytes=parameters * 4 * (2 if config.data.accumulate > 1 else 1),
         optimizer_bytes=int(parameters * _state_bytes_per_parameter(config, on_gpu)),
-        update_bytes=parameters * 4 + _whitening(config).scratch_bytes,
+        update_bytes=parameters * 4 + _whitening(config).scratch_bytes + scratch,
         activations_bytes=_activations_bytes(config, on_gpu),
         outer_bytes=parameters * outer,
     )
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
     if sharing > 1:
         of_one = _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
+    else:  # `compress` works in the memory that the activations have left
+        update_bytes = of_one.update_bytes - min(scratch, of_one.activations_bytes)
+        of_one = dataclasses.replace(of_one, update_bytes=update_bytes)
     return dataclasses.replace(of_one, swarm_bytes=_swarm_bytes(config))
 
 
@@ -93,18 +97,18 @@ def _shared(
     config: Config, one: MemoryEstimate, workers: int, parameters: int, together: bool
 ) -> MemoryEstimate:
     """The bytes of a device with this many workers, from those of a device with one."""
-    optimizer, model_bytes = config.optimizer, 4 * parameters
+    kind, model_bytes = OPTIMIZERS[config.optimizer.name], 4 * parameters
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
     islands = workers // members
-    state, common = _state_bytes_per_parameter(config, on_gpu=False), OPTIMIZERS[optimizer.name].common_bytes
+    state, common = _state_bytes_per_parameter(config, on_gpu=False), kind.common_bytes
     state_of_island = int(parameters * (common + members * (state - common)))
     # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
     busy_islands, computing = (islands, workers) if together else (1, 1)
     copies = islands + (islands > 1 and not together)
     waiting = members if members > 1 and not together else 0
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
-    update = busy_islands * members * one.update_bytes if optimizer.is_sparse else 0
+    update = busy_islands * members * one.update_bytes if kind.compresses or config._bits else 0
     outer = parameters * (_outer_bytes_per_parameter(config, on_gpu=False) - 8) if one.outer_bytes else 0
     return MemoryEstimate(
         parameters_bytes=copies * model_bytes + busy_islands * (one.parameters_bytes - model_bytes),

@@ -1,5 +1,6 @@
 """scripts/plan.py: the plan of a run, its advice, its files, and what it refuses."""
 
+import dataclasses
 import json
 import math
 import signal
@@ -64,6 +65,15 @@ def test_the_settings_own_method_is_planned_with_its_changes(capsys):
     assert plan.main(arguments.split()) == 0
     text = "\n".join(lines(capsys))
     assert "config: scape d=0.02" in text and "2,097,152 tokens" in text
+
+
+def test_bits_are_planned_with_their_bytes_and_their_time():
+    config = settings.update(settings.preset("llama500m"), {"optimizer": {"name": "adamw", "bits": 2}})
+    made, rows = rows_of()
+    own, by_name = dataclasses.replace(made, config=config).predict_own(), {row.method: row for row in rows}
+    assert dataclasses.replace(own, method="adamw_2bit") == by_name["adamw_2bit"]
+    assert own.update_secs > by_name["adamw"].update_secs
+    assert 14 < by_name["adamw"].sent_bytes / own.sent_bytes < 15
 
 
 def test_rounds_come_from_the_configuration_or_the_command_line():
