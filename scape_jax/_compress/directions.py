@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from pallas_kernels.compact import materialize
 from pallas_kernels.few_bits import hadamard
 from scape_jax._compress.layout import Stack
 
@@ -133,7 +134,8 @@ def together(
 
     flags: the rows and the columns in which any worker had something to send. The others stay 0, which one bit cannot say.
     """
-    is_used = flags[0][:, :, None] & flags[1][:, None, :]
+    rows, columns = materialize([x.astype(jnp.float32) for x in flags])
+    is_used = rows[:, :, None] * columns[:, None, :] > 0
     of_rows, of_columns, rest = _natural(lost, frame, stack)
     residual = jnp.where(is_used, _strong(of_rows, of_columns, frame) + rest, 0.0)
     of_rows, of_columns, rest = _natural(means, frame, stack)

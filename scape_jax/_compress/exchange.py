@@ -79,10 +79,12 @@ def _answer(
     shares: jax.Array, lost: jax.Array, arrived: tuple[jax.Array, jax.Array], me: jax.Array, bits: int
 ) -> tuple[tuple[jax.Array, jax.Array], jax.Array]:
     """(the owner's rounded mean of its rows; what this worker has lost of all rows)."""
-    is_own = (jnp.arange(len(shares)) == me)[:, None, None]
+    codes, scales = arrived
+    others = codes, jnp.where((jnp.arange(len(shares)) == me)[:, None], 0, scales)
     own = lax.dynamic_index_in_dim(shares, me, keepdims=False)
-    mean = (own + jnp.where(is_own, 0.0, decoded(arrived, bits)).sum(0)) / len(shares)
-    answer, error = encoded(mean, bits)
+    # A reduction would first store the decoded rows of all workers.
+    total, _ = lax.scan(lambda total, one: (total + decoded(one, bits), None), own, others, unroll=4)
+    answer, error = encoded(total / len(shares), bits)
     return answer, lax.dynamic_update_index_in_dim(lost, len(shares) * error, me, 0)
 
 
