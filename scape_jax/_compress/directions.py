@@ -6,7 +6,8 @@ shape, and their memory is (K, n).
 
 import functools
 import math
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,6 +24,7 @@ INERTIA = (
 )
 STRONG_FLOOR, COLUMN_FLOOR = 1e-4, 1e-2  # of a power, against the mean one
 _TINY = 1e-18
+_CACHED = 1 << 20  # entries
 
 # At a GPU's default precision the parts would not add up to the matrix.
 dot = functools.partial(jnp.matmul, precision="highest")
@@ -108,13 +110,13 @@ def _strong(of_rows: jax.Array, of_columns: jax.Array, frame: Frame) -> jax.Arra
     return dot(jnp.concatenate([of_rows, frame.down], 2), jnp.concatenate([frame.across, of_columns], 2).mT)
 
 
-def apart(x: jax.Array, frame: Frame, stack: Stack) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """The three parts of `Stack.parts`, in each of which the numbers of a row have about one size."""
+def apart(x: jax.Array, frame: Frame, stack: Stack) -> tuple[list[jax.Array], list[jax.Array]]:
+    """(the three parts of `Stack.parts`, in which the numbers of a row have about one size; the rows and columns in use)."""
     of_rows = dot(x, frame.across)
     of_columns = dot(frame.down.mT, x).mT - dot(frame.across, dot(of_rows.mT, frame.down))
     rest = (x - _strong(of_rows, of_columns, frame)) * (1 / frame.columns)
     rest = jnp.pad(rest, ((0, 0), (0, 0), (0, stack.width - stack.short)))
-    return of_rows / frame.sizes[0], of_columns / frame.sizes[1], rotated(rest, stack)
+    return [of_rows / frame.sizes[0], of_columns / frame.sizes[1], rotated(rest, stack)], [x.any(2), x.any(1)]
 
 
 def _natural(parts: list[jax.Array], frame: Frame, stack: Stack) -> tuple[jax.Array, jax.Array, jax.Array]:
@@ -150,3 +152,17 @@ def together(
     power = jnp.square(rest * inverse).sum(1) + INERTIA / stack.short
     news = jnp.concatenate([lax.collapse(x, 1) for x in (across, down, power)], axis=1)
     return mean, residual, DECAY * memory + news
+
+
+def one_by_one(function: Callable[..., Any], stack: Stack, *arrays: Any) -> Any:
+    """`function(*arrays, stack)`. A CPU takes large matrices in turn, so that each stays in its cache."""
+
+    def of_one(arrays: Any) -> Any:
+        results = function(*jax.tree.map(lambda x: x[None], arrays), stack._replace(count=1))
+        return jax.tree.map(lambda x: x[0], results)
+
+    if stack.count == 1 or stack.count * stack.long * stack.short < _CACHED:
+        return function(*arrays, stack)
+    return lax.platform_dependent(
+        arrays, cpu=functools.partial(lax.map, of_one), default=lambda arrays: function(*arrays, stack)
+    )

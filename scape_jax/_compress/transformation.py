@@ -141,15 +141,16 @@ def _exchanged(
     groups, whole = groups_of(stacks), [i for i, stack in enumerate(stacks) if not stack]
     coded = {i: stack for i, stack in enumerate(stacks) if stack}
     memory_of = {i: x.reshape(coded[i].count, -1) for i, x in zip(coded, memories, strict=True)}
-    known, widths, flags, parts = [], [], [], list[jax.Array]()
+    known, parts, flags = [], [], []
     for stack, members in groups:
         x = jnp.concatenate([upright(unsent[i], coded[i]) for i in members])
         memory = jnp.concatenate([memory_of[i] for i in members])
         known.append((memory, frame := directions.frame_of(memory, count, stack)))
-        parts += directions.apart(x, frame, stack)
-        widths += [part.bits for part in stack.parts(bits)]
-        flags += [x.any(2), x.any(1)]
+        own_parts, own_flags = directions.one_by_one(directions.apart, stack, x, frame)
+        parts += own_parts
+        flags += own_flags
 
+    widths = [part.bits for stack, _ in groups for part in stack.parts(bits)]
     found = rounded_mean(parts, widths, [unsent[i] for i in whole], flags, note, axis_name)
 
     means, residuals = list(unsent), list(map(jnp.zeros_like, unsent))
@@ -157,14 +158,11 @@ def _exchanged(
         means[i] = mean
     for n, (stack, members) in enumerate(groups):
         own = found.means[3 * n : 3 * n + 3], found.lost[3 * n : 3 * n + 3], found.flags[2 * n : 2 * n + 2]
-        results = (
-            lax.split(x, [coded[i].count for i in members])
-            for x in directions.together(*own, *known[n], stack)
-        )
-        for i, *matrices, memory_of[i] in zip(members, *results, strict=True):
-            means[i], residuals[i] = (
-                (x.mT if coded[i].is_wide else x).reshape(unsent[i].shape) for x in matrices
-            )
+        results = directions.one_by_one(directions.together, stack, *own, *known[n])
+        pieces = (lax.split(x, [coded[i].count for i in members]) for x in results)
+        for i, mean, residual, memory in zip(members, *pieces, strict=True):
+            means[i], residuals[i] = (stored(x, coded[i], unsent[i].shape) for x in (mean, residual))
+            memory_of[i] = memory
     return means, residuals, [x.reshape(-1) for x in memory_of.values()], found.note
 
 
@@ -173,3 +171,8 @@ def upright(x: jax.Array, stack: Stack) -> jax.Array:
     if stack.is_wide:
         return x.reshape(stack.count, stack.short, stack.long).mT
     return x.reshape(stack.count, stack.long, stack.short)
+
+
+def stored(x: jax.Array, stack: Stack, shape: tuple[int, ...]) -> jax.Array:
+    """Undoes `upright`."""
+    return (x.mT if stack.is_wide else x).reshape(shape)

@@ -71,6 +71,9 @@ def take_over(reference, state):
         pytest.param(SHAPE, 1, marks=long),
         pytest.param(SHAPE, 4, marks=long),
         pytest.param((3, 2, 70, 37), 1, marks=long),  # rows and shares are filled
+        pytest.param(
+            (2, 3, 1400, 256), 2, marks=long
+        ),  # a CPU takes these in turn, and with two devices in parallel
         pytest.param((8, 1, 130, 8), 2, marks=long),  # no strong direction of the shorter side
     ],
 )

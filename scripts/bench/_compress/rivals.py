@@ -12,7 +12,7 @@ import scape_jax
 from examples.powersgd import powersgd
 from scape_jax._compress import directions
 from scape_jax._compress.layout import Stack, stacks_of
-from scape_jax._compress.transformation import upright
+from scape_jax._compress.transformation import stored, upright
 
 # The bits of `compress` -> the levels of the plain quantiser, and their best distance on a bell curve, by mean |x|.
 _LEVELS = {1: (3, 1.534), 2: (6, 0.919)}
@@ -65,7 +65,7 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
         mean = jax.lax.pmean(sent, "data")
         results = rounded(mean), jnp.where(is_own, workers * (mean - rounded(mean)), rows - sent)
         back = [directions.rotated(y.reshape(stack.count, stack.long, -1), stack) * flips for y in results]
-        mean, residual = ((y.mT if stack.is_wide else y).reshape(x.shape) for y in back)
+        mean, residual = (stored(y, stack, x.shape) for y in back)
         return mean, residual
 
     def step(grads: Any, fields: dict[str, Any], params: Any, count: jax.Array) -> Any:
