@@ -136,6 +136,12 @@ def llama500m_onebit() -> Config:
     return tuned(_llama500m_onebit())
 
 
+def llama500m_compressed() -> Config:
+    """The same by AdamW, with gradients in two bits."""
+    optimizer = {"name": "adamw", "bits": 2, "density_warmup_fraction": 0.0}
+    return update(llama500m(), {"run.name": "llama500m-compressed", "optimizer": optimizer})
+
+
 def _llama500m_whitened() -> Config:
     return update(llama500m(), {"run.name": "llama500m-whitened"})
 
@@ -229,6 +235,7 @@ _ALL = (
         finetune,
         gpt345m,
         llama500m,
+        llama500m_compressed,
         llama500m_whitened,
         llama500m_onebit,
     ),

@@ -55,6 +55,14 @@ def test_the_sibling_with_onebit_trains_the_same_model_on_the_same_batches():
     assert (ours.optimizer.name, ours.optimizer.density) == ("onebit", 1.0)
 
 
+def test_the_compressed_sibling_changes_no_rate_or_decay():
+    ours, published = (
+        settings.dotted(settings.preset(name)) for name in ("llama500m-compressed", "llama500m")
+    )
+    differing = {key for key in ours if ours[key] != published[key]}
+    assert differing == {"run.name", "optimizer.name", "optimizer.bits", "optimizer.density_warmup_fraction"}
+
+
 def test_the_warm_up_starts_from_a_hundredth_of_the_peak():
     config = settings.preset("gasloc134m")
     rates = make_schedule(config.schedule, config.run.steps)(np.array([0, 127]))
