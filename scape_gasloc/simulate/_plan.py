@@ -134,9 +134,9 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
         sparse.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
     names = ("diloco", "gasloc_2peer", "gasloc_1peer", "gasloc_1peer_int8", "gasloc_1peer_fragments4")
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
-    every_step = (METHODS[name] for name in ("adams_bf16", "onebit", "onebit_d0.25"))
+    signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "muon"))
-    return [METHODS["adamw"], DENSE, *every_step, *few_bits, *sparse, *rounds]
+    return [METHODS["adamw"], DENSE, METHODS["adams_bf16"], *few_bits, *signs, *sparse, *rounds]
 
 
 def swarm_advice(plan: Plan, own: Prediction) -> list[str]:

@@ -111,7 +111,7 @@ def test_advice_goes_with_the_link():
         planning.advice(rows_of(bandwidth=bandwidth)[1])[0].method
         for bandwidth in ("1tbit", "300gbit", "40gbit", "8gbit", "100mbit")
     ]
-    assert taken == ["adams", "adams_bf16", "onebit", "onebit_d0.25", "gasloc_1peer_fragments4"]
+    assert taken == ["adams", "adams_bf16", "adamw_2bit", "onebit_d0.25", "gasloc_1peer_fragments4"]
     reason = planning.advice(rows_of(bandwidth="1tbit")[1])[1]
     assert "have little to save" in reason
 
