@@ -1,4 +1,4 @@
-"""Writes the tables of the README and of docs/benchmarks/, and the README's picture, from the runs in docs/results.
+"""Writes the tables of the README and of docs/benchmarks/, and their picture of the methods, from the runs in docs/results.
 
     python scripts/bench/update_docs.py
     python scripts/bench/update_docs.py --check
@@ -30,7 +30,7 @@ RESULTS = ROOT / "docs" / "results"
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
 
 # The methods that the pages show, by their names in whitening.py, convergence.py, gossip.py and straggler.py.
-HEADLINE = {
+PICTURED = {
     "AdamW": "AdamW", "Muon": "Muon", "onebit": "`onebit`", "whitened onebit": "whitened `onebit`",
     "whitened onebit, density 0.25": "whitened `onebit`, density 0.25", "SCAPE, density 0.1": "SCAPE, density 0.1",
     "whitened SCAPE, density 0.1": "whitened SCAPE, density 0.1", "GASLoC": "GASLoC",
@@ -83,19 +83,14 @@ def _times_fewer(method: str) -> float:
     return dense / own
 
 
-def _headline() -> list[Row]:
-    """The rows of the study of whitening that the README shows."""
-    return [row for row in read("whitening/tables.json")["methods"] if row["method"] in HEADLINE]
+def _pictured() -> list[Row]:
+    """The rows of the study of whitening that its picture shows."""
+    return [row for row in read("whitening/tables.json")["methods"] if row["method"] in PICTURED]
 
 
-def methods() -> Iterator[Row]:
-    """Bytes and loss of the main methods, for the README."""
-    for row in _headline():
-        gaps = {size: cell for size, cell in row.items() if size.endswith(" M")}
-        if row["method"] == "AdamW":
-            gaps = dict.fromkeys(gaps, "0")
-        named = {f"loss minus AdamW's, {size} parameters": gap for size, gap in gaps.items()}
-        yield {"method": HEADLINE[row["method"]], "bytes per step": row["bytes"]} | named
+def headline() -> Iterator[Row]:
+    """`compress` and its rivals, for the README."""
+    return (row for row in read("compress/tables.json")["sizes"] if not row["exchange"].startswith("float32"))
 
 
 def loss_for_bytes() -> Iterator[Row]:
@@ -183,8 +178,11 @@ def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{
-        table.__name__: table for table in (methods, loss_for_bytes, gossip, slow_link, update, shared_memory)
+        table.__name__: table for table in (headline, loss_for_bytes, gossip, slow_link, update, shared_memory)
     },
+    "compress": _of("compress/tables.json", "sizes"),
+    "compress_limits": _of("compress/tables.json", "limits"),
+    "compress_step": lambda: _beside_pytorch("compress"),
     "race": _of("race/tables.json", "race"),
     "race_steps": _of("race/tables.json", "steps"),
     "whitening": _of("whitening/tables.json", "methods"),
@@ -201,7 +199,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
 
 
 def picture() -> Figure:
-    """The README's table at the smallest size. An arrow leads from a method to its whitened form."""
+    """The study of whitening at the smallest size. An arrow leads from a method to its whitened form."""
     drawing = Figure(figsize=(8, 4.2), layout="constrained")
     axes = drawing.subplots()
     places = {
@@ -209,11 +207,11 @@ def picture() -> Figure:
             float(row["bytes"].rpartition("/")[2]),
             0 if row["method"] == "AdamW" else float(row["0.3 M"].split()[0]),
         )
-        for row in _headline()
+        for row in _pictured()
     }
     for name, place in places.items():
         axes.plot(*place, "o", color="black" if place[0] == 1 else "C0" if "whitened" in name else "C1")
-        label = HEADLINE[name].replace("`", "").replace(", ", ",\n")
+        label = PICTURED[name].replace("`", "").replace(", ", ",\n")
         left = name.startswith("GASLoC")  # DiLoCo lies right beside it
         side: dict[str, Any] = {"xytext": (-7 if left else 7, 0), "ha": "right" if left else "left"}
         axes.annotate(label, place, textcoords="offset points", va="center", **side)
