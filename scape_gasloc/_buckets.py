@@ -6,6 +6,7 @@ call outlasts a service that is away for `PATIENCE_SECS`.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import errno
 import functools
@@ -24,7 +25,12 @@ MAX_S3_BYTES = 5 * 2**30  # of an object that is written in one request, as Tens
 _PAUSE_SECS = 2.0
 _STALL_SECS = "20"  # after which a connection that carries nothing is given up, and made anew
 _AWAY = re.compile(r"ABORTED|UNAVAILABLE|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL")
+_RETRIED = (408, 429, 500, 502, 503, 504)  # the statuses of HTTP that TensorStore takes for an outage
+_OTHER_REGION = re.compile(
+    r"http_response_code='30[17]'|AuthorizationHeaderMalformed|IllegalLocationConstraint"
+)
 _away: set[str] = set()  # the buckets of which the user knows that they do not answer
+_elsewhere: set[str] = set()  # those that are not in AWS_REGION, which is only a client's default
 
 T = TypeVar("T")
 
@@ -96,16 +102,28 @@ class BucketPath:
 
     def names(self) -> list[str]:
         """The objects below this folder at any depth, by their names from here."""
-        import tensorstore
-
-        prefix = self._prefix
-        # "0" comes after "/".
-        below = tensorstore.KvStore.KeyRange(prefix, f"{self.key}0" if self.key else "")
-        found = (name.decode() for name in self.tried(lambda: self._store().list(below).result()))
+        prefix, found = self._prefix, (name.decode() for name in self.tried(self._list))
         # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
         return sorted(
             name[len(prefix) :] for name in found if name.startswith(prefix) and not name.endswith("/")
         )
+
+    def _list(self) -> list[bytes]:
+        import tensorstore
+
+        # "0" comes after "/".
+        below, before = tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0"), _statuses()
+        found = self._store().list(below).result()
+        # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
+        got = _statuses() - before
+        for status in got if self.scheme == "gs" else ():
+            if status in (401, 403):
+                raise ValueError("PERMISSION_DENIED: listing needs storage.objects.list on the whole bucket")
+            if status == 404 and not got[200]:  # else another thread has asked for an object
+                raise ValueError("NOT_FOUND: the bucket does not exist")
+            if status >= 300 and status not in (404, *_RETRIED):
+                raise ValueError(f"UNKNOWN: its listing was refused with HTTP status {status}")
+        return found
 
     def read_bytes(self, start: int | None = None, stop: int | None = None) -> bytes:
         """The content, or a range that lies inside it."""
@@ -145,11 +163,12 @@ class BucketPath:
         if self.scheme == "gs":
             return {"driver": "gcs", "gcs_request_retries": retries, **spec}
         variables = os.environ
+        region = variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
         options = {
             "endpoint": (
                 variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL", "")
             ).rstrip("/"),
-            "aws_region": variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION"),
+            "aws_region": self.bucket not in _elsewhere and region,  # without one TensorStore looks it up
             "aws_credentials": variables.get("AWS_ACCESS_KEY_ID") and {"type": "environment"},
         }
         spec |= {name: value for name, value in options.items() if value}
@@ -159,27 +178,37 @@ class BucketPath:
         return _opened(json.dumps(self.spec() | {"path": ""}))
 
     def tried(self, call: Callable[[], T]) -> T:
-        """The result of a call of TensorStore, which is repeated while the service is away.
+        """The result of a call of TensorStore, which is repeated while the service is away, and once if it refuses.
 
         Raises:
           BucketError: it refuses, or stays away.
         """
-        began, bucket = time.monotonic(), f"{self.scheme}://{self.bucket}"
+        began, bucket, was_refused = time.monotonic(), f"{self.scheme}://{self.bucket}", False
         while True:
             try:
                 result = call()
-            except ValueError as error:  # TensorStore's errors begin with a code
-                code, _, reason = str(error).partition(": ")
+            except ValueError as error:
+                text = str(error)
             else:
                 if bucket in _away:
                     _away.discard(bucket)
                     _tell(f"{bucket} answers again")
                 return result
             _opened.cache_clear()  # a store remembers its keys, and that it did not find its region
-            # Raised out here: with TensorStore's error as its context it would look like a lost process.
+            code, _, reason = text.partition(": ")  # TensorStore's errors begin with a code
             reason = re.sub(r"All \d+ retry attempts failed: | \[\w+=.*", "", reason or code, flags=re.DOTALL)
+            status = "".join(re.findall(r"http_response_code='(\d+)'", text)[:1])
+            if status and reason == "Unknown":  # an answer without a body
+                reason = f"HTTP status {status}"
             if not _AWAY.fullmatch(code):
-                raise self._refusal(code, reason.rstrip("."))
+                if _OTHER_REGION.search(text) and self.bucket not in _elsewhere:
+                    _elsewhere.add(self.bucket)
+                elif was_refused:
+                    # Raised out here: with TensorStore's error as its context it would look like a lost process.
+                    raise self._refusal(code, reason.rstrip("."), status)
+                else:
+                    was_refused = True  # the keys may have expired, and been renewed
+                continue
             if bucket not in _away:
                 _away.add(bucket)
                 _tell(f"{bucket} does not answer, trying again: {reason}")
@@ -188,7 +217,7 @@ class BucketPath:
                 raise BucketError(errno.ETIMEDOUT, f"{bucket} did not answer for {secs:.0f} s ({reason})")
             time.sleep(_PAUSE_SECS)
 
-    def _refusal(self, code: str, reason: str) -> BucketError:
+    def _refusal(self, code: str, reason: str, status: str) -> BucketError:
         if code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
             keys = (
                 "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -197,6 +226,8 @@ class BucketPath:
             )
             text = f"access to {self} was denied: {reason}. Set {keys} to keys that may read and write there"
             return BucketError(errno.EACCES, text)
+        if self.scheme == "s3" and status in ("301", "307", "400"):
+            reason += ". AWS_REGION may be wrong, or the keys may have expired"
         return BucketError(errno.EIO, f"{self} cannot be used: {reason}")
 
 
@@ -204,7 +235,17 @@ class BucketPath:
 def _opened(spec: str) -> Any:
     import tensorstore  # commands without buckets or checkpoints save the time
 
-    return tensorstore.KvStore.open(json.loads(spec)).result()
+    # A queue of its own. Listings that fail to look up the region miscount the shared one, which then admits nothing.
+    context = tensorstore.Context({"s3_request_concurrency": {"limit": 32}})
+    return tensorstore.KvStore.open(json.loads(spec), context=context).result()
+
+
+def _statuses() -> collections.Counter[int]:
+    """How many answers with each status of HTTP TensorStore has got in this process."""
+    import tensorstore
+
+    found = tensorstore.experimental_collect_matching_metrics("/tensorstore/http/response_codes")
+    return collections.Counter({int(x["code"]): x["value"] for metric in found for x in metric["values"]})
 
 
 def _set_timeouts() -> None:

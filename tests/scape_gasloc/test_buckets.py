@@ -183,6 +183,7 @@ def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, c
 @long
 def test_a_bucket_that_stays_away_is_no_damage_and_one_clear_error(server, bucket, monkeypatch):
     monkeypatch.setattr(_buckets, "PATIENCE_SECS", 1.0)
+    monkeypatch.delenv("AWS_REGION")  # each new try then looks it up
     checkpoints = Checkpoints(bucket, own=True)
     save(checkpoints, 1)
     checkpoints.wait()
