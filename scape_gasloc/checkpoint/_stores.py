@@ -36,7 +36,10 @@ class InFolder:
         self.folder, self._attempt = folder, attempt
 
     def finished(self) -> list[int]:
-        return sorted(int(path.name) for path in self.folder.glob("*") if path.name.isdecimal())
+        try:  # a glob would find nothing in a folder that may not be read
+            return sorted(int(name) for name in os.listdir(self.folder) if name.isdecimal())
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
     def remove_unfinished(self) -> None:
         for path in self.folder.glob("*"):
