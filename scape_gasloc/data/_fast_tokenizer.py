@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from scape_gasloc._here import install
+from scape_gasloc.data import _hub
 from scape_gasloc.data._byte_level import ByteLevelEncoder, byte_level_encoder
 from scape_gasloc.data._chat import ChatTemplate, Span
 from scape_gasloc.data._lost_text import LostText
@@ -267,14 +268,14 @@ def from_hub(name: str) -> FastTokenizer:
     from huggingface_hub import hf_hub_download  # which tokenizers itself needs
 
     files = {}
-    for file in (FILE, *BESIDE, TEMPLATE):
+    for file in (*BESIDE, TEMPLATE, FILE):  # in this order, the cache never holds it without its settings
         try:
             files[file] = pathlib.Path(hf_hub_download(name, file)).read_bytes()
         except Exception as error:  # No network, no such model, no permission and no cache have a class each.
-            if file == FILE:
+            cause = _hub.cause(error)
+            if file == FILE or not (cause == "HTTP status 404" or _hub.is_known_to_lack(name, file)):
                 raise ValueError(
-                    f"tokenizer {name!r} must be on the hub or in its cache, got {type(error).__name__} for its {FILE}. "
-                    "Without a network, give a folder that holds that file."
+                    f"tokenizer {name!r} must be on the hub or in its cache, got {cause} for its {file}. {_hub.ADVICE}"
                 ) from error
     return FastTokenizer(files, name)
 

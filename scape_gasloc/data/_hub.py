@@ -14,6 +14,11 @@ from scape_gasloc._here import install
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
 _FILES = (".json", ".safetensors", ".pt", ".pth")
+_SETTINGS = ("config.json", "generation_config.json", "tokenizer_config.json", "chat_template.jinja")
+ADVICE = (
+    "Check the name, or try again later. A gated model needs `hf auth login`. Without a network, give a folder, or set "
+    "HF_HUB_OFFLINE=1 to take the cache as it is."
+)
 _SLIP = 0.75  # the similarity of "data" and "dtaa"
 
 
@@ -34,6 +39,22 @@ def similar_here(name: str) -> list[str]:
         return difflib.get_close_matches(name, os.listdir(), cutoff=_SLIP)
     except OSError:
         return []
+
+
+def cause(error: Exception) -> str:
+    """The status with which the hub answered, or else the kind of error."""
+    responses = (getattr(x, "response", None) for x in (error, error.__cause__))
+    return next((f"HTTP status {x.status_code}" for x in responses if x is not None), type(error).__name__)
+
+
+def is_known_to_lack(name: str, file: str) -> bool:
+    """Whether the cache knows that a model has no such file. With HF_HUB_OFFLINE it need not know."""
+    import huggingface_hub as hub
+
+    try:
+        return all(entry.path != file for entry in hub.get_cached_repo_tree(name))
+    except hub.errors.CachedRepoTreeNotFoundError:
+        return hub.is_offline_mode() or not isinstance(hub.try_to_load_from_cache(name, file), str | None)
 
 
 @functools.cache
@@ -62,9 +83,11 @@ def fetch(name: str, *, weights: bool) -> Path:
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(
             f"there is no folder {name}, and no model of that name could be fetched from the hub "
-            f"({type(error).__name__}). Check the name. A gated model needs `hf auth login`, and without a network "
-            "a model must be in a folder."
+            f"({cause(error)}). {ADVICE}"
         ) from error
+    for file in _SETTINGS:  # If the hub refuses, its library returns whatever the cache holds.
+        if not (folder / file).is_file() and not is_known_to_lack(name, file):
+            raise ValueError(f"the hub does not answer for {name}, and its cache has no {file}. {ADVICE}")
     if weights and not any(folder.glob("*.safetensors")):
         raise ValueError(
             f"{name} has no model.safetensors on the hub, or it is not in the cache of this machine without a network. "
