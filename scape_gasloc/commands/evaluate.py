@@ -6,7 +6,7 @@
     scape-gasloc evaluate runs/demo-1 --tasks my_task --include my_tasks
 
 MODELS are folders of runs, of which the newest checkpoint counts, or Hugging Face models by folder or name. --tasks takes
-lm-eval's names, and:
+lm-eval's names of tasks, groups and tags, and:
 
     scape16   the 16 tasks of the SCAPE paper, without examples: ARC-C, ARC-E, HellaSwag, LAMBADA, MMLU, OpenBookQA, PIQA,
               WinoGrande, BoolQ, WiC, RTE, CB, ReCoRD, WSC, MultiRC, COPA (their data are downloaded by lm-eval)
@@ -19,8 +19,10 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import numbers
 import tempfile
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -30,7 +32,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from rich.table import Table
 
 from scape_gasloc import _json
-from scape_gasloc._files import place, replace_atomically
+from scape_gasloc._files import place, write_whole
 from scape_gasloc._here import install
 from scape_gasloc.commands._command import run
 from scape_gasloc.evaluate import trained
@@ -42,8 +44,9 @@ SCAPE16 = (
     "arc_challenge", "arc_easy", "hellaswag", "lambada_openai", "mmlu", "openbookqa", "piqa", "winogrande",
     "boolq", "wic", "sglue_rte", "cb", "record", "wsc", "multirc", "copa",
 )  # fmt: skip
+_SHARES = ("acc_norm", "acc", "exact_match", "em", "f1")  # of right answers
 # The table shows the first of these that a task has.
-METRICS = ("acc_norm", "acc", "exact_match", "em", "f1", "bits_per_byte", "word_perplexity")
+METRICS = (*_SHARES, "bits_per_byte", "word_perplexity")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -107,7 +110,18 @@ class Settings:
 def main(settings: Settings) -> dict[str, Any]:
     """Returns what is written to --out: the source of each model's parameters, and its scores by task."""
     settings.check()
-    mesh, results, console = make_mesh(jax.device_count()), {}, console_on()
+    results: dict[str, Any] = {}
+    try:
+        _score(settings, results)
+    finally:  # An error in a later model, or in writing --out, must not cost the scores so far.
+        if any(entry["scores"] for entry in results.values()):
+            console_on().print(table(results))
+    return results
+
+
+def _score(settings: Settings, results: dict[str, Any]) -> None:
+    """Adds each model to `results`, and to --out, as soon as it is scored."""
+    mesh, console = make_mesh(jax.device_count()), console_on()
     replicated = NamedSharding(mesh, PartitionSpec())
     with tempfile.TemporaryDirectory() as folder_of_tasks:
         tasks = _Tasks(settings, Path(folder_of_tasks)) if settings.tasks else None
@@ -121,24 +135,19 @@ def main(settings: Settings) -> dict[str, Any]:
                 sharding=replicated,
             )
             scores: dict[str, dict[str, float]] = {}
+            results[str(folder)] = {"parameters_from": model.told, "scores": scores}
             if settings.tokens is not None:
                 scores[str(settings.tokens)] = score_tokens(
                     model, mesh, settings.tokens, settings.batch_tokens, settings.most_tokens
                 )
             if tasks is not None:
                 scores |= tasks.score(model, mesh)
-            results[str(folder)] = {"parameters_from": model.told, "scores": scores}
+            if settings.out is not None:
+                whole = {"models": results, "examples": settings.examples, "limit": settings.limit}
+                write_whole(settings.out, (_json.dumps(whole, indent=1) + "\n").encode())
             console.print(
                 f"{model.told}: {time.perf_counter() - began:.0f} s", highlight=False, soft_wrap=True
             )
-    if settings.out is not None:
-        text = _json.dumps(
-            {"models": results, "examples": settings.examples, "limit": settings.limit}, indent=1
-        )
-        with replace_atomically(settings.out) as file:
-            file.write((text + "\n").encode())
-    console.print(table(results))
-    return results
 
 
 class _Tasks:
@@ -161,7 +170,8 @@ class _Tasks:
             include.append(local_tasks.write_tasks(folder))
         folders = [str(path) for path in include]
         self.manager = TaskManager(include_path=folders, include_defaults=False)
-        if not set(self.names) <= set(self.manager.all_tasks):
+        # A group in these folders may have members among lm-eval's own tasks.
+        if not set(self.names) <= {*self.manager.all_subtasks, *self.manager.all_tags}:
             self.manager = TaskManager(include_path=folders)  # slow: this reads thousands of tasks
         unknown = [name for name in self.names if name not in self.manager.all_tasks]
         if unknown:
@@ -171,7 +181,7 @@ class _Tasks:
             )
 
     def score(self, model: trained.Trained, mesh: jax.sharding.Mesh) -> dict[str, dict[str, float]]:
-        """The scores of each task by name of the metric."""
+        """The scores of each task by name of the metric. A tag, or a group without scores, stands for its members."""
         import lm_eval
 
         from scape_gasloc.evaluate.lm_harness import Harness
@@ -185,40 +195,50 @@ class _Tasks:
             log_samples=False,
             bootstrap_iters=0,  # bootstrapping forks the process, which is unsafe with JAX's threads
         )
-        scores = results["results"] | results.get("groups", {})
-        return {
-            name: {
-                metric.removesuffix(",none"): value
-                for metric, value in scores[name].items()
-                if isinstance(value, int | float)
-            }
-            for name in self.names
-        }
+        members = results.get("group_subtasks", {})
+
+        def scored(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
+            for name in names:
+                scores: dict[str, Any] = {
+                    metric.removesuffix(",none"): value
+                    for metric, value in results["results"][name].items()
+                    if isinstance(value, numbers.Real)
+                }
+                is_heading = members.get(name) and not main_metric(scores)
+                yield from scored(members[name]) if is_heading else [(name, scores)]
+
+        tops = results["results"].keys() - {name for names in members.values() for name in names}
+        return dict(scored([name for name in self.names if name in tops] + sorted(tops - {*self.names})))
 
 
 def main_metric(scores: dict[str, float]) -> str:
-    """The metric that the table shows for a task."""
-    return next((name for name in METRICS if name in scores), next(iter(scores)))
+    """The metric that the table shows for a task, as NAME or NAME,FILTER; empty if it has none."""
+    metrics = [metric for metric in scores if metric != "sample_len"]  # which counts the questions
+    preferred = [metric for name in METRICS for metric in metrics if metric.partition(",")[0] == name]
+    return [*preferred, *metrics, ""][0]
 
 
 def table(results: dict[str, Any]) -> Table:
     """Shows tasks in rows and models in columns, with the mean over tasks that count right answers."""
     scores_table = Table(title="Scores")
     scores_table.add_column("task", overflow="fold")
-    scores_table.add_column("metric")
+    scores_table.add_column("metric", overflow="fold")
     for folder in results:
         scores_table.add_column(folder, justify="right", overflow="fold")
     columns = [entry["scores"] for entry in results.values()]
     counted = []
     for name, scores in columns[0].items():
-        metric = main_metric(scores)
-        if metric in ("acc_norm", "acc", "exact_match", "em", "f1"):
-            counted.append((name, metric))
-        scores_table.add_row(name, metric, *(f"{column[name][metric]:.4f}" for column in columns))
-        for other in ("perplexity", "loss") if "tokens" in scores else ():  # of --tokens
-            scores_table.add_row("", other, *(f"{column[name][other]:.4f}" for column in columns))
+        metric, of_models = main_metric(scores), [column.get(name, {}) for column in columns]
+        kind = metric.partition(",")[0]
+        # Some tasks give per cent, and the last model may have failed before this task.
+        if kind in _SHARES and all(metric in x and not x[metric] > 1 for x in of_models):
+            counted.append([x[metric] for x in of_models])
+        shown = [other for other in scores if other.partition(",")[0] == kind] or [""]  # with each filter
+        for other in shown + ["perplexity", "loss"] * ("tokens" in scores):  # of --tokens
+            values = (f"{x[other]:.4f}" if other in x else "-" for x in of_models)
+            scores_table.add_row(name if other == metric else "", other, *values)
     if len(counted) > 1:
-        means = [sum(column[name][metric] for name, metric in counted) / len(counted) for column in columns]
+        means = [sum(shares) / len(counted) for shares in zip(*counted, strict=True)]
         scores_table.add_section()
         scores_table.add_row(f"mean of {len(counted)}", "", *(f"{mean:.4f}" for mean in means))
     return scores_table

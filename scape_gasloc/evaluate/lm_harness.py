@@ -142,21 +142,27 @@ class Harness(TemplateLM):
             prompts = [
                 self.tok_encode(requests[i].args[0])[-max_prompt:] or [self.eot_token_id] for i in members
             ]
-            sampling = models.Sampling(
-                options["temperature"], options.get("top_k") or 0, options.get("top_p") or 1.0
-            )
+            temperature = float(options.get("temperature", 1.0 if options["do_sample"] else 0.0))
+            sampling = models.Sampling(temperature, options.get("top_k") or 0, options.get("top_p") or 1.0)
             until = [word for word in options["until"] if word]
             for chosen, length in self._batches([len(p) for p in prompts], "texts", disable_tqdm):
                 batch = [prompts[place] for place in chosen]
                 batch += [batch[0]] * (self._rows(length + max_tokens, len(prompts)) - len(batch))
-                for place, text in zip(chosen, self._texts(batch, max_tokens, sampling, until), strict=False):
+                # With one seed for all batches, the repeats of a question would get the same answers.
+                texts = self._texts(batch, max_tokens, sampling, until, seed=members[chosen[0]])
+                for place, text in zip(chosen, texts, strict=False):
                     index = members[place]
                     results[index] = postprocess_generated_text(text, until, None)
                     self.cache_hook.add_partial("generate_until", requests[index].args, results[index])
         return results
 
     def _texts(
-        self, prompts: list[list[int]], max_tokens: int, sampling: models.Sampling, until: list[str]
+        self,
+        prompts: list[list[int]],
+        max_tokens: int,
+        sampling: models.Sampling,
+        until: list[str],
+        seed: int,
     ) -> list[str]:
         """Continues each prompt until all texts have ended."""
         model, tokenizer, stops = self.model, self.model.tokenizer, self.model._stops
@@ -172,7 +178,7 @@ class Harness(TemplateLM):
                 yield text, bool(ends.size) or any(word in text for word in until)
 
         for column in models.generate(
-            model.config, model.params, prompts, max_tokens, sampling, sharding=self.sharding
+            model.config, model.params, prompts, max_tokens, sampling, seed=seed, sharding=self.sharding
         ):
             columns.append(column)
             if len(columns) % _CHECK_EVERY == 0 and all(ended for _, ended in texts()):
