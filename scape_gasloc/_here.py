@@ -55,3 +55,8 @@ def _python() -> str:
     if sys.executable == shutil.which("python"):
         return "python"
     return quoted(sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python")
+
+
+def printable(text: str) -> str:
+    """Returns a stranger's text with escapes for what a terminal would obey or hide, line ends included."""
+    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)

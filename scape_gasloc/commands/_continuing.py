@@ -15,13 +15,20 @@ from scape_gasloc._here import here
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, to_dict, update
 from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data._example import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report._terminal import console_on
+from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _picks, preflight
+
+
+def _note(text: str) -> None:
+    if is_first():
+        print(text, flush=True)
 
 
 def with_model(base: Config, source: str, is_finetune: bool) -> Config:
@@ -67,30 +74,44 @@ def with_devices(config: Config, chosen: Collection[str] | None) -> Config:
     """Adds the settings that depend on the devices, and says what `finetune` picked."""
     source = config.checkpoint.parameters_from
     if chosen is None:
+        if (
+            not config.data.mask_documents
+            and not preflight.missing_data(config)
+            and preflight.has_chats(config)
+        ):
+            config = update(
+                config, {"data.mask_documents": True}
+            )  # Chats never see each other, so the settings say so.
         is_open = source and config.model.dtype is None and config.model.build().dtype != "float32"
         widens = is_open and jax.default_backend() == "cpu" and trained.is_hf(source)
         return update(config, {"model.dtype": "float32"}) if widens else config
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
     # Hosts may differ in cores and free memory.
-    picked: dict[str, Any] = json.loads(from_first(lambda: json.dumps(_picks.picks(config, chosen))))
+    with announced("picking the settings", _note):
+        picked: dict[str, Any] = json.loads(from_first(lambda: json.dumps(_picks.picks(config, chosen))))
     config = update(config, picked)
     if is_first():
         of_mesh = {"mesh.data", "mesh.worker"}
         workers = (
             () if of_mesh & {*chosen} else ("mesh.data" if config.outer.name == "none" else "mesh.worker",)
         )
+        print(example(tokens_here(config.data.sources[0], config.data.cache)))
         print(_picks.described(config, {*picked, *workers}), flush=True)
     return config
 
 
 def resumed(config: Config, folder: Place) -> Config:
     """Finds the tokens of a run that is resumed with the text that it began with, however that was given."""
-    is_stored = config.data.sources == runs.load_config(folder).data.sources
-    return config if is_stored or not config.checkpoint.parameters_from else with_tokens(config, str(folder))
+    stored = runs.load_config(folder).data.sources
+    if config.data.sources == stored or not config.checkpoint.parameters_from:
+        return config
+    return with_tokens(config, str(folder), known=stored)
 
 
-def with_tokens(config: Config, model: str, *, must_exist: bool = False) -> Config:
+def with_tokens(
+    config: Config, model: str, *, must_exist: bool = False, known: Collection[str] = ()
+) -> Config:
     """Prepares the sources that are text with the tokenizer of a model or a run."""
     # Only now, since most runs do without the readers of text.
     from scape_gasloc.commands.prepare_data import ProgressLine, show_result
@@ -112,8 +133,8 @@ def with_tokens(config: Config, model: str, *, must_exist: bool = False) -> Conf
             continue
         console = console_on(highlight=False)
         console.quiet = not is_first()
-        with ProgressLine(console) as show:
-            folder, manifest = prepared(source, str(found), config.data.cache, show, model)
+        with ProgressLine(console) as show, announced(f"reading {source}", console.print):
+            folder, manifest = prepared(source, str(found), config.data.cache, show, model, known)
         console.print(f"{source} is prepared in {folder}", soft_wrap=True)
         show_result(manifest, console)
         sources.append(str(folder))

@@ -28,10 +28,11 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
 from scape_gasloc._here import here, quoted
 from scape_gasloc.commands import _command
+from scape_gasloc.data._example import example
 from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.prepare import Settings, State, prepare, told
-from scape_gasloc.prepare._documents import TOO_LONG
-from scape_gasloc.prepare._left_out import lost_text
+from scape_gasloc.prepare._documents import TOO_LONG, WARNED
+from scape_gasloc.prepare._left_out import lost_text, warnings
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, duration, quantity
 from scape_gasloc.text._sources import Source
@@ -72,7 +73,7 @@ class ProgressLine:
             parts.append(self.speed)
         if source.total and rate:
             parts.append(f"{duration((source.total - state.read) / rate)} left")
-        if left_out := sum(state.notes.counts.values()):
+        if left_out := sum(n for reason, n in state.notes.counts.items() if reason not in WARNED):
             parts.append(f"{left_out} left out or repaired")
         line = "  ".join(parts)
         if self._console.is_terminal and self._task is not None:
@@ -107,8 +108,10 @@ def show_result(manifest: dict[str, Any], console: Console) -> None:
             ),
             soft_wrap=True,
         )
-    if manifest["notes"]:
-        console.print(f"Left out or repaired: {told(manifest['notes'])}", soft_wrap=True)
+    for line in warnings(manifest["notes"]):
+        console.print(line, soft_wrap=True)
+    if notes := {reason: note for reason, note in manifest["notes"].items() if reason not in WARNED}:
+        console.print(f"Left out or repaired: {told(notes)}", soft_wrap=True)
         if TOO_LONG in manifest["notes"]:
             console.print(
                 "What is too long can be cut by --separator, or taken with a larger --max-document-mb."
@@ -137,6 +140,7 @@ def main(settings: Settings) -> int:
         console.print("Stopped. What is done is kept: the same command resumes from here.")
         return 130
     show_result(manifest, console)
+    console.print(example(str(settings.out)), soft_wrap=True)
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
     source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]

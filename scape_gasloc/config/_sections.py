@@ -75,7 +75,8 @@ class DataConfig(Settings):
     weights: tuple[float, ...] = ()
     """Share of each of several sources, in any unit. Empty reads as much of each as it has."""
     mask_documents: bool = False
-    """Separate the documents that share a sequence: no attention across them, positions from 0 in each."""
+    """Separate the documents that share a sequence: no attention across them, positions from 0 in each. Chats always
+    are."""
     shuffle_near: int = 0
     """Shuffle each sequence among this many neighbours, for slow disks. 0 shuffles among all."""
     cache: str = ""

@@ -1,32 +1,33 @@
-"""Renders a chat with a model's own template, by Jinja as in transformers, and finds the assistant's turns in the text."""
+"""Renders a chat with a model's own template, and finds the assistant's turns in the text."""
 
 from __future__ import annotations
 
 import bisect
+import contextlib
 import datetime
 import functools
 import itertools
-import json
 import re
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NoReturn
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
-from scape_gasloc._here import install
+from scape_gasloc.data import _tracers
+from scape_gasloc.data._jinja import CLOSE, OPEN, Program
+from scape_gasloc.data._jinja import Unfit as Unfit
+from scape_gasloc.data._turns import Message, is_learned, with_reasoning
 
-Message = Mapping[str, Any]
 Span = tuple[int, int]
+Render = Callable[[Sequence[Message]], str]
+Locate = Callable[[str, str], Span]
 
-# Lone surrogates, which no text has by the time it is rendered.
-_OPEN, _CLOSE, _BLANK = "\ud800", "\ud801", "\ud802"
-_GENERATION = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
-
-
-class Unfit(ValueError):
-    """The template does not take this chat, for instance because its roles do not alternate."""
+_BLANK = "\ud802"  # A lone surrogate, which no text has by the time it is rendered.
+_EXCHANGE = ({"role": "user", "content": _BLANK}, {"role": "assistant", "content": _BLANK})
+# For training, so that a text has the same tokens on any day. Llama's templates take this one if they have no clock.
+_DATE = datetime.datetime(2024, 7, 26)
 
 
 class ChatTemplate:
-    """The chat template of a tokenizer. It runs in Jinja's sandbox.
+    """The chat template of a tokenizer.
 
     Args:
       source: the template.
@@ -37,58 +38,118 @@ class ChatTemplate:
 
     def __init__(self, source: str, names: Mapping[str, str], special: Collection[str], origin: str):
         self.source, self._names = source, dict(names)
-        self._template = _compiled(source, origin)
+        self._program = Program(source, origin)
         longest_first = sorted(special, key=len, reverse=True)
         self._end_of_turn = re.compile(rf"\s*(?:{'|'.join(map(re.escape, longest_first)) or '(?!)'})")
 
     def render(self, messages: Sequence[Message], *, answer_next: bool = False, tools: Any = None) -> str:
-        """Returns the text of a chat. With `answer_next` it ends where the assistant's next turn begins."""
-        return _unmarked(self._marked(messages, answer_next, tools))
+        """Returns the text of a chat today. With `answer_next` it ends where the assistant's next turn begins."""
+        now = datetime.datetime.now().strftime
+        return self._text(
+            {"tools": tools, "add_generation_prompt": answer_next, "strftime_now": now}, messages
+        )
 
-    def with_answers(self, messages: Sequence[Message], tools: Any = None) -> tuple[str, list[Span]]:
-        """Returns the text of a chat, and where the assistant's turns are in it, each with the token that ends it.
+    def with_answers(
+        self, messages: Sequence[Message], tools: Any = None, variables: Mapping[str, Any] | None = None
+    ) -> tuple[str, list[Span]]:
+        """Returns the text of a chat, and where the answers to learn are in it, each with the token that ends it.
 
-        Turns with the weight 0, as in OpenAI's files, are left out. Raises Unfit if the template drops a part of the chat.
+        `variables` are further ones for the template.
         """
-        marked = self._marked(messages, False, tools)
-        text, spans, done = _unmarked(marked), [], 0
-        counts = [x.get("weight", 1) != 0 for x in messages if x["role"] == "assistant"]
-        for i, message in enumerate(messages):
-            if message.get("tool_calls") or message["role"] in (
-                "system",
-                "tool",
-            ):  # Not all templates know these.
-                without = (
-                    {**message, "tool_calls": None}
-                    if message.get("tool_calls")
-                    else {**message, "content": _BLANK}
-                )
-                without = {key: value for key, value in without.items() if value is not None}
-                if self.render([*messages[:i], without, *messages[i + 1 :]], tools=tools) == text:
-                    raise Unfit(
-                        f"it leaves out {'tool calls' if message.get('tool_calls') else message['role'] + ' turns'}"
-                    )
-        if _OPEN in marked:  # The template says it itself.
-            for i, found in enumerate(re.finditer(f"{_OPEN}[^{_CLOSE}]*{_CLOSE}", marked)):
-                spans.append((found.start() - 2 * i, found.end() - 2 * i - 2))
-            return text, list(itertools.compress(spans, counts)) if len(spans) == len(counts) else spans
-        for i, message in enumerate(messages):
-            if message["role"] == "assistant":
-                # Templates trim and rewrite turns, some depending on the later ones. So a turn is what changes with it.
-                blank = [*messages[:i], {"role": "assistant", "content": _BLANK}, *messages[i + 1 :]]
-                start, end = _difference(text, self.render(blank, tools=tools))
-                if self._header and (before := text.rfind(self._header, done, start)) >= 0:
-                    start = before + len(self._header)
-                ended = self._end_of_turn.match(text, end)
-                spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
+        values = {**(variables or {}), "tools": tools}
+        marked, render = self._marked(values, messages), functools.partial(self._text, values)
+        text, turns = _unmarked(marked), [i for i, x in enumerate(messages) if x["role"] == "assistant"]
+        counts = [is_learned(messages[i]) for i in turns]
+        found = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
+        told = [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in found]  # The template says it itself.
+        if told and (all(counts) or len(told) == len(turns)):
+            return text, told if all(counts) else list(itertools.compress(told, counts))
+        spans, done, changed = [], 0, self._changed_by(render, text, messages, turns)
+        for start, end in map(changed.__getitem__, turns):
+            if self._header and (before := text.rfind(self._header, done, start)) >= 0:
+                start = before + len(self._header)
+            ended = self._end_of_turn.match(text, end)
+            spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
         return text, [(start, end) for start, end in itertools.compress(spans, counts) if start < end]
+
+    def lost(
+        self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
+    ) -> list[_tracers.Lost]:
+        """Returns what the template leaves out of a chat, and the keys of its turns that have no effect."""
+        values = {**variables, "tools": tools}
+        return _tracers.lost(self._text, values, messages, self.source)
+
+    def _changed_by(
+        self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
+    ) -> dict[int, Span]:
+        """Templates trim and rewrite turns, some depending on the later ones. So a turn is what changes with it.
+
+        Many are changed at once, so that the time does not grow with their square. Tracers in the other turns then cut
+        both texts into pieces with one change each.
+        """
+        found: dict[int, Span] = {}
+        for some in filter(None, (turns[::2], turns[1::2])):
+            chosen, is_alone = set(some), len(some) == 1
+            fenced = [x if i in chosen or is_alone else _tracers.fenced(x) for i, x in enumerate(messages)]
+            try:
+                other, locate = self._without(render, fenced, chosen)
+                pieces = [text] if is_alone else render(fenced).split(_tracers.FENCE)
+            except Unfit:
+                if is_alone:
+                    raise
+                other, pieces = "", []
+            others = [other] if is_alone else other.split(_tracers.FENCE)
+            starts = itertools.accumulate(map(len, pieces), initial=0)
+            changed = [x for x in zip(starts, pieces, others, strict=False) if is_alone or x[1] != x[2]]
+            if (len(pieces), len(changed)) != (len(others), len(some)) or "".join(pieces) != text:
+                found |= self._changed_by(render, text, messages, some)
+                continue
+            for i, (offset, piece, without) in zip(some, changed, strict=True):
+                start, end = (locate if messages[i].get("tool_calls") else _difference)(piece, without)
+                found[i] = offset + start, offset + end
+        return found
+
+    def _without(self, render: Render, messages: Sequence[Message], turns: set[int]) -> tuple[str, Locate]:
+        """Returns the text with other answers in these turns, and how a tool call is then found in it."""
+        calls = {i for i in turns if messages[i].get("tool_calls")}
+        blank = [
+            {"role": "assistant", "content": _BLANK} if i in turns else x for i, x in enumerate(messages)
+        ]
+        with contextlib.suppress(Unfit):
+            return render(blank), _difference
+        with contextlib.suppress(
+            Unfit
+        ):  # Some templates want all turns but calls and their results to alternate.
+            return render([x for i, x in enumerate(blank) if i not in calls]), self._removal
+        # And some want a call before each result. These may repeat its name.
+        other = {"arguments": {_BLANK: _BLANK}}
+        for i in calls:
+            changed = [
+                x | {"function": x["function"] | other} if "function" in x else x | other
+                for x in messages[i]["tool_calls"]
+            ]
+            blank[i] = {**messages[i], "tool_calls": changed}
+        return render(blank), self._to_end_of_turn
+
+    def _to_end_of_turn(self, text: str, other: str) -> Span:
+        start, end = _difference(text, other)
+        return start, found.start() if (found := self._end_of_turn.search(text, end)) else end
+
+    def _removal(self, text: str, without: str) -> Span:
+        """Returns the turn that `without` lacks, but for its header and the token that ends it."""
+        start, end = _difference(text, without)  # which is too late if the next turn begins alike
+        after = self._text({}, _EXCHANGE).rpartition(_BLANK)[2]
+        closing = found[0].strip() if (found := self._end_of_turn.match(after)) else ""
+        if closing and (last := text.rfind(closing, start, end)) >= 0:
+            start, end = max(0, start - (end - last - len(closing))), last
+        header = text.find(self._header, start, end)
+        return header + len(self._header) if header >= 0 else start, end
 
     @functools.cached_property
     def turn_change(self) -> str:
         """What stands between a question and its answer, by which a text shows that it carries this template."""
-        chat = [{"role": "user", "content": _BLANK}, {"role": "assistant", "content": _BLANK}]
         try:
-            between = self.render(chat).split(_BLANK)[1:-1]
+            between = self._text({}, _EXCHANGE).split(_BLANK)[1:-1]
         except Unfit:
             return ""
         return self._header.strip() or "".join(between).strip()
@@ -98,21 +159,26 @@ class ChatTemplate:
         """What the template adds to let the assistant answer."""
         question = [{"role": "user", "content": "?"}]
         try:
-            without, whole = self.render(question), self.render(question, answer_next=True)
+            without, whole = self._text({}, question), self._text({"add_generation_prompt": True}, question)
         except Unfit:
             return ""
         return whole[len(without) :] if whole.startswith(without) else ""
 
-    def _marked(self, messages: Sequence[Message], answer_next: bool, tools: Any) -> str:
-        values = {"messages": list(messages), "tools": tools, "documents": None, **self._names}
-        try:
-            return self._template.render(**values, add_generation_prompt=answer_next)
-        except Exception as error:  # A template is a program, and fails in all the ways of one.
-            raise Unfit(str(error)) from error
+    def _text(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
+        return _unmarked(self._marked(values, messages))
+
+    def _marked(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
+        usual = {
+            "tools": None,
+            "documents": None,
+            "add_generation_prompt": False,
+            "strftime_now": _DATE.strftime,
+        }
+        return self._program({**usual, **self._names, **values, "messages": [*map(with_reasoning, messages)]})
 
 
 def _unmarked(text: str) -> str:
-    return text.replace(_OPEN, "").replace(_CLOSE, "")
+    return text.replace(OPEN, "").replace(CLOSE, "")
 
 
 def _difference(text: str, other: str) -> Span:
@@ -126,33 +192,3 @@ def _common(one: str, other: str) -> int:
     return bisect.bisect(
         range(1, len(other) + 1), False, key=lambda length: not one.startswith(other[:length])
     )
-
-
-def _compiled(source: str, origin: str) -> Any:
-    """Compiles a template with the settings and functions that transformers gives it."""
-    try:
-        import jinja2
-        import jinja2.sandbox
-    except ImportError as error:
-        raise ImportError(
-            f"chat templates need the package jinja2, which is not installed: {install('data')}"
-        ) from error
-
-    def raise_exception(message: str) -> NoReturn:
-        raise jinja2.TemplateError(message)
-
-    environment = jinja2.sandbox.ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"]
-    )
-    environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)  # Jinja's escapes HTML.
-    environment.filters["answer"] = lambda text: f"{_OPEN}{text}{_CLOSE}"
-    environment.globals["raise_exception"] = raise_exception
-    environment.globals["strftime_now"] = lambda form: datetime.datetime.now().strftime(form)
-    # {% generation %} is a tag of transformers' own.
-    source = _GENERATION.sub(lambda x: f"{x[1]}{'endfilter' if x[2] else 'filter answer'}{x[3]}", source)
-    try:
-        return environment.from_string(source)
-    except jinja2.TemplateError as error:
-        raise ValueError(
-            f"the chat template of {origin} is no valid Jinja: {error}. Repair it, or download it again."
-        ) from error

@@ -21,8 +21,11 @@ from scape_gasloc._here import install
 from scape_gasloc.data import _hub
 from scape_gasloc.data._byte_level import ByteLevelEncoder, byte_level_encoder
 from scape_gasloc.data._chat import ChatTemplate, Span
+from scape_gasloc.data._hub import TOOL_USE
+from scape_gasloc.data._jinja import with_tools
 from scape_gasloc.data._lost_text import LostText
 from scape_gasloc.data._special_tokens import ENDS, SpecialTokens, content_of
+from scape_gasloc.data._windows import WINDOW, in_windows
 from scape_gasloc.data.token_file import check_ids, one_sequence, token_dtype
 
 FILE, CONFIG = "tokenizer.json", "tokenizer_config.json"
@@ -66,7 +69,7 @@ class FastTokenizer:
         vocabulary = self.vocabulary
         self.vocab_size = max(vocabulary.values(), default=-1) + 1
         end = _end_of_text(self._files, vocabulary, source)
-        self.end_of_text: int = vocabulary[end]
+        self.end, self.end_of_text = end, vocabulary[end]
         self._dtype = token_dtype(self.vocab_size)
         kind = str(json.loads(text)["model"].get("type") or "bpe").lower()
         checksum = digest(self._files[FILE], end)
@@ -78,7 +81,7 @@ class FastTokenizer:
         settings = {
             k: v for name in BESIDE[::-1] for k, v in json.loads(self._files.get(name, b"{}")).items()
         }
-        template = self._files.get(TEMPLATE, b"").decode("utf-8-sig", "replace").replace("\r\n", "\n")
+        template = _template_in(self._files.get(TEMPLATE, b""))
         self._special = SpecialTokens(self._tokenizer, settings, template, end, source)
 
     def __repr__(self) -> str:
@@ -141,19 +144,29 @@ class FastTokenizer:
         tokenizer = self._special.tokenizer_for(text, special_tokens)
         if tokenizer is None and self._byte_level and (ids := self._byte_level.encode(text)) is not None:
             return ids
-        return np.array(
-            (tokenizer or self._tokenizer).encode(text, add_special_tokens=False).ids, self._dtype
+        if len(text) <= WINDOW:  # without the time for the offsets
+            return np.array(
+                (tokenizer or self._tokenizer).encode(text, add_special_tokens=False).ids, self._dtype
+            )
+        return np.concatenate(
+            [x[0].astype(self._dtype) for x in in_windows(tokenizer or self._tokenizer, text)]
         )
+
+    def spells_end(self, text: str) -> bool:
+        """Whether `encode` spells out the end-of-text token's string, `end`, in this document."""
+        return self._special.spells_end(text)
 
     def encode_chat(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         """Returns the ids of a chat's text, and for each whether it reaches into one of the spans of characters."""
-        encoded = self._special.with_all.encode(text, add_special_tokens=False)
-        starts, ends = np.array(encoded.offsets).reshape(-1, 2).T
-        inside = np.zeros(len(starts), bool)
-        for start, end in spans:
-            # The offsets of a token that is only blanks may be trimmed to nothing.
-            inside |= (starts < end) & ((ends > start) | (starts >= start))
-        return np.array(encoded.ids, self._dtype), inside
+        firsts, lasts = np.array([*sorted(spans), (len(text) + 1, len(text) + 1)]).T
+        ids, inside = [], []
+        for found, starts, ends in in_windows(self._special.with_all, text):
+            first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
+            ids.append(found.astype(self._dtype))
+            inside.append(
+                (ends > first) | (starts >= first)
+            )  # The offsets of mere blanks may be trimmed to nothing.
+        return np.concatenate(ids), np.concatenate(inside)
 
     def lost_bytes(self, text: str, ids: NDArray[np.integer]) -> int:
         """Returns the bytes of `text` for which the tokenizer has no token, given its `ids`."""
@@ -249,6 +262,8 @@ def load(path: pathlib.Path) -> FastTokenizer:
     settings = {
         name: (folder / name).read_bytes() for name in (*BESIDE, TEMPLATE) if (folder / name).is_file()
     }
+    if TEMPLATE in settings and (folder / TOOL_USE).is_file():
+        settings[TEMPLATE] = _with_tool_use(settings[TEMPLATE], (folder / TOOL_USE).read_bytes())
     file = folder / FILE if path.is_dir() else path
     if file.is_file():
         return FastTokenizer({FILE: file.read_bytes()} | settings, str(file))
@@ -262,13 +277,29 @@ def load(path: pathlib.Path) -> FastTokenizer:
     )
 
 
+def _with_tool_use(*templates: bytes) -> bytes:
+    """One file serves for both, so that token files, runs and exports need no second one."""
+    return with_tools(*map(_template_in, templates)).encode()
+
+
+def _template_in(file: bytes) -> str:
+    return file.decode("utf-8-sig", "replace").replace("\r\n", "\n")
+
+
 def from_hub(name: str) -> FastTokenizer:
     """Loads the tokenizer of a model on the hub, or in the hub's cache on this machine."""
     _library()
     from huggingface_hub import hf_hub_download  # which tokenizers itself needs
 
-    files = {}
-    for file in (*BESIDE, TEMPLATE, FILE):  # in this order, the cache never holds it without its settings
+    files: dict[str, bytes] = {}
+    for file in (
+        *BESIDE,
+        TEMPLATE,
+        TOOL_USE,
+        FILE,
+    ):  # in this order, the cache never holds it without its settings
+        if file == TOOL_USE and TEMPLATE not in files:
+            continue
         try:
             files[file] = pathlib.Path(hf_hub_download(name, file)).read_bytes()
         except Exception as error:  # No network, no such model, no permission and no cache have a class each.
@@ -277,6 +308,8 @@ def from_hub(name: str) -> FastTokenizer:
                 raise ValueError(
                     f"tokenizer {name!r} must be on the hub or in its cache, got {cause} for its {file}. {_hub.ADVICE}"
                 ) from error
+    if TOOL_USE in files:
+        files[TEMPLATE] = _with_tool_use(files[TEMPLATE], files.pop(TOOL_USE))
     return FastTokenizer(files, name)
 
 

@@ -14,6 +14,7 @@ from scape_gasloc._here import install
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
 _FILES = (".json", ".safetensors", ".pt", ".pth")
+TOOL_USE = "additional_chat_templates/tool_use.jinja"
 _SETTINGS = ("config.json", "generation_config.json", "tokenizer_config.json", "chat_template.jinja")
 ADVICE = (
     "Check the name, or try again later. A gated model needs `hf auth login`. Without a network, give a folder, or set "
@@ -80,6 +81,8 @@ def fetch(name: str, *, weights: bool) -> Path:
         folder = Path(
             snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=Late)
         )
+        if (folder / "chat_template.jinja").is_file():
+            snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=Late)
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(
             f"there is no folder {name}, and no model of that name could be fetched from the hub "

@@ -57,7 +57,7 @@ def maker_of(tokens: TokenFile) -> Tokenizer | None:
     """The tokenizer that lies next to a token file, if it is the one that made it."""
     try:
         found = tokenizer_of(tokens.path.parent) if (tokens.path.parent / "manifest.json").is_file() else None
-    except (ValueError, OSError, ImportError):
+    except (ValueError, FileNotFoundError, ImportError):
         return None
     return found if found is not None and found.name == tokens.tokenizer_name else None
 

@@ -30,7 +30,7 @@ def has_prompts(tokens: TokenFile) -> bool:
     try:
         part = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
         is_lost = "answer_tokens" in part and part["blake2b"]["tokens"] == tokens.header.checksum
-    except (OSError, ValueError, KeyError, TypeError):
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
         return False
     if is_lost:
         raise ValueError(
@@ -71,7 +71,10 @@ def _chat_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64
 
 
 class Marks:
-    """The rows of the files of a mixture, and their marks. `end_of_text` is None if documents need not be told apart."""
+    """The rows of the files of a mixture, and their marks.
+
+    `end_of_text` is None if plain documents need not be told apart. Chats always are.
+    """
 
     def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
         self._files, self._length, self._end_of_text = files, length, end_of_text
@@ -81,7 +84,7 @@ class Marks:
             if has_prompts(file)
         }
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
-        self._documents = {}
+        self._documents = {i: _index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files if end_of_text is not None else ()):
             with contextlib.suppress(FileNotFoundError, ValueError):  # Tokens from `write_tokens` have none.
                 self._documents[i] = _index(file.path, ".documents")
@@ -106,6 +109,7 @@ class Marks:
         marks: dict[str, np.ndarray] = {}
         if self._chats:
             marks["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
+            marks["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
         if self._end_of_text is not None:
             marks["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
         for i, start in enumerate(self.starts(files, rows).tolist() if marks else ()):

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from scape_gasloc.data._chat import ChatTemplate
+from scape_gasloc.data._jinja import with_tools
 
 ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|eos|>", "[SEP]")
 """The common strings of the token that ends a document."""
@@ -46,6 +47,10 @@ class SpecialTokens:
             return self.with_all
         return self._without_end if self._others.search(text) else None
 
+    def spells_end(self, text: str) -> bool:
+        """Whether the string of the end-of-text token stands in a document as text."""
+        return self._end in text and not self._is_chat(text)
+
     def _is_chat(self, text: str) -> bool:
         """Whether a document carries a chat template, whose turns may end with the end-of-text token."""
         if self._end not in ENDS and self._others.search(text):  # such as <|im_start|> and <|im_end|>
@@ -57,7 +62,9 @@ class SpecialTokens:
     def template(self) -> ChatTemplate | None:
         source = self._template
         if isinstance(source, list):
-            source = {entry["name"]: entry["template"] for entry in source}.get("default")
+            by_name = {entry["name"]: entry["template"] for entry in source}
+            source = by_name.get("default")
+            source = with_tools(source, by_name["tool_use"]) if source and "tool_use" in by_name else source
         named = {key: content_of(value) for key, value in self._settings.items() if key.endswith("_token")}
         names = {"eos_token": self._end} | {key: x for key, x in named.items() if isinstance(x, str)}
         return ChatTemplate(source, names, self._all, self._origin) if source else None

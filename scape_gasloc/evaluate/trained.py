@@ -207,7 +207,7 @@ def _tokenizer_in(folder: Place) -> Tokenizer | None:
     files = tokenizer_folder(folder)
     try:
         return None if files is None else get_tokenizer(files)
-    except (ValueError, OSError):
+    except (ValueError, FileNotFoundError):
         return None
 
 

@@ -6,12 +6,14 @@ import dataclasses
 import json
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
+from scape_gasloc._here import printable
 from scape_gasloc.data.corpus import decode_source
 from scape_gasloc.data.tokenizer import replace_surrogates
-from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Chat, Record, chat_of, is_chat
-from scape_gasloc.text._columns import text_column
+from scape_gasloc.text import _chats, _splits
+from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Broken, Chat, Record, chat_of, is_chat
+from scape_gasloc.text._columns import find_column, text_column
 from scape_gasloc.text._json_cursor import JSON
 from scape_gasloc.text._sources import Block
 from scape_gasloc.text._stored import TooLong
@@ -28,6 +30,30 @@ REPAIRED = "repaired"
 """These documents are kept. Broken UTF-8, lone surrogates and NUL in them become U+FFFD."""
 UNKNOWN = "with unknown characters"
 """These are kept too, without the characters for which the tokenizer has no token."""
+HELD_OUT = "of a split that is held out"
+LOST = {
+    "reasoning": "chats lose the reasoning of their last answer, which the chat template leaves out",
+    "earlier reasoning": "chats lose the reasoning of earlier answers, which the chat template leaves out",
+    "tools": "chats lose their tools or a part of them, which the chat template leaves out",
+    "text": "chats lose some of their text, which the chat template leaves out",
+    "key": "chats have a turn with a key that has no effect",
+}
+UNREAD = "chats have a further column with text, which is not read"
+BARE = "documents are answers without their questions, which are read if you leave out --column"
+SPELLED = (
+    "documents have the end marker in their middle, where the model learns to spell it out and not to stop"
+)
+WARNED = (*LOST.values(), UNREAD, BARE, SPELLED)
+"""Documents with these notes are kept."""
+
+
+class Found(NamedTuple):
+    """A document, whether its text was repaired, and the name of the split that its file gives it."""
+
+    place: str
+    text: str | Chat
+    is_broken: bool = False
+    use: _splits.Use | None = None
 
 
 @dataclasses.dataclass
@@ -57,18 +83,17 @@ def documents(
 
     Raises ValueError if a record has no `column`.
     """
-    return (text for _, text in with_places(block, column, separator, limit_bytes, notes))
+    return (found.text for found in with_places(block, column, separator, limit_bytes, notes))
 
 
-def with_places(
-    block: Block, column: str, separator: str, limit_bytes: int, notes: Notes
-) -> Iterator[tuple[str, str | Chat]]:
-    """Yields the place of each of the `documents`, and the document."""
-    for place, text, broken in _raw(block, column, separator, limit_bytes, notes):
+def with_places(block: Block, column: str, separator: str, limit_bytes: int, notes: Notes) -> Iterator[Found]:
+    """Yields the `documents` with what is known of them."""
+    for found in _raw(block, column, separator, limit_bytes, notes):
+        place, text, broken, _ = found
         if isinstance(text, Chat):
             if broken:
                 notes.add(REPAIRED, place)
-            yield place, text
+            yield found
             continue
         if "\0" in text:
             text = _PADDING.sub("", text)
@@ -81,7 +106,7 @@ def with_places(
         else:
             if broken:
                 notes.add(REPAIRED, place)
-            yield place, text
+            yield found._replace(text=text)
 
 
 def _decoded(data: bytes) -> tuple[str, bool]:
@@ -99,10 +124,8 @@ def _is_binary(data: bytes) -> bool:
     )
 
 
-def _raw(
-    block: Block, column: str, separator: str, limit: int, notes: Notes
-) -> Iterator[tuple[str, str | Chat, bool]]:
-    """Yields the place and the text of each document, and whether the text was broken. Surrogates are replaced."""
+def _raw(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Found]:
+    """Yields each document. Surrogates are replaced."""
     if block.kind in ("damaged", "too long"):
         notes.add(DAMAGED if block.kind == "damaged" else TOO_LONG, f"{block.name}:{block.first}")
     elif block.kind in ("files", "library"):
@@ -114,25 +137,19 @@ def _raw(
             elif len(data) > limit:
                 notes.add(TOO_LONG, name)
             else:
-                yield name, *(decode_source(data) if block.kind == "library" else _decoded(data))
+                yield Found(name, *(decode_source(data) if block.kind == "library" else _decoded(data)))
     elif block.kind == "cells":
         for line, data in block.data:
             if data is None:
                 notes.add(IRREGULAR, f"{block.name}:{line}")
-            elif isinstance(data, TooLong):
-                notes.add(TOO_LONG, f"{block.name}:{line}")
             else:
-                yield f"{block.name}:{line}", *_decoded(data)
-    elif block.kind in ("rows", "records"):
-        texts = block.data if block.kind == "rows" else _split(block.data, separator.encode())
-        for number, data in enumerate(texts, block.first):
-            place = f"{block.name}:{number}"
-            if not isinstance(data, Record | TooLong):
-                yield place, *_decoded(data or b"")
-            elif isinstance(data, TooLong) or len(data) > limit:
-                notes.add(TOO_LONG, place)
-            else:
-                yield from _parsed(data, DEFAULT_COLUMN, place, notes)
+                yield from _cell(data, f"{block.name}:{line}", column, limit, notes)
+    elif block.kind == "rows":
+        for number, data in enumerate(block.data, block.first):
+            yield from _cell(b"" if data is None else data, f"{block.name}:{number}", column, limit, notes)
+    elif block.kind == "records":
+        for number, data in enumerate(_split(block.data, separator.encode()), block.first):
+            yield Found(f"{block.name}:{number}", *_decoded(data))
     else:
         records = block.data if isinstance(block.data, list) else _split(block.data, b"\n")
         for number, data in enumerate(records, block.first):
@@ -148,7 +165,20 @@ def _split(data: bytes, separator: bytes) -> list[bytes]:
     return parts if parts[-1] else parts[:-1]
 
 
-def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[tuple[str, str | Chat, bool]]:
+def _cell(data: bytes, place: str, column: str, limit: int, notes: Notes) -> Iterator[Found]:
+    """Yields the document in a row of a table."""
+    if isinstance(data, TooLong) or (isinstance(data, Record) and len(data) > limit):
+        notes.add(TOO_LONG, place)
+    elif isinstance(data, Record):
+        yield from _parsed(data, column, place, notes)
+    else:
+        text, broken = _decoded(data)
+        yield from _in_record(
+            {"": text}, "", False, Found(place, "", broken, getattr(data, "use", None)), notes
+        )
+
+
+def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Found]:
     """Yields the document in a record of JSON, if it is valid."""
     line, broken = _decoded(data)
     try:
@@ -162,28 +192,51 @@ def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[tupl
     except (ValueError, RecursionError):
         notes.add(NO_JSON, place)
         return
+    if isinstance(record, str) or is_chat(record):
+        record, value, column = {"": record}, {"": value}, ""
     name = None
     if isinstance(record, dict):
-        name = text_column(record, column)
+        name = next(iter(record)) if isinstance(data, Record) else text_column(record, column)
         if name is None and column == DEFAULT_COLUMN:  # The chat may be empty or broken.
-            name = next((x for x in COLUMNS if isinstance(record.get(x, ""), list | None)), None)
-    if name is not None:
-        value, broken = record[name], broken or record[name] != value[name]
-    elif isinstance(record, str) or is_chat(record):
-        value, broken, record = record, broken or record != value, {}
-    else:
+            name = next((x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)), None)
+            name = name or next(iter(_chats.columns_of(x for x in record if x not in COLUMNS)), None)
+    if name is None:
         content = f"columns {', '.join(record)}" if isinstance(record, dict) else f"a {type(record).__name__}"
         raise ValueError(
-            f"each record must be a JSON object with the text in {column!r}, got {content[:200]} at {place}. "
-            "Use --column NAME, or repair the file."
+            f"each record must be a JSON object with the text in {column!r}, got {printable(content[:200])} at {place}. "
+            + _chats.ADVICE.format("NAME")
         )
-    if value is None or value == [] or isinstance(value, str):
-        yield place, value or "", broken
-    elif not is_chat(value) and not (name in COLUMNS and isinstance(value, list)):
+    is_answer, is_asked = _chats.is_answer(name, record), column != DEFAULT_COLUMN
+    if is_answer and is_asked and isinstance(record[name], str) and not is_chat(record[name]):
+        notes.add(BARE, place)
+    use = getattr(data, "use", None) or _splits.use_of(
+        record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN)
+    )
+    found = Found(place, "", broken or record[name] != value.get(name), use)
+    yield from _in_record(record, name, is_answer and not is_asked, found, notes)
+
+
+def _in_record(
+    record: dict[str, Any], name: str, is_answer: bool, found: Found, notes: Notes
+) -> Iterator[Found]:
+    """Yields the text or the chat that is in this column, or that this answer belongs to."""
+    value, is_of_chats = record[name], _chats.plain(name) in COLUMNS
+    is_written = isinstance(value, str) and (
+        is_chat(value) or (is_of_chats and value.lstrip()[:2] in ("[{", "[]", "[\n"))
+    )
+    if not is_answer and not is_written and (value is None or value == [] or isinstance(value, str)):
+        yield found._replace(text=value or "")
+    elif not (is_answer or is_written or is_chat(value) or (is_of_chats and isinstance(value, list))):
         raise ValueError(
-            f"{column!r} must hold text, got {type(value).__name__} at {place}. Use --column NAME."
+            f"{name!r} must hold text, got {type(value).__name__} at {found.place}. {_chats.ADVICE.format('NAME')}"
         )
-    elif (chat := chat_of(value, record)) is None:
-        notes.add(BROKEN_CHAT, place)
     else:
-        yield place, chat, broken
+        try:
+            yield found._replace(text=chat_of(name, record, is_answer))
+        except Broken as error:
+            if (
+                isinstance(value, str) and not is_answer and not is_of_chats
+            ):  # a text that only begins like a chat
+                yield found._replace(text=value)
+            else:
+                notes.add(BROKEN_CHAT, f"{found.place}: {error}")

@@ -19,7 +19,8 @@ from scape_gasloc.data._fast_tokenizer import TEMPLATE, FastTokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
 from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
-from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, documents, with_places
+from scape_gasloc.prepare import _documents
+from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, with_places
 from scape_gasloc.text._chats import Chat
 from scape_gasloc.text._sources import Block
 
@@ -70,7 +71,8 @@ def split_of_text(text: bytes, validation_fraction: float) -> Split:
 class Encoder:
     """Converts blocks to tokens, as each worker process does.
 
-    A text above `long_bytes`, unless that is 0, is not put into one part: its end goes to validation.
+    A text above `long_bytes`, unless that is 0, is not put into one part: its end goes to validation. With `by_names`,
+    records that name their split are held out by it.
     """
 
     def __init__(
@@ -81,9 +83,10 @@ class Encoder:
         limit_bytes: int,
         validation_fraction: float,
         first_token: bool = False,
+        by_names: bool = True,
         long_bytes: int = 0,
     ):
-        self.tokenizer = tokenizer
+        self.tokenizer, self._by_names = tokenizer, by_names
         self._format = column, separator, limit_bytes
         self._validation_fraction, self._long_bytes = validation_fraction, long_bytes
         dtype = token_dtype(tokenizer.vocab_size)
@@ -94,10 +97,9 @@ class Encoder:
 
     def texts(self, block: Block, split: Split) -> Iterator[str]:
         """Yields the documents of one part."""
-        for text in documents(block, *self._format, Notes()):
-            if isinstance(text, Chat):
-                raise _no_template(block.name)
-            if split_of_text(text.encode(), self._validation_fraction) == split:
+        for place, named, found in self._found(block, Notes()):
+            text = "".join(self._joined(found, place)) if isinstance(found, Chat) else found
+            if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
                 yield text
 
     def __call__(self, block: Block) -> Encoded:
@@ -131,15 +133,48 @@ class Encoder:
         }
         return Encoded(parts, notes)
 
+    def _found(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
+        """Yields the place of each document that is used, its part if a name decides that, and the document."""
+        has_template = None
+        for place, text, _, use in with_places(block, *self._format, notes):
+            if isinstance(text, Chat) and text.written:
+                has_template = has_template or getattr(self.tokenizer, "template", None)
+                text = text if has_template else text.written
+            if self._by_names and use in ("test", "dev"):
+                notes.add(_documents.HELD_OUT, place)
+            else:
+                yield place, "validation" if self._by_names and use == "validation" else block.split, text
+
     def _documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         fraction = self._validation_fraction
-        for place, text in with_places(block, *self._format, notes):
-            if isinstance(text, str) and 0 < self._long_bytes < len(text):
+        for place, named, found in self._found(block, notes):
+            if isinstance(found, Chat):
+                document = self._chat(found, place, notes)
+            elif not (text := self._without_end(found, place, notes)):
+                continue
+            elif named is None and 0 < self._long_bytes < len(text):
                 cut = _line_before(text, int((1 - fraction) * len(text)))
                 yield place, "train", self._plain(text[:cut])
                 yield place, "validation", self._plain(text[cut:])
-            elif document := self._chat(text, place, notes) if isinstance(text, Chat) else self._plain(text):
-                yield place, split_of_text(document.text.encode(), fraction), document
+                continue
+            else:
+                document = self._plain(text)
+            if document:
+                yield place, named or split_of_text(document.text.encode(), fraction), document
+
+    def _without_end(self, text: str, place: str, notes: Notes) -> str:
+        """Removes the end marker from the end of a text, where its token will stand."""
+        tokenizer = self.tokenizer
+        if not isinstance(tokenizer, FastTokenizer) or not tokenizer.spells_end(text):
+            return text
+        end = len(text.rstrip())
+        while text.endswith(tokenizer.end, 0, end):
+            end -= len(tokenizer.end)
+        if tokenizer.end in (text := text if end == len(text.rstrip()) else text[:end]):
+            notes.add(_documents.SPELLED, f"{place}: {tokenizer.end}")
+        if not text.strip():
+            notes.add(_documents.EMPTY, place)
+        return text if text.strip() else ""
 
     def _plain(self, text: str) -> _Document:
         # `tokenizers` takes a few hundred bytes of memory for each byte of text.
@@ -150,11 +185,20 @@ class Encoder:
 
     def _chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
         """Returns None, with a note, for a chat from which nothing can be learned."""
-        tokenizer = self.tokenizer
-        if not isinstance(tokenizer, FastTokenizer) or tokenizer.template is None:
-            raise _no_template(place)
+        tokenizer, template = self.tokenizer, getattr(self.tokenizer, "template", None)
+        is_formatted = (
+            chat.is_pair
+            and template
+            and template.turn_change
+            and template.turn_change in chat.messages[-2]["content"]
+        )
+        if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
+            return self._pair(chat, place, notes)
         try:
-            text, answers = tokenizer.template.with_answers(chat.messages, chat.tools)
+            text, answers = template.with_answers(chat.messages, chat.tools, chat.variables)
+            lost = dict(template.lost(chat.messages, chat.tools, chat.variables))
+            if "turn" in lost:
+                raise Unfit(f"it leaves out {lost['turn']}")
         except Unfit as error:
             notes.add(UNFIT, f"{place}: {str(error)[:80]}")
             return None
@@ -162,9 +206,45 @@ class Encoder:
         if not counted.any():
             notes.add(NO_ANSWER, place)
             return None
+        for kind, example in lost.items():
+            notes.add(_documents.LOST[kind], f"{place}: {example!r}")
+        _note_unread(chat, text, place, notes)
         # Where the template has no token that ends a turn, the model must learn to end the document.
         is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
         return _Document(text, ids, np.append(counted, is_open))
+
+    def _joined(self, chat: Chat, place: str) -> tuple[str, str]:
+        """Returns a question and its answer as the two parts of one text, for a model that is to continue the first."""
+        if not chat.is_pair:
+            raise _no_template(place)
+        question, answer = "\n\n".join(x["content"] for x in chat.messages[:-1]), chat.messages[-1]["content"]
+        return question + "\n" * (not question[-1:].isspace() and not answer[:1].isspace()), answer
+
+    def _pair(self, chat: Chat, place: str, notes: Notes) -> _Document:
+        question, answer = map(replace_surrogates, self._joined(chat, place))
+        _note_unread(chat, question + answer, place, notes)
+        if isinstance(tokenizer := self.tokenizer, FastTokenizer):
+            text = (
+                question + answer.rstrip().removesuffix(tokenizer.end)
+                if tokenizer.end in answer
+                else question + answer
+            )
+            ids, counted = tokenizer.encode_chat(text, [(len(question), len(text))])
+        else:
+            text, ids = (
+                question + answer,
+                np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)]),
+            )
+            counted = np.arange(len(ids)) >= len(asked)
+        first = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
+        return _Document(
+            text, np.concatenate([first, ids]), np.concatenate([np.zeros(len(first), bool), counted, [True]])
+        )
+
+
+def _note_unread(chat: Chat, text: str, place: str, notes: Notes) -> None:
+    if name := next((name for name, x in chat.unread.items() if x.strip() not in text), None):
+        notes.add(_documents.UNREAD, f"{place}: {name!r}")
 
 
 def _line_before(text: str, position: int) -> int:

@@ -8,6 +8,7 @@ import hashlib
 import os
 import pathlib
 import re
+from collections.abc import Collection
 from typing import Any, ClassVar
 
 from scape_gasloc._files import on_disk, place
@@ -21,6 +22,7 @@ from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._tree import all_names
 
+_REVISION = 2  # of the way from text to tokens, so that a new run takes none that were made in an earlier one
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
 _LONG_SHARE, _LONG_BYTES = 0.02, 2000  # of a document whose end is held out
@@ -49,12 +51,13 @@ def is_text(source: str) -> bool:
 
 
 def prepared(
-    source: str, tokenizer: str, cache: str, show: Show, model: str
+    source: str, tokenizer: str, cache: str, show: Show, model: str, known: Collection[str] = ()
 ) -> tuple[pathlib.Path, dict[str, Any]]:
     """Returns the folder of a text's token files, and its manifest.
 
     The folder is named after the content of text and tokenizer: alike on all hosts, and new for a changed text, so that
-    earlier runs can still resume. `model` is what errors call the tokenizer.
+    earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
+    is resumed, which keeps one that an earlier version made.
     """
     root, loaded = (
         on_disk(cache or default_cache_folder(), "data.cache") / "prepared",
@@ -70,6 +73,8 @@ def prepared(
             size += file.tell()
     name = re.sub(r"[^\w.-]", "_", pathlib.Path(source).absolute().name)[:40]
     out = root / f"{name}-{digest.hexdigest()}"
+    if out.name not in {pathlib.PurePath(x).name for x in known}:
+        out = out.with_name(f"{out.name}-{_REVISION}")
     root.mkdir(parents=True, exist_ok=True)
     settings = _Settings(
         source=source,

@@ -7,10 +7,11 @@ import pathlib
 import re
 from typing import Any
 
-from scape_gasloc._here import quoted
+from scape_gasloc._here import printable, quoted
 from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text import _splits
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Files, Source
 from scape_gasloc.text._tree import head_of, matching
@@ -40,7 +41,16 @@ def told(notes: dict[str, Any]) -> str:
     for reason, note in notes.items():
         more = ", ..." if note["count"] > len(note["first"]) else ""
         parts.append(f"{note['count']} {reason} ({', '.join(note['first'])}{more})")
-    return "; ".join(parts)
+    return printable("; ".join(parts))
+
+
+def warnings(notes: dict[str, Any]) -> list[str]:
+    """Returns a line for each way in which documents that were kept are not what the user gave."""
+    return [
+        printable(f"WARNING: {note['count']:,} {reason}. For example {note['first'][0]}")
+        for reason, note in notes.items()
+        if reason in _documents.WARNED
+    ]
 
 
 def lost_text(manifest: dict[str, Any]) -> str:
@@ -64,7 +74,10 @@ def idle_settings(settings: Settings, source: Source, documents: int) -> tuple[s
         # After a resume, this opens files again, which only these two settings are worth.
         is_asked = settings.separator or settings.column != Settings.column
         kinds = [source.kind(index) for index in range(len(source.names) if is_asked else 0)]
-        idle = dict.fromkeys(("subset", "split", "revision"), "it is for data sets on the hub")
+        of_hub = ("subset", "revision", *["split"] * (settings.split != _splits.ALL))
+        idle = dict.fromkeys(of_hub, "it is for data sets on the hub")
+        if source.validation and not settings.is_for_model:
+            idle["validation_fraction"] = "there are files for validation"
         if not pathlib.Path(settings.source).is_dir() and not matching([*source.names], settings.files):
             idle["files"] = "the source is no folder"
         if {*kinds} == {"text"}:
@@ -78,7 +91,7 @@ def idle_settings(settings: Settings, source: Source, documents: int) -> tuple[s
         if settings.source in PRESETS:
             idle |= dict.fromkeys(("subset", "split"), f"{settings.source} has its own")
     return tuple(
-        f"--{name} {quoted(value)} had no effect: {why}."
+        f"--{name.replace('_', '-')} {quoted(str(value))} had no effect: {why}."
         for name, why in idle.items()
         if (value := getattr(settings, name)) != getattr(Settings, name)
     )
@@ -109,6 +122,10 @@ def problem(settings: Settings, source: Source, notes: Notes, documents: dict[An
     if all(documents.values()):
         return None
     empty = next(split for split, count in documents.items() if not count)
+    if getattr(source, "validation", ()):
+        return ValueError(
+            f"the files for {empty} in {settings.source} have no document. Repair or remove them."
+        )
     separator = _separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
     return EmptyPart(
         f"none of the {total} documents went to the {empty} part. Use a larger --validation-fraction, or cut long "
@@ -119,6 +136,8 @@ def problem(settings: Settings, source: Source, notes: Notes, documents: dict[An
 def _advice(settings: Settings, source: Source, notes: Notes) -> str:
     """Returns advice for the most frequent fault."""
     worst = max(_FAULTS, key=lambda reason: notes.counts.get(reason, 0))
+    if notes.counts.get(_documents.HELD_OUT, 0) > notes.counts.get(worst, 0):
+        return f"To read those too, add --split {_splits.ALL}."
     if not notes.counts.get(worst):
         return "Check the source, --column and --files."
     place = notes.places[worst][0]

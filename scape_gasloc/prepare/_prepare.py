@@ -124,7 +124,10 @@ def _encode(
     def is_enough() -> bool:
         if isinstance(source, TokenFiles):  # They end by themselves, with a share for each part.
             return False
-        is_full = sum(state.text_bytes.values()) >= settings.max_text_mb * 1e6
+        parts = (
+            ("train",) if getattr(source, "validation", ()) else SPLITS
+        )  # Such files are read first, and whole.
+        is_full = sum(state.text_bytes[x] for x in parts) >= settings.max_text_mb * 1e6
         return is_full or _left_out.is_hopeless(state.notes, state.documents)
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False

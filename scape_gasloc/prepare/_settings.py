@@ -30,11 +30,11 @@ class Settings:
     By default byte, and for token files the one that evidently made them."""
     column: str = "text"
     """The name of the column of text in JSON, tables, parquet and data sets, or its number in a table without names.
-    Records that have a chat in `messages` or `conversations` need none."""
+    Records that have a chat, or a question and its answer, need none."""
     subset: str = ""
     """The subset of a data set on the hub that has several."""
     split: str = "train"
-    """The split of a data set on the hub."""
+    """The split of a data set on the hub. With all, no file or record is held out for being named test or validation."""
     revision: str = ""
     """The branch, tag or commit of a data set on the hub. By default the newest commit, which the manifest names."""
     files: str = ""
@@ -47,7 +47,7 @@ class Settings:
     UTF-8, UTF-16 and UTF-32 are always recognized."""
     validation_fraction: float = 0.01
     """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same part.
-    Token files keep their own split; without one, the end of each is held out."""
+    Files that are named for validation take its place. Of token files without those, the end of each is held out."""
     max_document_mb: float = 16.0
     """Leaves out longer documents, which bounds the memory."""
     max_text_mb: float = math.inf
@@ -99,6 +99,7 @@ class Settings:
             self.limit_bytes,
             self.validation_fraction,
             self.first_token,
+            self.split == "train",
         )
 
     @property

@@ -10,11 +10,11 @@ from typing import Any
 
 from scape_gasloc._files import on_disk
 from scape_gasloc.data._hub import is_hub_name, similar_here
-from scape_gasloc.prepare._bin_choice import choose
+from scape_gasloc.prepare._bin_choice import choose, listed
 from scape_gasloc.prepare._bin_files import BIN, IDX
 from scape_gasloc.prepare._bin_source import TokenFiles
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.text import _sources
+from scape_gasloc.text import _sources, _splits
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Source
 from scape_gasloc.text._tree import is_text_name, passed_over
@@ -31,9 +31,22 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     if choice.parts:
         return TokenFiles(choice, settings), choice.remarks
     source = _open_source(settings, before)
-    if isinstance(source, _sources.Files) and path.is_dir() and not settings.files and not choice.remarks:
-        return source, tuple(filter(None, [passed_over(path, source.names)]))
-    return source, choice.remarks
+    remarks = [*choice.remarks]
+    if isinstance(source, _sources.Files):
+        if path.is_dir() and not settings.files and not remarks:
+            remarks.append(passed_over(path, source.names) or "")
+        if source.validation:
+            remarks.append(f"For validation, by their names: {listed(source.validation)}.")
+        if source.unread:
+            remarks.append(
+                f"Held out by their names, and not read: {listed(source.unread)}. --split all reads them."
+            )
+    named = path.name.partition(".")[0] if path.is_file() else settings.split
+    if _splits.use_of(named) not in (None, "train") and (path.is_file() or isinstance(source, HubSource)):
+        remarks.append(
+            f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
+        )
+    return source, tuple(filter(None, remarks))
 
 
 def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
@@ -43,7 +56,15 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
         return _sources.stdlib(settings.limit_bytes)
     if path.exists():
         column, separator, limit_bytes, *_ = settings.for_encoder
-        return _sources.local(path, column, separator, limit_bytes, settings.files, settings.encoding)
+        return _sources.local(
+            path,
+            column,
+            separator,
+            limit_bytes,
+            settings.files,
+            settings.encoding,
+            settings.split != _splits.ALL,
+        )
     if _is_path(settings.source):
         raise not_found(path)
     if not (before or settings.source in PRESETS or _is_of_hub(settings)):

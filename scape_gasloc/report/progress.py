@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, TextIO
 
@@ -16,6 +18,20 @@ from rich.table import Table
 from scape_gasloc.report import members
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report._units import amount, duration, quantity
+
+_PATIENCE_SECS = 3.0
+
+
+@contextlib.contextmanager
+def announced(doing: str, note: Callable[[str], Any]) -> Iterator[None]:
+    """Says what is going on, if it takes more than a few seconds."""
+    timer = threading.Timer(_PATIENCE_SECS, note, [f"{doing} ..."])
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class Progress:

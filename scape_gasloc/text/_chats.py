@@ -1,16 +1,24 @@
-"""Finds chats in records: `messages` with role and content, and ShareGPT's `conversations` with from and value."""
+"""Finds chats in records: lists of turns as OpenAI and ShareGPT have them, or a question and its answer in two columns."""
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import json
-from collections.abc import Mapping
+import math
+import re
+import warnings
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 COLUMNS = ("messages", "conversations", "conversation")
 """Where a chat is looked for, in a record that lacks the default column."""
 DEFAULT_COLUMN = "text"
-BESIDE = ("system", "tools")
+_QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input")
+ANSWERS = ("output", "completion", "response", "answer", "solution")
+"""A record without a chat may have one of these columns, and one for the question."""
+_CONTEXTS = ("input", "context")
+BESIDE = ("system", "system_prompt", "tools", "functions", "history", "documents", "chat_template_kwargs")
 """Further columns that belong to a chat."""
 _KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
 _KEYS = (("role", "content"), ("from", "value"))
@@ -20,18 +28,51 @@ _ROLES = {
     **dict.fromkeys(("observation", "function"), "tool"),
     **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "model", "function_call"), "assistant"),
 }
+_WRITTEN = re.compile(r"""\s*(\{\s*["'](%s)["']\s*:\s*)?\[\s*\{\s*["']\w+["']\s*:""" % "|".join(COLUMNS))  # noqa: UP031
+_SPEAKER = re.compile(r"""["'](role|from)["']\s*:""")
+_SENTENCE = re.compile(r"\s*(\S+\s+){7}\S")
+ADVICE = (
+    "Use --column {} if that has whole documents or chats. For questions and their answers, call the two columns prompt "
+    "and completion."
+)
 
 
 @dataclasses.dataclass(frozen=True)
 class Chat:
-    """Messages as chat templates take them, and the tools that the assistant may call."""
+    """Messages as chat templates take them, the tools that the assistant may call, and further variables of a template.
+
+    Attributes:
+      is_pair: whether it was just a question and its answer, which need no template.
+      written: the text that it was written in, if a tokenizer without a template should read that instead.
+      unread: the record's other columns that have sentences.
+    """
 
     messages: list[dict[str, Any]]
     tools: Any = None
+    variables: dict[str, Any] = dataclasses.field(default_factory=dict)
+    is_pair: bool = False
+    written: str = ""
+    unread: dict[str, str] = dataclasses.field(default_factory=dict)
+
+
+class Broken(ValueError):
+    """Says why a record is no chat that can be read."""
 
 
 class Record(bytes):
-    """A row of a table that is a record in JSON, and no text."""
+    """A row of a table that is a record in JSON, and no text. Its first key has the chat or the answer."""
+
+
+def record_of(row: Mapping[str, Any]) -> Record:
+    def written(value: Any) -> str:
+        return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+
+    return Record(json.dumps(row, default=written, ensure_ascii=False).encode("utf-8", "surrogateescape"))
+
+
+def plain(name: Any) -> str:
+    """Returns the name of a column without letter case and what stands around it."""
+    return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
 
 
 def is_message(keys: Any) -> bool:
@@ -40,27 +81,127 @@ def is_message(keys: Any) -> bool:
 
 
 def is_chat(value: Any) -> bool:
+    """Whether it is a list of turns, or a string that begins like one."""
+    if isinstance(value, str):
+        return bool(_WRITTEN.match(value) and _SPEAKER.search(value))
     return isinstance(value, list) and any(isinstance(x, dict) and is_message(x) for x in value)
 
 
+def columns_of(names: Iterable[str]) -> list[str]:
+    """Returns those that make a chat: its own column, or that of the answer and then that of the question; or none."""
+    by_name = {plain(name): name for name in names}
+    chat, answer, question = (
+        [by_name[x] for x in known if x in by_name][:1] for known in (COLUMNS, ANSWERS, _QUESTIONS)
+    )
+    return chat or (answer + question if answer and question else [])
+
+
+def is_answer(name: str, names: Iterable[str]) -> bool:
+    """Whether this column has the answers to the questions in another."""
+    return columns_of(x for x in names if plain(x) not in COLUMNS)[:1] == [name]
+
+
 def chat_column(record: Mapping[str, Any], column: str) -> str | None:
-    """Returns where a record has a chat, unless the user asked for another column."""
-    return next((x for x in COLUMNS if is_chat(record.get(x))), None) if column == DEFAULT_COLUMN else None
+    """Returns where a record has a chat or an answer, unless the user asked for another column."""
+    if column != DEFAULT_COLUMN:
+        return None
+    usable = (
+        key
+        for key, x in record.items()
+        if is_chat(x) or (plain(key) not in COLUMNS and not isinstance(x, dict | list))
+    )
+    return next(iter(columns_of(usable)), None)
 
 
-def chat_of(turns: list[Any], record: Mapping[str, Any]) -> Chat | None:
-    """Returns the chat of a record, or None if a turn has no known role, or something else than text."""
+def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
+    """Returns the chat that is in this column of a record, or whose answer is. Raises Broken."""
+    # pandas writes NaN for an empty cell.
+    left = {
+        plain(key): x
+        for key, x in record.items()
+        if x is not None and not (isinstance(x, float) and math.isnan(x))
+    }
+    value = left.pop(plain(name), None)
+    if as_answer:
+        question = columns_of(key for key in record if plain(key) not in COLUMNS)[1]
+        turns = _of_pair(left.pop(plain(question), None), value, left)
+    else:
+        turns = _parsed(value, "the chat")
+    if isinstance(turns, dict) and columns_of(turns):  # The string was a whole record.
+        left |= turns
+        turns = left.pop(columns_of(turns)[0])
+    if not isinstance(turns, list) or not turns:
+        raise Broken("it has no turns")
     messages = [_message(turn) for turn in turns]
-    whole = [message for message in messages if message is not None]
-    if len(whole) < len(messages):
-        return None
-    if isinstance(system := record.get("system"), str) and system and whole[0]["role"] != "system":
-        whole.insert(0, {"role": "system", "content": system})
-    tools = record.get("tools") or None
+    system = left.pop("system", "") or left.pop("system_prompt", "")
+    if isinstance(system, str) and system and messages[0]["role"] != "system":
+        messages.insert(0, {"role": "system", "content": system})
+    elif system:
+        left["system"] = system
+    tools = _parsed(left.pop("tools", None) or left.pop("functions", None), "tools") or None
+    variables = _parsed(left.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
+    if not isinstance(variables, dict):
+        raise Broken("chat_template_kwargs is no object")
+    if isinstance(left.get("documents"), list):
+        variables["documents"] = left["documents"]
+    unread = {
+        key: x for key, x in left.items() if isinstance(x, str) and (key in BESIDE or _SENTENCE.match(x))
+    }
+    is_pair = (
+        as_answer
+        and not tools
+        and [x["role"] for x in messages if x["role"] != "system"] == ["user", "assistant"]
+    )
+    written = value if isinstance(value, str) and not as_answer and plain(name) not in COLUMNS else ""
+    return Chat(messages, tools, variables, is_pair, written, unread)
+
+
+def _of_pair(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
+    """The turns of Alpaca's records and TRL's. It takes what else it reads out of `left`."""
+    earlier = _parsed(left.pop("history", None), "history") or []
+    if not isinstance(earlier, list) or not all(isinstance(x, list) and len(x) == 2 for x in earlier):
+        raise Broken("history is no list of questions with their answers")
+    turns = [
+        {"role": role, "content": x}
+        for two in earlier
+        for role, x in zip(("user", "assistant"), two, strict=True)
+    ]
+    if is_chat(question):  # Only the completion is learned.
+        turns += [
+            x | {"weight": 0} if x["role"] == "assistant" else x
+            for x in map(_message, _parsed(question, "prompt"))
+        ]
+    elif asked := [
+        _text(x) for x in (question, *(left.pop(key, None) for key in _CONTEXTS)) if x not in (None, "")
+    ]:
+        turns.append({"role": "user", "content": "\n\n".join(asked)})
+    else:
+        raise Broken("it has no question")
+    if answer in (None, ""):
+        raise Broken("it has no answer")
+    return turns + (
+        _parsed(answer, "the answer")
+        if is_chat(answer)
+        else [{"role": "assistant", "content": _text(answer)}]
+    )
+
+
+def _text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _parsed(value: Any, what: str) -> Any:
+    """Returns what a string holds: JSON, or Python's own notation, which pandas writes into tables."""
+    if not isinstance(value, str) or not value:
+        return value
     try:
-        return Chat(whole, json.loads(tools) if isinstance(tools, str) else tools)
-    except ValueError:
-        return None
+        return json.loads(value)
+    except (ValueError, RecursionError) as error:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return ast.literal_eval(value.replace("}\n {", "}, {").strip())  # NumPy writes no commas.
+        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            raise Broken(f"{what} is a string, but no JSON: {error}") from None
 
 
 def without_none(value: Any) -> Any:
@@ -70,34 +211,43 @@ def without_none(value: Any) -> Any:
     return [*map(without_none, value)] if isinstance(value, list) else value
 
 
-def _message(turn: Any) -> dict[str, Any] | None:
+def _message(turn: Any) -> dict[str, Any]:
     if not isinstance(turn, dict):
-        return None
+        raise Broken(f"a turn is no object, but {turn!r:.40}")
     turn = {key: value for key, value in turn.items() if value is not None}
-    role = str(turn.pop("role", None) or turn.pop("from", None)).strip().lower()
-    content = turn.pop("content", turn.pop("value", None))
-    try:
-        if role == "function_call":  # as in ShareGPT
-            turn["function_call"], content = json.loads(content), None
-        if "function_call" in turn:
-            turn["tool_calls"] = [{"type": "function", "function": turn.pop("function_call")}]
-        for call in turn.get("tool_calls", ()):
-            # OpenAI stores the arguments as a string, and templates expect an object.
-            if isinstance(arguments := call.get("function", {}).get("arguments"), str):
-                call["function"]["arguments"] = json.loads(arguments or "{}")
-    except (ValueError, TypeError, AttributeError):
-        return None
-    if not turn.get("tool_calls"):
-        turn.pop("tool_calls", None)
-    elif content is None:
+    given = turn.pop("role", None) or turn.pop("from", None)
+    name, content = str(given).strip().lower(), turn.pop("content", turn.pop("value", None))
+    if (role := _ROLES.get(name, name)) not in _KNOWN_ROLES:
+        raise Broken(
+            f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}" if given else "a turn has no role"
+        )
+    if name == "function_call":  # as in ShareGPT
+        turn["function_call"], content = content, None
+    if calls := _parsed(turn.pop("function_call", None), "a function_call"):
+        turn["tool_calls"] = [
+            {"type": "function", "function": x} for x in (calls if isinstance(calls, list) else [calls])
+        ]
+    if calls := _parsed(turn.pop("tool_calls", None), "tool_calls"):
+        turn["tool_calls"] = [*map(_call, calls if isinstance(calls, list) else [calls])]
+    if content is None and (calls or role == "assistant"):
         content = ""
     if isinstance(content, list) and all(
         isinstance(x, dict) and isinstance(x.get("text"), str) for x in content
     ):
         content = "".join(part["text"] for part in content)
-    role = _ROLES.get(role, role)
-    return (
-        {"role": role, "content": content, **turn}
-        if role in _KNOWN_ROLES and isinstance(content, str)
-        else None
-    )
+    if isinstance(content, int | float):
+        content = _text(content)
+    if content is None:
+        raise Broken(f"a turn of the {role} has no content")
+    if not isinstance(content, str) and role not in ("tool", "ipython"):  # Templates take results as objects.
+        raise Broken(f"a turn of the {role} has something else than text: {content!r:.60}")
+    return {"role": role, "content": content, **turn}
+
+
+def _call(call: Any) -> dict[str, Any]:
+    function = call.get("function", call) if isinstance(call, dict) else None
+    if not isinstance(function, dict):
+        raise Broken(f"a tool call is no object with a name and arguments, but {call!r:.40}")
+    if isinstance(function.get("arguments"), str):  # OpenAI stores a string, and templates expect an object.
+        function["arguments"] = _parsed(function["arguments"] or "{}", "a call's arguments")
+    return call

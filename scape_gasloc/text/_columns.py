@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import pathlib
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
-from scape_gasloc.text import _chats
+from scape_gasloc.text import _chats, _splits
+from scape_gasloc.text._chats import plain
 from scape_gasloc.text._stored import BESIDE_TEXT, Refused, TooLong, arrow_library
 
 _ROWS = 128
@@ -20,7 +20,7 @@ def find_column(names: Collection[str], column: str) -> str | None:
     """Returns the name that equals `column`, or the only name that does so without letter case and outer blanks."""
     if column in names:
         return column
-    alike = [name for name in names if _plain(name) == _plain(column)]
+    alike = [name for name in names if plain(name) == plain(column)]
     return alike[0] if len(alike) == 1 else None
 
 
@@ -30,30 +30,48 @@ def text_column(record: dict[str, Any], column: str) -> str | None:
     return _chats.chat_column(record, column) if name is None else name
 
 
-def _plain(name: str) -> str:
-    return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
+def is_of_chats(
+    name: str,
+    names: Collection[str],
+) -> bool:
+    """Whether this column of a table has chats or answers, so that the other columns count too."""
+    return plain(name) in _chats.COLUMNS or _chats.is_answer(name, names)
 
 
 def check_column(schema: Any, column: str, source: str) -> str:
-    """Returns the name of the column of text in an Arrow schema. Raises ValueError if there is no such column."""
+    """Returns the name of the column of text, chats or answers in an Arrow schema. Raises ValueError if there is none."""
     texts = [field.name for field in schema if _is_text(field.type)]
     chats = [field.name for field in schema if _is_chat(field.type)]
     name = find_column(texts + chats, column)
     if name is None and column == _chats.DEFAULT_COLUMN:
-        name = next((x for x in _chats.COLUMNS if x in chats), None)
+        numbers = [
+            x.name
+            for x in schema
+            if arrow_library().types.is_primitive(x.type) and plain(x.name) in _chats.ANSWERS
+        ]
+        name = next(iter(_chats.columns_of(chats) or _chats.columns_of(texts + chats + numbers)), None)
     if name is None:
         raise ValueError(
             f"the text must be in a column of strings, got no such column {column!r} in {source}, which has "
-            f"{', '.join(schema.names)}. Use --column {[*chats, *texts, 'NAME'][0]}."
+            f"{', '.join(schema.names)}. {_chats.ADVICE.format([*chats, *texts, 'NAME'][0])}"
         )
     return name
 
 
 def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
-    """Returns the column of text, or that of chats and those that belong to it. Raises as `check_column` does."""
+    """Returns the column of text and that of its split, or all that a chat may need. Raises as `check_column` does."""
     name = check_column(schema, column, source)
-    beside = _chats.BESIDE if _is_chat(schema.field(name).type) else ()
-    return [name, *(x for x in beside if x in schema.names)]
+    others = [x for x in schema if x.name != name and not _is_binary(x.type)]
+    if _is_chat(schema.field(name).type) or is_of_chats(name, schema.names):
+        return [
+            name,
+            *(
+                x.name
+                for x in others
+                if _is_text(x.type) or _is_chat(x.type) or plain(x.name) in _chats.BESIDE
+            ),
+        ]
+    return [name, *(x.name for x in others if plain(x.name) == _splits.COLUMN and _is_text(x.type))]
 
 
 def _is_chat(kind: Any) -> bool:
@@ -67,10 +85,14 @@ def _is_text(kind: Any) -> bool:
     types = arrow_library().types
     if types.is_dictionary(kind):  # pandas calls it a category.
         kind = kind.value_type
-    strings = types.is_string, types.is_large_string, types.is_string_view
-    return any(
-        is_kind(kind) for is_kind in (*strings, types.is_binary, types.is_large_binary, types.is_binary_view)
+    return (
+        types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind) or _is_binary(kind)
     )
+
+
+def _is_binary(kind: Any) -> bool:
+    types = arrow_library().types
+    return types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
 
 
 def texts_of(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) -> Iterator[bytes | None]:
@@ -85,22 +107,33 @@ def texts_of(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) ->
 
 
 def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
-    arrow, is_chat = arrow_library(), _is_chat(rows.column(0).type)
-    if is_chat:
-        rows = rows.rename_columns([_chats.COLUMNS[0], *rows.schema.names[1:]])
-    else:
-        rows = rows.column(0)
-        rows = (rows.dictionary_decode() if arrow.types.is_dictionary(rows.type) else rows).cast(
+    arrow, (name, *others), texts = arrow_library(), rows.schema.names, rows.column(0)
+    is_record = (
+        _is_chat(texts.type)
+        or plain(name) in _chats.COLUMNS
+        or bool({*map(plain, others)} - {_splits.COLUMN})
+    )
+    splits = iter(rows.column(1).to_pylist() if others and not is_record else ())
+    if not is_record:
+        rows = (texts.dictionary_decode() if arrow.types.is_dictionary(texts.type) else texts).cast(
             arrow.large_binary()
         )
+    elif _is_chat(texts.type) and _chats.columns_of(rows.schema.names)[:1] != [
+        name
+    ]:  # The user has named it.
+        others = [x for x in others if plain(x) not in _chats.COLUMNS]
+        rows = rows.select([name, *others]).rename_columns([_chats.COLUMNS[0], *others])
     for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
         if part.nbytes > limit:
             yield TooLong()
-        elif is_chat:
-            records = ({_chats.COLUMNS[0]: []} | _chats.without_none(row) for row in part.to_pylist())
-            yield from (_chats.Record(json.dumps(record, default=str).encode()) for record in records)
+            next(splits, None)
+        elif is_record:
+            yield from (
+                _chats.record_of({k: _chats.without_none(x) for k, x in row.items()})
+                for row in part.to_pylist()
+            )
         else:
-            yield from part.to_pylist()
+            yield from (_splits.named(x, next(splits, None)) for x in part.to_pylist())
 
 
 def parquet_column(path: pathlib.Path, column: str) -> str:
@@ -128,7 +161,8 @@ def parquet_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Ite
     """Yields the column of text of a parquet file as `texts_of` does. Each page of it has to be unpacked whole."""
     import pyarrow.parquet
 
-    columns = columns_to_read(pyarrow.parquet.read_schema(path), parquet_column(path, column), str(path))
+    parquet_column(path, column)
+    columns = columns_to_read(pyarrow.parquet.read_schema(path), column, str(path))
     # Without a buffer, a row group's whole column would be read at once.
     with pyarrow.parquet.ParquetFile(path, buffer_size=BESIDE_TEXT, pre_buffer=False) as file:
         for number in range(file.num_row_groups):

@@ -12,7 +12,18 @@ import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, is_chat, is_message
+from scape_gasloc.text import _splits
+from scape_gasloc.text._chats import (
+    ADVICE,
+    ANSWERS,
+    BESIDE,
+    COLUMNS,
+    DEFAULT_COLUMN,
+    columns_of,
+    is_chat,
+    is_message,
+    plain,
+)
 from scape_gasloc.text._columns import find_column, text_column
 from scape_gasloc.text._json_cursor import JSON, Cursor
 from scape_gasloc.text._stored import Refused, TooLong
@@ -21,6 +32,7 @@ _CHUNK_CHARACTERS = 2**20
 _SEARCHED_CHUNKS = 256
 _GUESS_CHARACTERS = 2**22  # of a value, while the format is guessed
 _MAX_KEYS = 100  # that are kept of an object, for errors and to recognize a message
+_BY_LINES = "Save it with one record on each line, in pandas by to_json(orient='records', lines=True)."
 
 
 def has_records(head: str, column: str) -> bool | None:
@@ -42,7 +54,7 @@ def starts_with_a_record(file: TextIO, column: str) -> bool | None:
 
 def names_column(file: TextIO, column: str) -> bool:
     """Returns whether the column stands in a file as a key. This rules out most other JSON much faster than parsing it."""
-    names = "|".join(map(re.escape, (column, *COLUMNS)))
+    names = "|".join(map(re.escape, (column, *COLUMNS, *ANSWERS)))
     key, tail = re.compile(rf'"\s*(?:{names})\s*"\s*:\s*["\[{{]', re.IGNORECASE), ""
     for _ in range(_SEARCHED_CHUNKS):
         if not (text := file.read(_CHUNK_CHARACTERS)):
@@ -104,11 +116,15 @@ def records(file: TextIO, name: str, column: str, limit: int) -> Iterator[bytes]
     finder, count = _Finder(Cursor(file, name, limit), column), 0
     for record in finder.records(top=True):
         count += 1
-        yield TooLong() if record is None else record.encode("utf-8", "surrogateescape")
+        yield (
+            TooLong()
+            if record is None
+            else _splits.named(record.encode("utf-8", "surrogateescape"), finder.split)
+        )
     if not count and finder.others:
         raise Refused(
             f"JSON must have objects with the text in {column!r}, got {', '.join(finder.others)[:200]} in {name}. "
-            "Use --column NAME."
+            + ADVICE.format("NAME")
         )
 
 
@@ -132,9 +148,11 @@ class _Finder:
     """Walks through JSON. Its methods pass the next value and yield the records in it, with None for one too long."""
 
     def __init__(self, cursor: Cursor, column: str):
-        self._cursor, self._column = cursor, column
+        self._cursor, self._column, self._are_many = cursor, column, False
         self.others: dict[str, None] = {}
         """The keys of objects that do not have the column, for an error."""
+        self.split: str | None = None
+        """The key above the latest record that names a split, as in {"train": [...], "test": [...]}."""
 
     def records(self, top: bool = False) -> Iterator[str | None]:
         """At the `top` level, this passes all values that follow."""
@@ -143,7 +161,7 @@ class _Finder:
             if start == "[":
                 yield from self._elements(top)
             elif start == "{":
-                yield from self._object()
+                yield from self._object(top)
             else:
                 written, _ = self._whole()
                 if top:
@@ -168,7 +186,10 @@ class _Finder:
         return None, keys
 
     def _may_be_column(self, key: str | None) -> bool:
-        return key is not None and (find_column((key,), self._column) is not None or self._is_of_chats(key))
+        is_answer = self._column == DEFAULT_COLUMN and key in ANSWERS
+        return key is not None and (
+            find_column((key,), self._column) is not None or self._is_of_chats(key) or is_answer
+        )
 
     def _is_of_chats(self, key: str | None) -> bool:
         return self._column == DEFAULT_COLUMN and key in COLUMNS
@@ -209,23 +230,30 @@ class _Finder:
         if len(self.others) < _MAX_KEYS:
             self.others |= dict.fromkeys(keys)
 
-    def _object(self) -> Iterator[str | None]:
+    def _object(self, top: bool) -> Iterator[str | None]:
         """An object is a record, a table by columns as pandas writes it, or holds records."""
         try:
             found = self._cursor.value()
         except EOFError:  # The file was cut short, perhaps after many records.
             found = None
         if found is None:
-            yield from self._members()
+            yield from self._members(False)
             return
         written, value = found
         name = text_column(value, self._column)
+        if name is not None and name.lower() in ANSWERS and self._column == DEFAULT_COLUMN:
+            # Settings have an input and an output too. Records follow each other, or have numbers as their keys.
+            self._are_many |= top and bool(self._cursor.peek())
+            name = name if self._are_many or "input" not in columns_of(value) else None
+        if rows := self._rows(value):
+            yield from rows
+            return
         if name is not None and (is_chat(value[name]) or not isinstance(value[name], dict | list)):
             yield written
             return
         self._cursor.back(written)
         if name is None:
-            yield from self._members()
+            yield from self._members(True)
             return
         for key in self._cursor.items():
             if key == name and self._cursor.peek() in ("[", "{"):
@@ -233,18 +261,39 @@ class _Finder:
             else:
                 self._cursor.skip()
 
-    def _members(self) -> Iterator[str | None]:
+    def _rows(self, table: dict[str, Any]) -> Iterator[str] | None:
+        """The records of a table by columns, if more than the column of text counts in them; else None."""
+        columns = {
+            key: x if isinstance(x, dict) else dict(enumerate(x))
+            for key, x in table.items()
+            if isinstance(x, dict | list)
+        }
+        keys = next(iter(columns.values()), {}).keys()
+        if not keys or len(columns) < len(table) or any(x.keys() != keys for x in columns.values()):
+            return None
+        first = {
+            name: next((cell for cell in x.values() if cell is not None), None) for name, x in columns.items()
+        }
+        name = text_column(first, self._column)
+        if name is None or (isinstance(first[name], dict | list) and not is_chat(first[name])):
+            return None
+        return (json.dumps({name: x[key] for name, x in columns.items()}, ensure_ascii=False) for key in keys)
+
+    def _members(self, is_whole: bool) -> Iterator[str | None]:
         """For an object without the column, or one so large that its keys are known only as they come."""
         cursor, keys = self._cursor, dict[str, None]()
         inner = has_column = is_record = yielded = False
-        place: int | None = None  # of the column, in pandas' orient="split"
+        names: list[str] | None = None  # of the columns, in pandas' orient="split"
+        has_chats, outer, columns = False, self.split, list[str]()
         for key in cursor.items():
             key, is_nested = key or "", cursor.peek() in ("[", "{")
             is_column = key == self._column if has_column else find_column((key,), self._column) is not None
+            self.split = key if _splits.use_of(key) else outer
+            self._are_many |= key.isdecimal()
             if is_column and yielded:
                 raise Refused(
                     f"{cursor.name} has text both in {key!r} and in a column before it, and is too large to tell which is "
-                    "meant. Save it with one record on each line, in pandas by to_json(orient='records', lines=True)."
+                    f"meant. {_BY_LINES}"
                 )
             if is_column and is_nested:
                 has_column = yielded = True
@@ -253,39 +302,54 @@ class _Finder:
                 cursor.skip()
                 is_record |= not has_column
                 has_column = True
-            elif key == "columns" and (place := self._place()) is not None:
+            elif key == "columns" and (names := self._names()) is not None:
                 inner = True
-            elif key == "data" and place is not None and cursor.peek() == "[":
+            elif key == "data" and names is not None and cursor.peek() == "[":
                 yielded = True
-                yield from self._cells(place)
+                yield from self._cells(names)
             else:
                 inner |= is_nested
-                for record in self._elements(False, key) if cursor.peek() == "[" else self.records():
-                    yielded = True
+                by_rows = cursor.peek() == "[" or (is_nested and self._is_of_chats(key))
+                for record in self._elements(False, key) if by_rows else self.records():
+                    yielded, has_chats = True, has_chats or self._is_of_chats(key)
                     yield record
                 if len(keys) < _MAX_KEYS:
                     keys[key] = None
+                if is_nested and not is_whole and len(columns) < _MAX_KEYS:
+                    columns.append(key)
+        self.split = outer
+        belong = [key for key in columns if plain(key) in (*BESIDE, _splits.COLUMN)] if has_chats else []
+        if belong or (
+            self._column == DEFAULT_COLUMN and not yielded and len(belong := columns_of(columns)) == 2
+        ):
+            raise Refused(
+                f"{cursor.name} has its chats in several columns, such as {belong[0]!r}, and is too large to join them. "
+                f"{_BY_LINES}"
+            )
         if is_record:
             yield None
         elif not inner and not has_column:
             self._note(keys)
 
-    def _place(self) -> int | None:
-        """Passes a list of names that has the column, and returns where. Stays before any other value."""
-        written, names = self._cursor.value() or ("", None)
-        if isinstance(names, list) and (name := find_column([*map(str, names)], self._column)) is not None:
-            return [*map(str, names)].index(name)
-        if isinstance(names, list):
-            self._note(dict.fromkeys(name for name in names if isinstance(name, str)))
+    def _names(self) -> list[str] | None:
+        """Passes a list of names that has the column, or those of a chat, and returns it. Stays before any other value."""
+        written, found = self._cursor.value() or ("", None)
+        names = [*map(str, found)] if isinstance(found, list) else []
+        if find_column(names, self._column) is not None or (
+            self._column == DEFAULT_COLUMN and columns_of(names)
+        ):
+            return names
+        if isinstance(found, list):
+            self._note(dict.fromkeys(name for name in found if isinstance(name, str)))
         self._cursor.back(written)
         return None
 
-    def _cells(self, place: int) -> Iterator[str | None]:
-        """Makes a record of the value at `place` in each row."""
+    def _cells(self, names: list[str]) -> Iterator[str | None]:
+        """Makes a record of each row."""
         for _ in self._cursor.items():
             written, row = self._whole()
-            cell = row[place] if isinstance(row, list) and place < len(row) else None
-            yield written and json.dumps({self._column: cell})
+            cells = zip(names, row if isinstance(row, list) else (), strict=False)
+            yield written and json.dumps(dict.fromkeys(names) | dict(cells), ensure_ascii=False)
 
     def _texts(self) -> Iterator[str | None]:
         """Makes a record of each value in a column."""

@@ -13,13 +13,23 @@ import itertools
 import pathlib
 import sysconfig
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, BinaryIO, Literal, Protocol
+from typing import Any, BinaryIO, Literal, Protocol, get_args
 
 from scape_gasloc.data import corpus
-from scape_gasloc.text import _json_records, _tables
+from scape_gasloc.text import _json_records, _splits, _tables
 from scape_gasloc.text._columns import arrow_texts, parquet_column, parquet_rows, parquet_texts
 from scape_gasloc.text._stored import bytes_before, catch_corruption, cut, opened, skip, suffixes
-from scape_gasloc.text._tree import PARQUET, TABLES, Kind, check_text, head_of, kind_of, names_below
+from scape_gasloc.text._tree import (
+    PARQUET,
+    TABLES,
+    Kind,
+    check_text,
+    head_of,
+    is_manuscript,
+    is_records,
+    kind_of,
+    names_below,
+)
 from scape_gasloc.text._utf8 import as_text, open_utf8
 
 Position = tuple[int, int, int]
@@ -48,6 +58,8 @@ class Block:
     after: Position
     read: int
     """How much of the source was read up to `after`, in stored bytes or rows."""
+    split: corpus.Split | None = None
+    """The part that its documents go to, if the names of the files say so."""
 
 
 class Source(Protocol):
@@ -73,6 +85,7 @@ class Files:
       separator: separates the documents of a text file. With "", a file is one document.
       limit_bytes: the maximum size of a document. Longer ones are skipped.
       encoding: the encoding of text that is not Unicode.
+      validation: the files for validation, which are read first; if there are any, all others are for training.
     """
 
     def __init__(
@@ -83,12 +96,16 @@ class Files:
         separator: str,
         limit_bytes: int,
         encoding: str = "",
+        validation: Sequence[str] = (),
     ):
-        self.folder, self.names = folder, names
+        self.folder, self.validation = folder, validation
+        self.names = names = [*validation, *names]
         self.column, self.separator, self.limit_bytes = column, separator, limit_bytes
         self.encoding = encoding
         self.library = False
         """Whether these are the sources of the standard library, which `corpus.decode_source` decodes."""
+        self.unread: list[str] = []
+        """Files that were left out, since they are named for testing."""
         self.sizes = [(folder / name).stat().st_size for name in names]
         self.total: int | None = sum(self.sizes)
         self._before = list(itertools.accumulate(self.sizes, initial=0))
@@ -113,9 +130,16 @@ class Files:
         return self._kinds[index]
 
     def describe(self) -> dict[str, Any]:
-        return {"path": str(self.folder.absolute()), "files": dict(zip(self.names, self.sizes, strict=True))}
+        found = {"path": str(self.folder.absolute()), "files": dict(zip(self.names, self.sizes, strict=True))}
+        return found | ({"validation": [*self.validation]} if self.validation else {})
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
+        for block in self._blocks(position):
+            is_held_out = block.after <= (len(self.validation), 0, 0)
+            split: corpus.Split = "validation" if is_held_out else "train"
+            yield dataclasses.replace(block, split=split) if self.validation else block
+
+    def _blocks(self, position: Position) -> Iterator[Block]:
         index, offset, line = position
         while index < len(self.names):
             kind, before = self.kind(index), self._before[index]
@@ -162,7 +186,8 @@ class Files:
     def _whole_files(self, index: int, before: int) -> Block:
         """Returns a block of text files that are one document each."""
         files, size = [], 0
-        while index < len(self.names) and self.kind(index) == "text" and size < BLOCK_BYTES:
+        end = len(self.validation) if index < len(self.validation) else len(self.names)
+        while index < end and self.kind(index) == "text" and size < BLOCK_BYTES:
             data: bytes | None = None
             path = self.folder / self.names[index]
             with (
@@ -243,17 +268,35 @@ def stdlib(limit_bytes: int) -> Files:
 
 
 def local(
-    path: pathlib.Path, column: str, separator: str, limit_bytes: int, pattern: str = "", encoding: str = ""
+    path: pathlib.Path,
+    column: str,
+    separator: str,
+    limit_bytes: int,
+    pattern: str = "",
+    encoding: str = "",
+    by_names: bool = False,
 ) -> Files:
     """Opens a file, or the files below a folder that `names_below` chooses.
 
-    `pattern` chooses the files whose names match it, such as "*.log", whatever they contain.
+    `pattern` chooses the files whose names match it, such as "*.log", whatever they contain. With `by_names`, those of
+    a folder that are named for validation are used as that, and those for testing are left in `Files.unread`.
     """
     if path.is_file():
         check_text(path)
         return Files(path.parent, [path.name], column, separator, limit_bytes, encoding)
     names = names_below(path, column, pattern, encoding)
-    return Files(path, names, column, separator, limit_bytes, encoding)
+    uses = _splits.uses_of(names, is_records, is_manuscript) if by_names else {}
+    train, validation, dev, test = (
+        [x for x in names if uses.get(x, "train") == use] for use in get_args(_splits.Use)
+    )
+    if not train:
+        raise ValueError(
+            f"{path} has nothing to train on, only files that are named for validation or testing, such as {names[0]}. To "
+            f"read them all the same, add --split {_splits.ALL}."
+        )
+    files = Files(path, train, column, separator, limit_bytes, encoding, validation or dev)
+    files.unread = [*dev * bool(validation), *test]
+    return files
 
 
 def packed(items: Iterable[Any]) -> Iterator[list[Any]]:

@@ -14,7 +14,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._columns import find_column
+from scape_gasloc.text import _chats, _splits
+from scape_gasloc.text._columns import find_column, is_of_chats
 from scape_gasloc.text._quotes import ESCAPED, UNQUOTED, quoting
 from scape_gasloc.text._rows import rows_of
 from scape_gasloc.text._stored import BESIDE_TEXT, Refused, TooLong, suffixes
@@ -38,6 +39,8 @@ class Table:
     """The number of rows in the beginning of the file that are not empty."""
     regular_rows: int
     """The number of those rows that are as wide as the row of names."""
+    has_chats: bool = False
+    """Whether `column` has chats or answers, to which other columns belong."""
 
 
 def layout(head: str, complete: bool, column: str) -> Table | None:
@@ -59,8 +62,8 @@ def table_of(head: str, complete: bool, column: str, name: str) -> Table:
     if (table := layout(head, complete, column)) is not None:
         return table
     raise Refused(
-        f"{name} has no column {column!r}, only {_names(head)[:200]}. Use --column NAME, or "
-        "--column 2 for the second column of a table without names."
+        f"{name} has no column {column!r}, only {_names(head)[:200]}. {_chats.ADVICE.format('NAME')} "
+        "--column 2 is the second column of a table without names."
     )
 
 
@@ -87,7 +90,7 @@ def with_quotes_of(file: TextIO, name: str, table: Table, limit: int) -> Table:
 
 def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[int, bytes | None]]:
     """Yields the line number and the text of each row: None if the row is broken, `TooLong` if it is far above `limit`."""
-    names = list(table.names)
+    names, split = list(table.names), find_column(table.names, _splits.COLUMN)
     for number, (lines, _, row, problem) in enumerate(rows_of(file, table.dialect, limit + BESIDE_TEXT)):
         if problem == "open":
             raise Refused(
@@ -100,8 +103,16 @@ def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[i
             yield lines[0], TooLong()
         # Joined tables repeat the names.
         elif number >= table.names_row and not _blank(row) and not (len(row) > 1 and row == names):
-            fits = _fits(row, len(names))
-            yield lines[0], row[table.column].encode("utf-8", "surrogateescape") if fits else None
+            if not _fits(row, len(names)):
+                yield lines[0], None
+            elif table.has_chats:
+                yield (
+                    lines[0],
+                    _chats.record_of({names[table.column]: ""} | dict(zip(names, row, strict=False))),
+                )
+            else:
+                text = row[table.column].encode("utf-8", "surrogateescape")
+                yield lines[0], _splits.named(text, split and row[names.index(split)])
 
 
 def _first_rows(head: str, complete: bool, delimiter: str) -> tuple[list[list[str]], dict[str, Any]]:
@@ -157,13 +168,21 @@ def _table(rows: list[list[str]], dialect: dict[str, Any], column: str) -> Table
     tables: list[Table] = []
     for number, row in enumerate(rows[:_MAX_TITLE_ROWS]):
         cells_filled = sum(not _blank([cell]) for cell in row)
-        if cells_filled > cells_above and (name := find_column(row, column)) is not None:
-            regular = sum(_fits(other, len(row)) for other in filled)
-            tables.append(Table(dialect, tuple(row), number + 1, row.index(name), len(filled), regular))
+        name = find_column(row, column)
+        if name is None and column == _chats.DEFAULT_COLUMN:
+            name = next(iter(_chats.columns_of(row)), None)
+        if cells_filled > cells_above and name is not None:
+            regular, has_chats = (
+                sum(_fits(other, len(row)) for other in filled),
+                is_of_chats(name, row),
+            )
+            tables.append(
+                Table(dialect, tuple(row), number + 1, row.index(name), len(filled), regular, has_chats)
+            )
         if _fits(row, usual_width) and not row[0].startswith("#"):
             cells_above = max(cells_above, cells_filled)
     if tables:
-        return max(tables, key=lambda table: table.regular_rows)
+        return max(tables, key=lambda table: (not table.has_chats, table.regular_rows))
     if column.isdecimal() and filled and 0 < int(column) <= (width := max(map(len, filled))):
         regular = sum(_fits(row, width) for row in filled)
         return Table(dialect, ("",) * width, 0, int(column) - 1, len(filled), regular)

@@ -110,7 +110,7 @@ def _files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
         start = waiting.popleft()
         if start != folder and os.path.realpath(start) in seen:
             continue
-        for parent, folders, files in os.walk(start):
+        for parent, folders, files in os.walk(start, onerror=_raise):
             seen.add(os.path.realpath(parent))
             folders[:] = sorted(name for name in folders if name[0] != "." and name not in _SKIPPED_FOLDERS)
             # The folders of runs and models have files that look like text.
@@ -128,6 +128,11 @@ def _files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
             yield from (
                 path for name in files if name[0] != "." and (path := pathlib.Path(parent, name)).is_file()
             )
+
+
+def _raise(error: OSError) -> None:
+    if not str(error.filename).endswith("lost+found"):  # which every disk has, for root alone
+        raise error
 
 
 def kind_of(path: pathlib.Path, column: str, separator: str = "", encoding: str = "") -> Kind:
@@ -200,6 +205,11 @@ def is_records(name: str) -> bool:
 
 def is_source_code(name: str) -> bool:
     return suffixes(name)[0] in _SOURCE_CODE - _PROSE
+
+
+def is_manuscript(name: str) -> bool:
+    """Returns whether a name is that of source code or of a page of a manual, in which "test" is just a word."""
+    return suffixes(name)[0] in _SOURCE_CODE
 
 
 def is_accessory(name: str) -> bool:

@@ -9,6 +9,7 @@ from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.distributed._processes import is_first
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
+from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._guard import Guard
 from scape_gasloc.train._hardware import memory_in_use, peak_share
@@ -95,7 +96,8 @@ class Loop:
                 with self._log.pause():
                     # While steps are skipped, a new checkpoint would replace one from before the trouble.
                     if not self._log.skipped_in_row and self._trouble() is None:
-                        self._save()
+                        with announced("saving", self._run.progress.note):
+                            self._save()
                         save_is_due = False
             if state.step < total and not self._run.stop.here():
                 before = state.step
@@ -141,7 +143,8 @@ class Loop:
             return run.stop.here()
 
         run.watchdog.doing("evaluation")
-        result = validate(run.setup, self._state, batches, should_stop)
+        with announced("evaluating", self._run.progress.note):
+            result = validate(run.setup, self._state, batches, should_stop)
         if result is not None:
             record_validation(run.setup, self._state, result, self._writer, run.progress)
             if self._report is not None and 0 < self._state.step < self._config.run.steps:
@@ -204,9 +207,10 @@ class Loop:
             state.params, state.opt_state = self._method.finish(state.params, state.opt_state)
         else:
             self._method.leave()  # so that nobody waits for it while it saves
-        with self._log.pause():
-            self._save()
-        self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk
+        with announced("saving", self._run.progress.note):
+            with self._log.pause():
+                self._save()
+            self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk
         self._run.watchdog.doing("evaluation")
         failure = self._method.failure(state.step, state.opt_state) if stop.received is None else None
         if failure is None and trouble is not None:

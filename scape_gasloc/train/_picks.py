@@ -24,7 +24,9 @@ from scape_jax._whiten.cost import cost_of
 
 _PASSES, _MANY_TOKENS = 2, 2e7  # over a text with fewer tokens; a larger one is read once
 _STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever their text, they are taken
+_SHORTEST = 32  # tokens of a sequence of plain text
 _CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
+_LINE_SECS = 5  # between two lines of progress on a CPU
 _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
 # The rate times the width, as in muP. It follows the model and the method alone, for the sake of swarms.
 # scripts/bench/finetune.py found those of AdamW, onebit and SCAPE. The other two are guesses for steps that are signs.
@@ -59,6 +61,7 @@ def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
         _length,
         _batch,
         _steps,
+        _last_rate,
         _outer_step,
         _memory,
         _whitening,
@@ -120,13 +123,20 @@ def _dtype(config: Config, data: preflight.Data, chosen: Collection[str]) -> dic
 
 
 def _length(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
-    """Long enough for most chats, and short enough that a small text fills a few batches."""
-    length, chats = 256 if _on_cpu() else 1024, _chat_lengths(data)
+    """Long enough for most chats, and if they allow it, short enough that a small text fills a few batches."""
+    usual, chats = 256 if _on_cpu() else 1024, _chat_lengths(data)
+    shortest = _SHORTEST
     if chats.size:
-        length = min(max(length, 2 ** math.ceil(math.log2(np.quantile(chats, 0.95)))), 4 * length)
-    length = min(length, config.model.build().max_length)
-    while length > 8 and min(_rows(data, length)) < 4 * config.data.global_batch:
+        half, most = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
+        shortest = max(half, min(most, 4 * usual))
+    length, batch = min(max(usual, shortest), config.model.build().max_length), config.data.global_batch
+    while length // 2 >= shortest and min(_rows(data, length)) < 4 * batch:
         length //= 2
+    if "data.length" not in chosen and (rows := sum(_rows(data, length))) < batch:
+        raise ValueError(
+            f"the text fills only {rows} sequences of {length} tokens, and a step takes {batch}. Give more text, or "
+            f"use fewer workers and a --data.global_batch of at most {max(rows, 1)}."
+        )
     return {"data.length": length, "data.mask_documents": bool(chats.size)}
 
 
@@ -174,8 +184,13 @@ def _steps(config: Config, data: preflight.Data, chosen: Collection[str]) -> dic
     return {"run.steps": max(local, steps - steps % local), "outer.local_steps": local}
 
 
+def _last_rate(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
+    """The last step has the end's rate, and at 0 it would learn nothing."""
+    return {"schedule.end_learning_rate": config.schedule.learning_rate / config.run.steps}
+
+
 def _outer_step(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
-    """A momentum that lasts an eighth of the run. A longer one goes on pushing when the inner rate has fallen to 0."""
+    """A momentum that lasts an eighth of the run. A longer one goes on pushing when the inner rate has fallen."""
     outer = config.outer
     if outer.name not in ("gasloc", "diloco"):
         return {}
@@ -219,6 +234,7 @@ def _whitening(config: Config, data: preflight.Data, chosen: Collection[str]) ->
 
 def _intervals(config: Config, data: preflight.Data, chosen: Collection[str]) -> dict[str, Any]:
     steps, tokens = config.run.steps, config.tokens_per_step // config.data.accumulate
+    in_a_line = math.ceil(_LINE_SECS * _CORE_FLOPS * cores() / _step_flops(config)) if _on_cpu() else math.inf
     fewest = 16 * config.data.length  # A row of a chat may have few targets.
     batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, fewest), 2**21) / tokens)
     return {
@@ -227,5 +243,5 @@ def _intervals(config: Config, data: preflight.Data, chosen: Collection[str]) ->
         "eval.final_batches": batches,
         "eval.every": max(10, math.ceil(steps / 4)),
         "checkpoint.every": min(1000, max(50, math.ceil(steps / 4))),
-        "log.every": min(20, math.ceil(steps / 30)),
+        "log.every": min(20, math.ceil(steps / 30), in_a_line),
     }

@@ -26,6 +26,7 @@ from scape_gasloc.config import dotted
 from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
+from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _live_report
 from scape_gasloc.train._loop import Loop
 from scape_gasloc.train._run import Outcome, Run, begin_run
@@ -111,10 +112,9 @@ def _attempt(
         checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
-        if resume and checkpoints.steps:
-            state = restore(setup, checkpoints, run.note, back)
-        else:
-            state = start(setup, run.note)
+        with announced("setting up the parameters", note):
+            is_stored = resume and checkpoints.steps
+            state = restore(setup, checkpoints, run.note, back) if is_stored else start(setup, run.note)
         stack.callback(state.loader.close)
         if state.step > total:
             raise ValueError(

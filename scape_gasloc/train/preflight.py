@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import glob
+import itertools
 import os
 import socket
 from pathlib import Path
@@ -19,6 +21,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._likeness import are_alike
+from scape_gasloc.data._marks import PROMPTS
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
@@ -56,12 +59,26 @@ def _missing_in(source: str) -> list[str]:
     return [f"{split}.tokens" for split in SPLITS if not (place(source) / f"{split}.tokens").is_file()]
 
 
+def has_chats(config: Config) -> bool:
+    """Whether one of the run's sources has chats."""
+    return any(
+        (place(source) / f"train{PROMPTS}").is_file() for source in config.data.sources if source != "stdlib"
+    )
+
+
 def missing_data(config: Config) -> str | None:
     """An error message if a folder of `data.source` lacks token files."""
     source = lacking_source(config)
     if source is None:
         return None
     folder, missing, vocabulary = place(source), _missing_in(source), config.model.build().vocab_size
+    if isinstance(folder, Path) and (others := _other_files(folder)):
+        command = f"scape-gasloc prepare --source {quoted(folder)} --out {quoted(f'{folder}-tokens')}"
+        return (
+            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {', '.join(others[:3])}"
+            f"{', ...' * (len(others) > 3)}.\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
+            f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
+        )
     out, copy = (
         (quoted(folder), "") if isinstance(folder, Path) else ("FOLDER", f" Then copy FOLDER to {folder}.")
     )
@@ -73,6 +90,19 @@ def missing_data(config: Config) -> str | None:
         + f"of at most {vocabulary} ids.{copy}\n    "
         "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in text."
     )
+
+
+def _other_files(source: Path) -> list[str]:
+    """The files that a file, a prefix or a folder names, unless it is one that `prepare` has begun."""
+    if not source.is_dir():
+        return sorted(
+            x.name
+            for x in source.parent.glob(f"{glob.escape(source.name)}*")
+            if x == source or x.suffix == ".bin"
+        )
+    names = [x.name for x in itertools.islice(source.rglob("*"), 1000) if x.is_file() and x.name[0] != "."]
+    is_ours = (source / ".unfinished").exists() or any(name.endswith(".tokens") for name in names)
+    return [] if is_ours else sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))
 
 
 def missing_kernel(config: Config) -> str | None:

@@ -104,6 +104,7 @@ def train(text: pathlib.Path, work: pathlib.Path, run: Run) -> dict[str, Any]:
                 "--data.source",
                 new,
             ),
+            *("--schedule.end_learning_rate", 0),
             *("--run.folder", folder, "--run.steps", run.steps, "--schedule.learning_rate", run.rate),
             *(
                 "--data.global_batch",

@@ -3,6 +3,7 @@
 import dataclasses
 import io
 import json
+import re
 import shutil
 import socket
 import subprocess
@@ -76,6 +77,7 @@ def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypat
         evaluate.Settings(models=(Path("run"),), tokens=next(Path("cache").rglob("val*.tokens")))
     )
     (scored,) = scores["run"]["scores"].values()
+    assert "LEARNED | IT IS" in said and scored["loss"] == pytest.approx(summary["validation_loss"], abs=0.05)
     assert "perplexity" in capsys.readouterr().out
     assert scored["tokens"] < 0.3 * len(next(Path("cache").rglob("val*.tokens")).read_bytes()) / 2
 
@@ -168,6 +170,23 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
         and small.data.accumulate > 1
         and small.tokens_per_step == config.tokens_per_step
     )
+
+
+def test_few_chats_keep_their_questions_and_the_last_step_learns():
+    few = "--mesh.data", "8", "--run.steps", "4"
+    save_chats(Path("few.jsonl"), 14)
+    config = picked(*few, source="few.jsonl")
+    assert config.data.length == 64 and config.schedule.end_learning_rate == config.schedule.learning_rate / 4
+    with pytest.raises(ValueError, match=r"fills only \d+ sequences of 64 tokens.*fewer workers"):
+        picked(*few, "--data.global_batch", "64", source="few.jsonl")
+
+
+def test_a_folder_of_other_token_files_is_named(capsys):
+    Path("corpus").mkdir()
+    Path("corpus/web.bin").write_bytes(bytes(200))
+    for source in ("corpus", "corpus/web"):
+        assert pretrain.main(["--config", "tiny", "--data.source", source]) == 2
+        assert re.search(rf"has web\.bin(?s:.*)prepare --source {source} --out", capsys.readouterr().err)
 
 
 def test_onebit_is_whitened_where_that_costs_little(monkeypatch):

@@ -1,6 +1,8 @@
 """Chats from files to batches: every form gives the same tokens, and the loss is on the assistant's turns."""
 
+import csv
 import gzip
+import io
 import json
 import re
 
@@ -16,7 +18,7 @@ from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare import Settings, prepare
 from scape_gasloc.prepare._for_run import prepared
 from scape_gasloc.text import _sources
-from tests.scape_gasloc.chat_models import BOS, END, chat, save_chats, save_tokenizer
+from tests.scape_gasloc.chat_models import BOS, chat, save_chats, save_tokenizer
 
 
 @pytest.fixture
@@ -48,6 +50,26 @@ def parquet(records):
     return sink.getvalue().to_pybytes()
 
 
+def table(records):
+    writer = csv.DictWriter(text := io.StringIO(), records[0])
+    writer.writeheader(), writer.writerows(records)
+    return text.getvalue().encode()
+
+
+def by_columns(records):
+    """As pandas writes JSON by default."""
+    return json.dumps({key: {str(i): x[key] for i, x in enumerate(records)} for key in records[0]}).encode()
+
+
+def by_split(records):
+    return json.dumps({"columns": [*records[0]], "data": [[*x.values()] for x in records]}).encode()
+
+
+def with_history(messages):
+    first, answer, question, last = (x["content"] for x in messages)
+    return {"instruction": question, "input": "", "output": last, "history": [[first, answer]]}
+
+
 def in_parts(messages):
     return [x | {"content": [{"type": "text", "text": x["content"]}]} for x in messages]
 
@@ -61,6 +83,14 @@ FORMS = {
     "bare.jsonl": lines,
     "parts.jsonl": lambda chats: lines({"messages": in_parts(x)} for x in chats),
     "messages.parquet": lambda chats: parquet([{"source": "x", "messages": x} for x in chats]),
+    "strings.parquet": lambda chats: parquet([{"messages": json.dumps(x)} for x in chats]),
+    "strings.jsonl": lambda chats: lines({"messages": json.dumps(x)} for x in chats),
+    "as_text.jsonl": lambda chats: lines({"text": json.dumps({"messages": x})} for x in chats),
+    "python.csv": lambda chats: table([{"id": 1, "Conversations": shared(x)} for x in chats]),
+    "columns.json": lambda chats: by_columns([{"id": 1, "messages": x} for x in chats]),
+    "split.json": lambda chats: by_split([{"id": 1, "messages": x} for x in chats]),
+    "history.json": lambda chats: json.dumps([*map(with_history, chats)]).encode(),
+    "history.parquet": lambda chats: parquet([*map(with_history, chats)]),
     "sharegpt.parquet": lambda chats: parquet([{"conversations": shared(x)} for x in chats]),
 }
 
@@ -87,7 +117,7 @@ def test_each_answer_token_counts_once_and_sees_its_chat(tmp_path, chats, length
     tokens = open_tokens(tmp_path / "out" / "train.tokens")
     starts, texts = open_documents(tokens), [*map(tokenizer.template.render, chats)]
     assert tokenizer.decode(tokens.tokens[: starts[1] - 1], special_tokens=True) in texts
-    batches = list(eval_batches(tokens, 1, length, end_of_text=END))
+    batches = list(eval_batches(tokens, 1, length))
     answers = np.concatenate([x["tokens"][:, 1:][x["weight"] > 0] for x in batches])
     assert len(answers) == manifest["parts"]["train"]["answer_tokens"] and all(
         x["weight"].any() for x in batches
@@ -166,7 +196,7 @@ def test_chats_that_teach_nothing_are_named(tmp_path):
     assert {reason: note["first"] for reason, note in make(tmp_path)["notes"].items()} == {
         "chat without an answer": ["chats.jsonl:1"],
         "refused by the chat template": ["chats.jsonl:2: Roles must alternate"],
-        "broken chat": ["chats.jsonl:3"],
+        "broken chat": ["chats.jsonl:3: a turn has no role"],
         "empty": ["chats.jsonl:4"],
         "repaired": ["chats.jsonl:5"],
     }

@@ -1,0 +1,122 @@
+"""Runs a chat template as transformers does, in Jinja's sandbox. It is a stranger's program, so it also has limits."""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import time
+from collections.abc import Sized
+from typing import Any, NoReturn
+
+from scape_gasloc._here import install, printable
+
+OPEN, CLOSE = "\ud800", "\ud801"
+"""They stand around what {% generation %} marks. No text has lone surrogates by the time it is rendered."""
+_GENERATION = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
+_STEPS, _STEPS_OF_A_TURN = (
+    10**6,
+    200,
+)  # calls and rounds of loops for one chat; they are the same on every host
+_SECS, _SECS_OF_A_TURN = 5.0, 0.02  # of the processor, for steps that are slow
+_MANY_TURNS = 100  # Some templates look at all pairs of turns, so such a chat is to blame itself.
+_LARGEST = 10**7  # characters or bits that one product or power may make
+
+
+class Unfit(ValueError):
+    """The template does not take this chat, for instance because its roles do not alternate."""
+
+
+class _Endless(Exception):
+    pass
+
+
+def with_tools(default: str, tool_use: str) -> str:
+    """Returns one template that takes the one named tool_use for a chat with tools, as transformers does."""
+    default, tool_use = (x.removesuffix("\n") for x in (default, tool_use))
+    return f"{{% if tools is not none %}}\n{tool_use}{{%+ else %}}\n{default}{{%+ endif %}}"
+
+
+class Program:
+    """A compiled template. `origin` is what errors call its tokenizer."""
+
+    def __init__(self, source: str, origin: str):
+        try:
+            import jinja2
+            import jinja2.sandbox
+            from jinja2 import nodes
+        except ImportError as error:
+            raise ImportError(
+                f"chat templates need the package jinja2, which is not installed: {install('data')}"
+            ) from error
+        self._origin, self._deadline, self._steps_left = origin, 0.0, 0
+        spend = self._spend
+
+        class Limited(jinja2.sandbox.ImmutableSandboxedEnvironment):
+            intercepted_binops = frozenset(("*", "**"))
+
+            def call(self, context: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+                spend(1)
+                return super().call(context, function, *args, **kwargs)
+
+            def call_binop(self, context: Any, operator: str, left: Any, right: Any) -> Any:
+                if _size_of(operator, left, right) > _LARGEST:
+                    raise _Endless
+                return super().call_binop(context, operator, left, right)
+
+        def raise_exception(message: str) -> NoReturn:
+            raise jinja2.TemplateError(message)
+
+        environment = Limited(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
+        environment.filters["tojson"] = functools.partial(
+            json.dumps, ensure_ascii=False
+        )  # Jinja's escapes HTML.
+        environment.filters["answer"] = lambda text: f"{OPEN}{text}{CLOSE}"
+        environment.globals |= {"raise_exception": raise_exception, "in_a_loop": self._in_a_loop}
+        # {% generation %} is a tag of transformers' own.
+        source = _GENERATION.sub(lambda x: f"{x[1]}{'endfilter' if x[2] else 'filter answer'}{x[3]}", source)
+        try:
+            tree = environment.parse(source)
+            for loop in list(
+                tree.find_all(nodes.For)
+            ):  # Each loop then begins with a call, which counts its rounds.
+                loop.iter = nodes.Call(nodes.Name("in_a_loop", "load"), [loop.iter], [], None, None)
+            self._template = environment.from_string(tree.set_environment(environment))  # type: ignore[arg-type]
+        except (jinja2.TemplateError, RecursionError) as error:
+            raise ValueError(
+                f"the chat template of {origin} is no valid Jinja: {printable(str(error))}. Repair it, or download it again."
+            ) from error
+
+    def __call__(self, values: dict[str, Any]) -> str:
+        """Raises Unfit if it fails for these values, and ValueError if it does not end."""
+        turns = len(values["messages"])
+        self._steps_left = _STEPS + _STEPS_OF_A_TURN * turns
+        self._deadline = time.thread_time() + _SECS + _SECS_OF_A_TURN * turns
+        try:
+            return self._template.render(values)
+        except (_Endless, MemoryError):
+            if self._steps_left < 0 and turns > _MANY_TURNS:
+                raise Unfit(f"it needs too long for {turns:,} turns") from None
+            raise ValueError(
+                f"the chat template of {self._origin} was given up, since it does not end or needs too much memory. Put "
+                "another one into the tokenizer's folder as chat_template.jinja."
+            ) from None
+        except Exception as error:  # A program fails in all the ways of one.
+            raise Unfit(printable(str(error)[:200])) from error
+
+    def _spend(self, steps: int) -> None:
+        self._steps_left -= steps
+        if self._steps_left < 0 or time.thread_time() > self._deadline:
+            raise _Endless
+
+    def _in_a_loop(self, items: Any) -> Any:
+        self._spend(len(items) if isinstance(items, Sized) else 0)
+        return items
+
+
+def _size_of(operator: str, left: Any, right: Any) -> float:
+    """About how many items or bits a product or a power has."""
+    if isinstance(left, int) and isinstance(right, int):
+        return left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
+    counts = [len(x) if isinstance(x, Sized) else x if isinstance(x, int) else 0 for x in (left, right)]
+    return counts[0] * counts[1]

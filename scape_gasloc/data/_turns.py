@@ -1,0 +1,38 @@
+"""What the keys of a chat's turn mean, beside its role and content: its reasoning, and marks that switch its loss off."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+Message = Mapping[str, Any]
+
+REASONING = ("reasoning_content", "thinking", "reasoning")
+# As OpenAI, axolotl, ms-swift, torchtune and others write them: key -> the value for a turn without loss.
+_MARKS = dict.fromkeys(
+    ("weight", "train", "training", "trainable", "loss", "loss_mask", "step_loss_mask"), False
+)
+_MARKS["masked"] = True
+_TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
+
+
+def with_reasoning(message: Message) -> Message:
+    """Returns a turn with its reasoning under the names that templates read, as transformers does."""
+    found = next((message[key] for key in REASONING if message.get(key) is not None), None)
+    return message if found is None else {"thinking": found, **message, "reasoning_content": found}
+
+
+def is_learned(message: Message) -> bool:
+    """Whether a turn has a loss."""
+    marks = _MARKS.keys() & message.keys()
+    return message["role"] == "assistant" and all(_truth(message[key]) != _MARKS[key] for key in marks)
+
+
+def is_obeyed(message: Message, key: str) -> bool:
+    """Whether a key is a mark that says what happens to this turn. A weight of 0.5 does not, nor a 1 on a question."""
+    value = _truth(message[key]) if key in _MARKS else None
+    return value is not None and (value != _MARKS[key]) == is_learned(message)
+
+
+def _truth(value: Any) -> bool | None:
+    return _TRUTH.get(str(value).strip().lower())

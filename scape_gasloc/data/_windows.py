@@ -1,0 +1,43 @@
+"""Encodes a long text in overlapping windows, since `tokenizers` takes some hundred bytes of memory for each byte."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+WINDOW, _OVERLAP = 2**17, 2**12  # characters
+
+
+def in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
+    """Yields the tokens of the whole text as (3, n): their ids, and where each begins and ends.
+
+    The next window takes over in the middle of the overlap, and only if both have the same tokens around that place.
+    """
+
+    def encoded(start: int, end: int) -> NDArray[np.int64]:
+        found = tokenizer.encode(text[start:end], add_special_tokens=False)
+        return np.vstack(
+            [np.array(found.ids, np.int64), np.array(found.offsets, np.int64).reshape(-1, 2).T + start]
+        )
+
+    def between(tokens: NDArray[np.int64], start: float, end: float) -> NDArray[np.int64]:
+        return tokens[:, (start <= tokens[1]) & (tokens[1] < end)]
+
+    start, done, end = 0, 0, WINDOW
+    tokens = encoded(start, end)
+    while end < len(text):
+        begin, middle = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start)), end - _OVERLAP // 2
+        following = encoded(begin, begin + WINDOW)
+        ours, theirs = (
+            between(x, middle - _OVERLAP // 4, middle + _OVERLAP // 4) for x in (tokens, following)
+        )
+        if ours.size and np.array_equal(ours, theirs) and begin + WINDOW > end + _OVERLAP:
+            yield between(tokens, done, middle)
+            start, done, end, tokens = begin, middle, begin + WINDOW, following
+        else:
+            end += end - start
+            tokens = encoded(start, end)
+    yield between(tokens, done, np.inf)
