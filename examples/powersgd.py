@@ -17,7 +17,7 @@ class PowerSGDState(NamedTuple):
     q: Any  # (columns, rank) for each matrix, the same on all workers: one power iteration goes on from step to step
     stats: scape_jax.StepStats
 
-    per_worker = ("residual",)  # type: ignore[misc]
+    per_worker = ("residual",)
 
 
 def powersgd(rank: int, axis_name: str | None = None) -> scape_jax.Optimizer:

@@ -208,7 +208,6 @@ def test_every_import_is_a_declared_dependency():
         for line, name in imports_of(path)
         if (top := name.split(".")[0]) not in known
         and _canonical(DISTRIBUTION_OF.get(top, top)) not in declared
-        and (top, path.parts[0]) != ("examples", "scripts")  # the benches' rivals
         and (top[:5], path.name[:5]) != ("torch", "torch")  # the benches' peers: "ecosystem", or torchft.txt
     }
     assert not missing

@@ -178,7 +178,8 @@ def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{
-        table.__name__: table for table in (headline, loss_for_bytes, gossip, slow_link, update, shared_memory)
+        table.__name__: table
+        for table in (headline, loss_for_bytes, gossip, slow_link, update, shared_memory)
     },
     "compress": _of("compress/tables.json", "sizes"),
     "compress_limits": _of("compress/tables.json", "limits"),

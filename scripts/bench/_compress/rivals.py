@@ -2,6 +2,7 @@
 
 import functools
 import math
+import runpy
 from typing import Any, NamedTuple
 
 import jax
@@ -9,10 +10,10 @@ import jax.numpy as jnp
 import optax
 
 import scape_jax
-from examples.powersgd import powersgd
 from scape_jax._compress import directions
 from scape_jax._compress.layout import Stack, stacks_of
 from scape_jax._compress.transformation import stored, upright
+from scripts.bench._lib.processes import ROOT
 
 # The bits of `compress` -> the levels of the plain quantiser, and their best distance on a bell curve, by mean |x|.
 _LEVELS = {1: (3, 1.534), 2: (6, 0.919)}
@@ -20,6 +21,9 @@ _LEVELS = {1: (3, 1.534), 2: (6, 0.919)}
 
 def low_rank(params: Any, workers: int, sent_bytes: int) -> tuple[Any, int]:
     """(PowerSGD on each layer's matrices, its bytes). Its factors are exact, but count as bfloat16."""
+    powersgd = runpy.run_path(str(ROOT / "examples" / "powersgd.py"))[
+        "powersgd"
+    ]  # The examples are no package.
 
     def apart(tree: Any) -> Any:
         return jax.tree.map(lambda x: list(x) if x.ndim == 3 else x, tree)
