@@ -220,7 +220,7 @@ def _in_record(
     record: dict[str, Any], name: str, is_answer: bool, found: Found, notes: Notes
 ) -> Iterator[Found]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
-    value, is_of_chats = record[name], _chats.plain(name) in COLUMNS
+    value, is_of_chats = record[name], _chats.bare_name(name) in COLUMNS
     is_written = isinstance(value, str) and (
         is_chat(value) or (is_of_chats and value.lstrip()[:2] in ("[{", "[]", "[\n"))
     )

@@ -70,7 +70,7 @@ def record_of(row: Mapping[str, Any]) -> Record:
     return Record(json.dumps(row, default=written, ensure_ascii=False).encode("utf-8", "surrogateescape"))
 
 
-def plain(name: Any) -> str:
+def bare_name(name: Any) -> str:
     """Returns the name of a column without letter case and what stands around it."""
     return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
 
@@ -89,7 +89,7 @@ def is_chat(value: Any) -> bool:
 
 def columns_of(names: Iterable[str]) -> list[str]:
     """Returns those that make a chat: its own column, or that of the answer and then that of the question; or none."""
-    by_name = {plain(name): name for name in names}
+    by_name = {bare_name(name): name for name in names}
     chat, answer, question = (
         [by_name[x] for x in known if x in by_name][:1] for known in (COLUMNS, ANSWERS, _QUESTIONS)
     )
@@ -98,7 +98,7 @@ def columns_of(names: Iterable[str]) -> list[str]:
 
 def is_answer(name: str, names: Iterable[str]) -> bool:
     """Whether this column has the answers to the questions in another."""
-    return columns_of(x for x in names if plain(x) not in COLUMNS)[:1] == [name]
+    return columns_of(x for x in names if bare_name(x) not in COLUMNS)[:1] == [name]
 
 
 def chat_column(record: Mapping[str, Any], column: str) -> str | None:
@@ -108,7 +108,7 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
     usable = (
         key
         for key, x in record.items()
-        if is_chat(x) or (plain(key) not in COLUMNS and not isinstance(x, dict | list))
+        if is_chat(x) or (bare_name(key) not in COLUMNS and not isinstance(x, dict | list))
     )
     return next(iter(columns_of(usable)), None)
 
@@ -117,14 +117,14 @@ def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     """Returns the chat that is in this column of a record, or whose answer is. Raises Broken."""
     # pandas writes NaN for an empty cell.
     left = {
-        plain(key): x
+        bare_name(key): x
         for key, x in record.items()
         if x is not None and not (isinstance(x, float) and math.isnan(x))
     }
-    value = left.pop(plain(name), None)
+    value = left.pop(bare_name(name), None)
     if as_answer:
-        question = columns_of(key for key in record if plain(key) not in COLUMNS)[1]
-        turns = _of_pair(left.pop(plain(question), None), value, left)
+        question = columns_of(key for key in record if bare_name(key) not in COLUMNS)[1]
+        turns = _of_pair(left.pop(bare_name(question), None), value, left)
     else:
         turns = _parsed(value, "the chat")
     if isinstance(turns, dict) and columns_of(turns):  # The string was a whole record.
@@ -152,7 +152,7 @@ def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
         and not tools
         and [x["role"] for x in messages if x["role"] != "system"] == ["user", "assistant"]
     )
-    written = value if isinstance(value, str) and not as_answer and plain(name) not in COLUMNS else ""
+    written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
     return Chat(messages, tools, variables, is_pair, written, unread)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from scape_gasloc.text import _chats, _splits
-from scape_gasloc.text._chats import plain
+from scape_gasloc.text._chats import bare_name
 from scape_gasloc.text._stored import BESIDE_TEXT, Refused, TooLong, arrow_library
 
 _ROWS = 128
@@ -20,7 +20,7 @@ def find_column(names: Collection[str], column: str) -> str | None:
     """Returns the name that equals `column`, or the only name that does so without letter case and outer blanks."""
     if column in names:
         return column
-    alike = [name for name in names if plain(name) == plain(column)]
+    alike = [name for name in names if bare_name(name) == bare_name(column)]
     return alike[0] if len(alike) == 1 else None
 
 
@@ -35,7 +35,7 @@ def is_of_chats(
     names: Collection[str],
 ) -> bool:
     """Whether this column of a table has chats or answers, so that the other columns count too."""
-    return plain(name) in _chats.COLUMNS or _chats.is_answer(name, names)
+    return bare_name(name) in _chats.COLUMNS or _chats.is_answer(name, names)
 
 
 def check_column(schema: Any, column: str, source: str) -> str:
@@ -47,7 +47,7 @@ def check_column(schema: Any, column: str, source: str) -> str:
         numbers = [
             x.name
             for x in schema
-            if arrow_library().types.is_primitive(x.type) and plain(x.name) in _chats.ANSWERS
+            if arrow_library().types.is_primitive(x.type) and bare_name(x.name) in _chats.ANSWERS
         ]
         name = next(iter(_chats.columns_of(chats) or _chats.columns_of(texts + chats + numbers)), None)
     if name is None:
@@ -68,10 +68,10 @@ def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
             *(
                 x.name
                 for x in others
-                if _is_text(x.type) or _is_chat(x.type) or plain(x.name) in _chats.BESIDE
+                if _is_text(x.type) or _is_chat(x.type) or bare_name(x.name) in _chats.BESIDE
             ),
         ]
-    return [name, *(x.name for x in others if plain(x.name) == _splits.COLUMN and _is_text(x.type))]
+    return [name, *(x.name for x in others if bare_name(x.name) == _splits.COLUMN and _is_text(x.type))]
 
 
 def _is_chat(kind: Any) -> bool:
@@ -110,8 +110,8 @@ def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
     arrow, (name, *others), texts = arrow_library(), rows.schema.names, rows.column(0)
     is_record = (
         _is_chat(texts.type)
-        or plain(name) in _chats.COLUMNS
-        or bool({*map(plain, others)} - {_splits.COLUMN})
+        or bare_name(name) in _chats.COLUMNS
+        or bool({*map(bare_name, others)} - {_splits.COLUMN})
     )
     splits = iter(rows.column(1).to_pylist() if others and not is_record else ())
     if not is_record:
@@ -121,7 +121,7 @@ def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
     elif _is_chat(texts.type) and _chats.columns_of(rows.schema.names)[:1] != [
         name
     ]:  # The user has named it.
-        others = [x for x in others if plain(x) not in _chats.COLUMNS]
+        others = [x for x in others if bare_name(x) not in _chats.COLUMNS]
         rows = rows.select([name, *others]).rename_columns([_chats.COLUMNS[0], *others])
     for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
         if part.nbytes > limit:

@@ -19,10 +19,10 @@ from scape_gasloc.text._chats import (
     BESIDE,
     COLUMNS,
     DEFAULT_COLUMN,
+    bare_name,
     columns_of,
     is_chat,
     is_message,
-    plain,
 )
 from scape_gasloc.text._columns import find_column, text_column
 from scape_gasloc.text._json_cursor import JSON, Cursor
@@ -318,7 +318,7 @@ class _Finder:
                 if is_nested and not is_whole and len(columns) < _MAX_KEYS:
                     columns.append(key)
         self.split = outer
-        belong = [key for key in columns if plain(key) in (*BESIDE, _splits.COLUMN)] if has_chats else []
+        belong = [key for key in columns if bare_name(key) in (*BESIDE, _splits.COLUMN)] if has_chats else []
         if belong or (
             self._column == DEFAULT_COLUMN and not yielded and len(belong := columns_of(columns)) == 2
         ):

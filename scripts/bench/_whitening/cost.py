@@ -42,7 +42,7 @@ def rows() -> Iterator[Row]:
 
 
 def operations(text: str) -> float:
-    """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN and QR do not count."""
+    """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
     computations = _computations(text)
 
     def sizes(types: str) -> list[int]:
