@@ -5,7 +5,8 @@
 
 Optimizer, clipping and learning rate stay as they were. `scape_jax.plain.compress_step` has the equations. Each bucket takes
 one all-to-all and one all-gather, for which the backward pass waits. The state needs no checkpoint: without it a resumed run
-lacks about one step's gradient, and learns the directions again.
+lacks about one step's gradient, and learns the directions again. A hook sees no whole model, so each matrix judges by itself
+what is a spike or not finite.
 """
 
 import math

@@ -7,6 +7,7 @@ import contextlib
 import datetime
 import functools
 import itertools
+import json
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -38,7 +39,7 @@ class ChatTemplate:
 
     def __init__(self, source: str, names: Mapping[str, str], special: Collection[str], origin: str):
         self.source, self._names = source, dict(names)
-        self._program = Program(source, origin)
+        self._program, self._written = Program(source, origin), dict[type, bool]()
         longest_first = sorted(special, key=len, reverse=True)
         self._end_of_turn = re.compile(rf"\s*(?:{'|'.join(map(re.escape, longest_first)) or '(?!)'})")
 
@@ -174,7 +175,37 @@ class ChatTemplate:
             "add_generation_prompt": False,
             "strftime_now": _DATE.strftime,
         }
-        return self._program({**usual, **self._names, **values, "messages": [*map(with_reasoning, messages)]})
+        return self._program({**usual, **self._names, **values, "messages": [*map(self._turn, messages)]})
+
+    def _turn(self, message: Message) -> Message:
+        """A tool's result that is an object becomes JSON, unless the template writes such objects."""
+        content = message.get("content")
+        if (
+            message.get("role") in ("tool", "ipython")
+            and isinstance(content, dict | list)
+            and not self._writes(type(content))
+        ):
+            return {**message, "content": json.dumps(content, ensure_ascii=False)}
+        return with_reasoning(message)
+
+    def _writes(self, kind: type) -> bool:
+        if kind not in self._written:
+            self._written[kind], result, id = True, {"value": _tracers.FENCE}, "a" * 9
+            call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}
+            turns: list[Message] = [
+                {"role": "assistant", "content": "", "tool_calls": [call]},
+                {
+                    "role": "tool",
+                    "tool_call_id": id,
+                    "name": "f",
+                    "content": result if kind is dict else [result],
+                },
+            ]
+            try:
+                self._written[kind] = _tracers.FENCE in self._text({}, [_EXCHANGE[0], *turns, _EXCHANGE[1]])
+            except Unfit:
+                self._written[kind] = False
+        return self._written[kind]
 
 
 def _unmarked(text: str) -> str:

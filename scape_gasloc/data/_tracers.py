@@ -92,13 +92,8 @@ def lost(
         )
         if reasoning := with_reasoning(message).get("reasoning_content"):
             turn |= dict.fromkeys(turn.keys() & REASONING, traced(reasoning, thought))
-        known = {
-            "content",
-            "tool_calls",
-            *REASONING,
-            *_OF_FORM,
-            *["name"] * (role == "tool"),
-        }  # that of its call
+        known = {"content", "tool_calls", *REASONING, *_OF_FORM}
+        known |= {"name"} if role == "tool" else set()  # It repeats that of the call.
         others = (key for key in message if key not in known and not is_obeyed(message, key))
         keys += [key for key in others if message[key] not in ("", [], {}) and not _is_read(key, source)]
         turns.append(turn)

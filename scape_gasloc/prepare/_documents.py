@@ -38,8 +38,8 @@ LOST = {
     "text": "chats lose some of their text, which the chat template leaves out",
     "key": "chats have a turn with a key that has no effect",
 }
-UNREAD = "chats have a further column with text, which is not read"
-BARE = "documents are answers without their questions, which are read if you leave out --column"
+UNREAD = "records have further columns, which are not read"
+BARE = "documents are only a question or only its answer; leave out --column to read both"
 SPELLED = (
     "documents have the end marker in their middle, where the model learns to spell it out and not to stop"
 )
@@ -199,21 +199,41 @@ def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Foun
         name = next(iter(record)) if isinstance(data, Record) else text_column(record, column)
         if name is None and column == DEFAULT_COLUMN:  # The chat may be empty or broken.
             name = next((x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)), None)
-            name = name or next(iter(_chats.columns_of(x for x in record if x not in COLUMNS)), None)
+            name = name or next(iter(_chats.pair_of(record)), None)
+        if name is None and column == DEFAULT_COLUMN and "instruction" in record:
+            notes.add(BROKEN_CHAT, f"{place}: it has no answer, only {', '.join(record)[:80]}")
+            return
+        if name and column == DEFAULT_COLUMN and _chats.bare_name(name) == column:
+            name = _beside_text(record, name, place, notes)
     if name is None:
         content = f"columns {', '.join(record)}" if isinstance(record, dict) else f"a {type(record).__name__}"
         raise ValueError(
             f"each record must be a JSON object with the text in {column!r}, got {printable(content[:200])} at {place}. "
             + _chats.ADVICE.format("NAME")
         )
-    is_answer, is_asked = _chats.is_answer(name, record), column != DEFAULT_COLUMN
-    if is_answer and is_asked and isinstance(record[name], str) and not is_chat(record[name]):
+    pair, is_asked = _chats.pair_of(record), column != DEFAULT_COLUMN
+    is_answer = pair[:1] == [name]
+    if is_asked and name in pair and not (is_answer and is_chat(record[name]) and len(record[name]) > 1):
         notes.add(BARE, place)
     use = getattr(data, "use", None) or _splits.use_of(
         record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN)
     )
     found = Found(place, "", broken or record[name] != value.get(name), use)
     yield from _in_record(record, name, is_answer and not is_asked, found, notes)
+
+
+def _beside_text(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
+    """Returns the column to read, of a record that has a text and perhaps also a chat."""
+    other = next((x for x in COLUMNS if is_chat(record.get(x))), None)
+    if other is None or not record[name]:
+        return other or name
+    last = record[other][-1] if isinstance(record[other], list) else None
+    answer = last.get("content") or last.get("value") if isinstance(last, dict) else None
+    if not (
+        isinstance(answer, str) and answer.strip() in str(record[name])
+    ):  # The text may be that chat, rendered.
+        notes.add(UNREAD, f"{place}: {other!r}")
+    return name
 
 
 def _in_record(

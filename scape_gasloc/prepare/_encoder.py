@@ -140,10 +140,14 @@ class Encoder:
             if isinstance(text, Chat) and text.written:
                 has_template = has_template or getattr(self.tokenizer, "template", None)
                 text = text if has_template else text.written
-            if self._by_names and use in ("test", "dev"):
+            if self._by_names and use == "test":
                 notes.add(_documents.HELD_OUT, place)
             else:
-                yield place, "validation" if self._by_names and use == "validation" else block.split, text
+                yield (
+                    place,
+                    "validation" if self._by_names and use in ("validation", "dev") else block.split,
+                    text,
+                )
 
     def _documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         fraction = self._validation_fraction
@@ -223,18 +227,13 @@ class Encoder:
     def _pair(self, chat: Chat, place: str, notes: Notes) -> _Document:
         question, answer = map(replace_surrogates, self._joined(chat, place))
         _note_unread(chat, question + answer, place, notes)
-        if isinstance(tokenizer := self.tokenizer, FastTokenizer):
-            text = (
-                question + answer.rstrip().removesuffix(tokenizer.end)
-                if tokenizer.end in answer
-                else question + answer
-            )
+        tokenizer, text = self.tokenizer, question + answer
+        if isinstance(tokenizer, FastTokenizer):
+            if text.rstrip().endswith(tokenizer.end):  # Its token follows anyway.
+                text = text.rstrip().removesuffix(tokenizer.end)
             ids, counted = tokenizer.encode_chat(text, [(len(question), len(text))])
         else:
-            text, ids = (
-                question + answer,
-                np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)]),
-            )
+            ids = np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)])
             counted = np.arange(len(ids)) >= len(asked)
         first = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
         return _Document(
@@ -243,8 +242,10 @@ class Encoder:
 
 
 def _note_unread(chat: Chat, text: str, place: str, notes: Notes) -> None:
-    if name := next((name for name, x in chat.unread.items() if x.strip() not in text), None):
-        notes.add(_documents.UNREAD, f"{place}: {name!r}")
+    """A column may repeat a turn. A short one is in any text by chance."""
+    repeats = [isinstance(x, str) and len(x.strip()) > 7 and x.strip() in text for x in chat.unread.values()]
+    if names := [repr(name) for name, is_repeat in zip(chat.unread, repeats, strict=True) if not is_repeat]:
+        notes.add(_documents.UNREAD, f"{place}: {', '.join(names)[:200]}")
 
 
 def _line_before(text: str, position: int) -> int:

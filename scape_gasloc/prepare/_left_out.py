@@ -128,7 +128,8 @@ def problem(settings: Settings, source: Source, notes: Notes, documents: dict[An
         )
     separator = _separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
     return EmptyPart(
-        f"none of the {total} documents went to the {empty} part. Use a larger --validation-fraction, or cut long "
+        f"none of the {total} documents went to the {empty} part. Use a {'larger' if documents['train'] else 'smaller'} "
+        "--validation-fraction, or cut long "
         f"text files into documents by --separator '{separator or _EMPTY_LINE}'."
     )
 

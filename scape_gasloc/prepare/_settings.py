@@ -99,7 +99,8 @@ class Settings:
             self.limit_bytes,
             self.validation_fraction,
             self.first_token,
-            self.split == "train",
+            # Whoever names a split of the hub has chosen it.
+            self.split == "train" or (self.split != "all" and pathlib.Path(self.source).exists()),
         )
 
     @property

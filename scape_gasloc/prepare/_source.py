@@ -41,8 +41,8 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
             remarks.append(
                 f"Held out by their names, and not read: {listed(source.unread)}. --split all reads them."
             )
-    named = path.name.partition(".")[0] if path.is_file() else settings.split
-    if _splits.use_of(named) not in (None, "train") and (path.is_file() or isinstance(source, HubSource)):
+    named = settings.split if isinstance(source, HubSource) else path.absolute().name.partition(".")[0]
+    if _splits.use_of(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
         remarks.append(
             f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
         )

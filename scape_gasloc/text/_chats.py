@@ -15,9 +15,9 @@ COLUMNS = ("messages", "conversations", "conversation")
 """Where a chat is looked for, in a record that lacks the default column."""
 DEFAULT_COLUMN = "text"
 _QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input")
-ANSWERS = ("output", "completion", "response", "answer", "solution")
+ANSWERS = ("output", "completion", "response", "answer", "solution", "chosen")
 """A record without a chat may have one of these columns, and one for the question."""
-_CONTEXTS = ("input", "context")
+_CONTEXTS = (*_QUESTIONS, "context")
 BESIDE = ("system", "system_prompt", "tools", "functions", "history", "documents", "chat_template_kwargs")
 """Further columns that belong to a chat."""
 _KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
@@ -30,7 +30,13 @@ _ROLES = {
 }
 _WRITTEN = re.compile(r"""\s*(\{\s*["'](%s)["']\s*:\s*)?\[\s*\{\s*["']\w+["']\s*:""" % "|".join(COLUMNS))  # noqa: UP031
 _SPEAKER = re.compile(r"""["'](role|from)["']\s*:""")
-_SENTENCE = re.compile(r"\s*(\S+\s+){7}\S")
+# Columns that evidently only describe a record. Any other that is not read is reported.
+_ABOUT = re.compile(
+    r"(.*[_ ])?(u?u?id|idx|index|source|dataset|subset|split|category|topic|type|lang|language|url|license|model|date)"
+    r"|unnamed.*|meta.*|__.*|"
+)
+# Outside its strings, what NumPy writes otherwise than Python: lists without commas, and array([...], dtype=object).
+_OF_NUMPY = re.compile(r"""("(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')|(\}\s+)(?=\{)|array(?=\()|,\s*dtype=\w+""")
 ADVICE = (
     "Use --column {} if that has whole documents or chats. For questions and their answers, call the two columns prompt "
     "and completion."
@@ -44,7 +50,7 @@ class Chat:
     Attributes:
       is_pair: whether it was just a question and its answer, which need no template.
       written: the text that it was written in, if a tokenizer without a template should read that instead.
-      unread: the record's other columns that have sentences.
+      unread: the record's other columns, but for those that only describe it.
     """
 
     messages: list[dict[str, Any]]
@@ -52,7 +58,7 @@ class Chat:
     variables: dict[str, Any] = dataclasses.field(default_factory=dict)
     is_pair: bool = False
     written: str = ""
-    unread: dict[str, str] = dataclasses.field(default_factory=dict)
+    unread: dict[str, Any] = dataclasses.field(default_factory=dict)
 
 
 class Broken(ValueError):
@@ -96,9 +102,16 @@ def columns_of(names: Iterable[str]) -> list[str]:
     return chat or (answer + question if answer and question else [])
 
 
-def is_answer(name: str, names: Iterable[str]) -> bool:
-    """Whether this column has the answers to the questions in another."""
-    return columns_of(x for x in names if bare_name(x) not in COLUMNS)[:1] == [name]
+def pair_of(names: Iterable[str]) -> list[str]:
+    """Returns the columns of the answer and of the question, or none."""
+    return columns_of(x for x in names if bare_name(x) not in COLUMNS)
+
+
+def may_be_whole(name: str) -> bool:
+    """Whether a column of this name may have documents, and not just a part of an exchange."""
+    return bare_name(name) not in (*_CONTEXTS, *ANSWERS[:-1], *BESIDE, "rejected") and not _ABOUT.fullmatch(
+        bare_name(name)
+    )
 
 
 def chat_column(record: Mapping[str, Any], column: str) -> str | None:
@@ -123,8 +136,7 @@ def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     }
     value = left.pop(bare_name(name), None)
     if as_answer:
-        question = columns_of(key for key in record if bare_name(key) not in COLUMNS)[1]
-        turns = _of_pair(left.pop(bare_name(question), None), value, left)
+        turns = _of_pair(left.pop(bare_name(pair_of(record)[1]), None), value, left)
     else:
         turns = _parsed(value, "the chat")
     if isinstance(turns, dict) and columns_of(turns):  # The string was a whole record.
@@ -133,20 +145,16 @@ def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     if not isinstance(turns, list) or not turns:
         raise Broken("it has no turns")
     messages = [_message(turn) for turn in turns]
-    system = left.pop("system", "") or left.pop("system_prompt", "")
-    if isinstance(system, str) and system and messages[0]["role"] != "system":
-        messages.insert(0, {"role": "system", "content": system})
-    elif system:
-        left["system"] = system
+    for key in ("system", "system_prompt"):
+        if left.get(key) and messages[0]["role"] != "system":
+            messages.insert(0, _message({"role": "system", "content": left.pop(key)}))
     tools = _parsed(left.pop("tools", None) or left.pop("functions", None), "tools") or None
     variables = _parsed(left.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
     if not isinstance(variables, dict):
         raise Broken("chat_template_kwargs is no object")
     if isinstance(left.get("documents"), list):
-        variables["documents"] = left["documents"]
-    unread = {
-        key: x for key, x in left.items() if isinstance(x, str) and (key in BESIDE or _SENTENCE.match(x))
-    }
+        variables["documents"] = left.pop("documents")
+    unread = {key: x for key, x in left.items() if x not in ("", [], {}) and not _ABOUT.fullmatch(key)}
     is_pair = (
         as_answer
         and not tools
@@ -166,24 +174,26 @@ def _of_pair(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         for two in earlier
         for role, x in zip(("user", "assistant"), two, strict=True)
     ]
-    if is_chat(question):  # Only the completion is learned.
-        turns += [
-            x | {"weight": 0} if x["role"] == "assistant" else x
-            for x in map(_message, _parsed(question, "prompt"))
-        ]
-    elif asked := [
-        _text(x) for x in (question, *(left.pop(key, None) for key in _CONTEXTS)) if x not in (None, "")
-    ]:
-        turns.append({"role": "user", "content": "\n\n".join(asked)})
-    else:
-        raise Broken("it has no question")
     if answer in (None, ""):
         raise Broken("it has no answer")
-    return turns + (
+    answers = (
         _parsed(answer, "the answer")
         if is_chat(answer)
         else [{"role": "assistant", "content": _text(answer)}]
     )
+    if any(
+        _message(x)["role"] == "user" for x in answers[:2]
+    ):  # Data of preferences repeat the question there.
+        return answers
+    if is_chat(question):  # Only the completion is learned.
+        given = map(_message, _parsed(question, "the prompt"))
+        return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in given] + answers
+    asked = "" if question is None else _text(question)
+    for more in (_text(left.pop(key)) for key in _CONTEXTS if left.get(key) not in (None, "", [])):
+        asked += "\n\n" * bool(asked) + more if len(more) < 20 or more not in asked else ""
+    if not asked:
+        raise Broken("it has no question")
+    return [*turns, {"role": "user", "content": asked}, *answers]
 
 
 def _text(value: Any) -> str:
@@ -199,7 +209,7 @@ def _parsed(value: Any, what: str) -> Any:
     except (ValueError, RecursionError) as error:
         try:
             with warnings.catch_warnings(action="ignore"):
-                return ast.literal_eval(value.replace("}\n {", "}, {").strip())  # NumPy writes no commas.
+                return ast.literal_eval(_OF_NUMPY.sub(lambda x: x[1] or "}, " * bool(x[2]), value).strip())
         except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             raise Broken(f"{what} is a string, but no JSON: {error}") from None
 
@@ -229,12 +239,20 @@ def _message(turn: Any) -> dict[str, Any]:
         ]
     if calls := _parsed(turn.pop("tool_calls", None), "tool_calls"):
         turn["tool_calls"] = [*map(_call, calls if isinstance(calls, list) else [calls])]
-    if content is None and (calls or role == "assistant"):
+    if content is None and (calls or {"reasoning_content", "thinking", "reasoning"} & turn.keys()):
         content = ""
     if isinstance(content, list) and all(
-        isinstance(x, dict) and isinstance(x.get("text"), str) for x in content
+        isinstance(x, dict) and isinstance(_text_of(x), str) for x in content
     ):
-        content = "".join(part["text"] for part in content)
+        if thoughts := [x for x in content if x.get("type") in ("thinking", "reasoning")]:
+            turn["reasoning_content"] = "".join(map(_text_of, thoughts))
+        # Nothing reads these keys, so they are reported.
+        turn |= {
+            f"{key} of a part": True
+            for x in content
+            for key in without_none(x).keys() - {"type", "text", "thinking"}
+        }
+        content = "".join(_text_of(x) for x in content if x not in thoughts)
     if isinstance(content, int | float):
         content = _text(content)
     if content is None:
@@ -242,6 +260,10 @@ def _message(turn: Any) -> dict[str, Any]:
     if not isinstance(content, str) and role not in ("tool", "ipython"):  # Templates take results as objects.
         raise Broken(f"a turn of the {role} has something else than text: {content!r:.60}")
     return {"role": role, "content": content, **turn}
+
+
+def _text_of(part: dict[str, Any]) -> Any:
+    return part.get("thinking") or part.get("text")
 
 
 def _call(call: Any) -> dict[str, Any]:

@@ -34,8 +34,8 @@ def is_of_chats(
     name: str,
     names: Collection[str],
 ) -> bool:
-    """Whether this column of a table has chats or answers, so that the other columns count too."""
-    return bare_name(name) in _chats.COLUMNS or _chats.is_answer(name, names)
+    """Whether this column of a table has chats, questions or answers, so that the other columns count too."""
+    return bare_name(name) in _chats.COLUMNS or name in _chats.pair_of(names)
 
 
 def check_column(schema: Any, column: str, source: str) -> str:
@@ -44,16 +44,14 @@ def check_column(schema: Any, column: str, source: str) -> str:
     chats = [field.name for field in schema if _is_chat(field.type)]
     name = find_column(texts + chats, column)
     if name is None and column == _chats.DEFAULT_COLUMN:
-        numbers = [
-            x.name
-            for x in schema
-            if arrow_library().types.is_primitive(x.type) and bare_name(x.name) in _chats.ANSWERS
-        ]
-        name = next(iter(_chats.columns_of(chats) or _chats.columns_of(texts + chats + numbers)), None)
+        others = [x.name for x in schema if bare_name(x.name) not in _chats.COLUMNS]
+        name = next(iter(_chats.columns_of(chats) or _chats.columns_of(texts + chats + others)), None)
     if name is None:
+        # Strings in chosen are mere answers.
+        likely = [*filter(_chats.may_be_whole, [*chats, *(x for x in texts if x != "chosen")]), "NAME"]
         raise ValueError(
             f"the text must be in a column of strings, got no such column {column!r} in {source}, which has "
-            f"{', '.join(schema.names)}. {_chats.ADVICE.format([*chats, *texts, 'NAME'][0])}"
+            f"{', '.join(schema.names)}. {_chats.ADVICE.format(likely[0])}"
         )
     return name
 
@@ -61,16 +59,12 @@ def check_column(schema: Any, column: str, source: str) -> str:
 def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
     """Returns the column of text and that of its split, or all that a chat may need. Raises as `check_column` does."""
     name = check_column(schema, column, source)
-    others = [x for x in schema if x.name != name and not _is_binary(x.type)]
-    if _is_chat(schema.field(name).type) or is_of_chats(name, schema.names):
-        return [
-            name,
-            *(
-                x.name
-                for x in others
-                if _is_text(x.type) or _is_chat(x.type) or bare_name(x.name) in _chats.BESIDE
-            ),
-        ]
+    others = [x for x in schema if x.name != name and "binary" not in str(x.type)]  # not pictures
+    hides_chats = column == _chats.DEFAULT_COLUMN and any(
+        _is_chat(x.type) and x.name in _chats.COLUMNS for x in others
+    )
+    if _is_chat(schema.field(name).type) or is_of_chats(name, schema.names) or hides_chats:
+        return [name, *(x.name for x in others)]
     return [name, *(x.name for x in others if bare_name(x.name) == _splits.COLUMN and _is_text(x.type))]
 
 
@@ -85,14 +79,10 @@ def _is_text(kind: Any) -> bool:
     types = arrow_library().types
     if types.is_dictionary(kind):  # pandas calls it a category.
         kind = kind.value_type
-    return (
-        types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind) or _is_binary(kind)
+    strings = types.is_string, types.is_large_string, types.is_string_view
+    return any(
+        is_kind(kind) for is_kind in (*strings, types.is_binary, types.is_large_binary, types.is_binary_view)
     )
-
-
-def _is_binary(kind: Any) -> bool:
-    types = arrow_library().types
-    return types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
 
 
 def texts_of(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) -> Iterator[bytes | None]:
@@ -118,11 +108,6 @@ def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
         rows = (texts.dictionary_decode() if arrow.types.is_dictionary(texts.type) else texts).cast(
             arrow.large_binary()
         )
-    elif _is_chat(texts.type) and _chats.columns_of(rows.schema.names)[:1] != [
-        name
-    ]:  # The user has named it.
-        others = [x for x in others if bare_name(x) not in _chats.COLUMNS]
-        rows = rows.select([name, *others]).rename_columns([_chats.COLUMNS[0], *others])
     for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
         if part.nbytes > limit:
             yield TooLong()

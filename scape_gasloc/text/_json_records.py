@@ -288,7 +288,7 @@ class _Finder:
         for key in cursor.items():
             key, is_nested = key or "", cursor.peek() in ("[", "{")
             is_column = key == self._column if has_column else find_column((key,), self._column) is not None
-            self.split = key if _splits.use_of(key) else outer
+            self.split = key if _splits.use_of(key.partition("_")[0]) else outer
             self._are_many |= key.isdecimal()
             if is_column and yielded:
                 raise Refused(

@@ -13,7 +13,7 @@ import itertools
 import pathlib
 import sysconfig
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, BinaryIO, Literal, Protocol, get_args
+from typing import Any, BinaryIO, Literal, Protocol
 
 from scape_gasloc.data import corpus
 from scape_gasloc.text import _json_records, _splits, _tables
@@ -23,11 +23,16 @@ from scape_gasloc.text._tree import (
     PARQUET,
     TABLES,
     Kind,
+    NoText,
+    all_names,
     check_text,
     head_of,
+    is_accessory,
     is_manuscript,
     is_records,
+    is_text_name,
     kind_of,
+    matching,
     names_below,
 )
 from scape_gasloc.text._utf8 import as_text, open_utf8
@@ -284,18 +289,32 @@ def local(
     if path.is_file():
         check_text(path)
         return Files(path.parent, [path.name], column, separator, limit_bytes, encoding)
-    names = names_below(path, column, pattern, encoding)
+    names = [x for x in all_names(path) if (matching([x], pattern) if pattern else is_text_name(x))]
     uses = _splits.uses_of(names, is_records, is_manuscript) if by_names else {}
-    train, validation, dev, test = (
-        [x for x in names if uses.get(x, "train") == use] for use in get_args(_splits.Use)
-    )
-    if not train:
-        raise ValueError(
-            f"{path} has nothing to train on, only files that are named for validation or testing, such as {names[0]}. To "
-            f"read them all the same, add --split {_splits.ALL}."
+    held_out = [x for x in names if uses.get(x, "train") != "train"]
+    if not held_out:
+        return Files(
+            path, names_below(path, column, pattern, encoding), column, separator, limit_bytes, encoding
         )
-    files = Files(path, train, column, separator, limit_bytes, encoding, validation or dev)
-    files.unread = [*dev * bool(validation), *test]
+
+    def chosen(use: _splits.Use) -> list[str]:
+        among = [x for x in names if uses[x] == use]
+        with contextlib.suppress(NoText):
+            return names_below(path, column, pattern, encoding, among)
+        return []
+
+    train, any_records = chosen("train"), any(map(is_records, held_out))
+    if not train or (
+        any_records and all(is_accessory(x) and not is_records(x) for x in train) and len(train) < 3
+    ):
+        raise ValueError(
+            f"{path} has nothing to train on, only files that are named for validation or testing, such as {held_out[0]}. "
+            f"To read them all the same, add --split {_splits.ALL}."
+        )
+    # A corpus of books is not validated on a table that lies among them, nor records on a note.
+    validation = [x for x in chosen("validation") or chosen("dev") if is_records(x) == is_records(train[0])]
+    files = Files(path, train, column, separator, limit_bytes, encoding, validation)
+    files.unread = [x for x in held_out if x not in validation]
     return files
 
 

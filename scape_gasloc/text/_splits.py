@@ -6,20 +6,28 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
+from scape_gasloc.text._stored import suffixes
+
 Use = Literal["train", "validation", "dev", "test"]
-"""dev is for validation if nothing is named for that, and otherwise like test."""
+"""dev is for validation, unless files are named for that."""
 ALL = "all"
 """With this --split, no name holds anything out."""
 COLUMN = "split"
 _WORDS: dict[str, Use] = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("val", "valid", "validation"), "validation"),
-    **dict.fromkeys(("dev", "eval", "evaluation", "holdout", "heldout"), "dev"),
-    **dict.fromkeys(("test", "testing"), "test"),
+    **dict.fromkeys(("dev", "eval", "evals", "evaluation", "holdout", "heldout"), "dev"),
+    **dict.fromkeys(("test", "tests", "testing", "devtest"), "test"),
 }
-_WORDS |= {f"{word}set": use for word, use in _WORDS.items()}
-_WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-_FILLERS = {"of", "set", "data", "split", "part"}
+_FILLERS = ("of", "set", "data", "dataset", "split", "part")
+_WORDS |= {word + filler: use for word, use in _WORDS.items() for filler in _FILLERS[1:]}
+_VAGUE = (
+    "dev",
+    "tests",
+    "testing",
+    "evaluation",
+)  # Alone these name a split, but in a longer name mostly a subject.
+_WORD = re.compile("(?i:h[eo]ld[-_ ]out)|[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 
 class Named(bytes):
@@ -31,49 +39,81 @@ class Named(bytes):
 def named(data: Any, name: Any) -> Any:
     """Returns bytes as `Named` if they belong to a split of this name that is held out."""
     use = use_of(name)
-    if type(data) is not bytes or use in (None, "train"):
+    if type(data) is not bytes or use is None or use == "train":
         return data
     found = Named(data)
-    found.use = use  # type: ignore[assignment]
+    found.use = use
     return found
 
 
 def use_of(name: Any) -> Use | None:
-    """Returns what a name says if it says nothing else, as "test" and "validation-00001-of-00004" do."""
-    words = (
-        [x for x in _words(name) if x not in _FILLERS] if isinstance(name, str) and len(name) < 100 else []
-    )
-    return _WORDS.get(words[0]) if len(words) == 1 else None
+    """Returns what the name of a split says, such as "test" or "test_sft". A title with blanks says nothing."""
+    is_name = isinstance(name, str) and len(name) < 100 and " " not in name.strip()
+    words = _words(name) if is_name else []
+    return _WORDS[words[place]] if (place := _place(words)) is not None else None
 
 
 def _words(name: str) -> list[str]:
-    return [word.lower() for word in _WORD.findall(name)]
+    words = (re.sub("[-_ ]", "", word).lower() for word in _WORD.findall(name))
+    return [word for word in words if word not in _FILLERS]
+
+
+def _place(words: list[str]) -> int | None:
+    """Where a name has the word for its split: at its beginning, or else at its end."""
+    return next((i for i in (0, len(words) - 1) if words and words[i] in _WORDS), None)
 
 
 def uses_of(
     names: Sequence[str], is_records: Callable[[str], bool], is_code: Callable[[str], bool]
 ) -> dict[str, Use]:
-    """Returns what each file is for, by the last word of its path that says so.
+    """Returns what each file is for, by the folders and the name in its path.
 
-    Such words are also just words. So among books and source code they count only beside a twin that is named train, or
-    where a text file or its top folder has no other name.
+    Such words are also just words. So among books and source code they count only beside a twin that is named train or
+    lacks the word, or where a text file or its top folder has no other name.
     """
-    found: dict[str, tuple[Use, tuple[str, ...]]] = {}
-    for name in names:
-        words = _words(name.rpartition("/")[0] if is_code(name) else name)
-        if places := [i for i, word in enumerate(words) if word in _WORDS]:
-            before, after = words[: places[-1]], words[places[-1] + 1 :]
-            is_folder = words[places[-1]] not in _words(name.rpartition("/")[2]) or is_code(name)
-            found[name] = _WORDS[words[places[-1]]], (*before, "", *([] if is_folder else after))
-    twins = {others for use, others in found.values() if use == "train"}
 
-    def counts(name: str, use: Use, others: tuple[str, ...]) -> bool:
-        top = re.sub(r"(\.(gz|zst|bz2|xz))?$", "", name, count=1).partition("/")[0]
-        is_alone = not is_code(name) and use_of(top if "/" in name else top.rpartition(".")[0] or top) == use
-        return others in twins or (
-            (is_records(name) or is_alone) and (use != "dev" or is_alone or bool(twins))
+    def path_of(name: str) -> list[list[str]]:
+        *folders, stem = name[: len(name) - len("".join(suffixes(name)))].split("/")
+        return [*map(_words, folders), [] if is_code(name) else _words(stem)]
+
+    def others(path: list[list[str]], depth: int, place: int) -> tuple[str, ...]:
+        """The words up to the end of this folder's or file's name, without the one in this place."""
+        return (
+            *(word for words in path[:depth] for word in words),
+            "/",
+            *path[depth][:place],
+            *path[depth][place + 1 :],
         )
 
-    return {
-        name: found[name][0] if name in found and counts(name, *found[name]) else "train" for name in names
+    paths = {name: path_of(name) for name in names}
+    places = {
+        name: [
+            (depth, i) for depth, words in enumerate(path) for i, word in enumerate(words) if word in _WORDS
+        ]
+        for name, path in paths.items()
     }
+    twins = {
+        others(paths[x], *at) for x in names for at in places[x] if _WORDS[paths[x][at[0]][at[1]]] == "train"
+    }
+    has_train = any(len(words) == 1 for words in twins)  # something is named nothing but train
+    twins |= {
+        others(path, len(path) - 1, len(path[-1])) for x, path in paths.items() if path[-1] and not places[x]
+    }
+
+    def use(name: str) -> Use:
+        found: Use | None = None
+        for depth, place in places[name]:
+            words = paths[name][depth]
+            is_alone, is_outer = len(words) == 1, place == _place(words)
+            counts = (
+                others(paths[name], depth, place) in twins
+                or (is_alone and not is_code(name) and (depth == 0 or is_records(name)))
+                or (is_outer and is_records(name) and (words[place] not in _VAGUE or has_train))
+                or (place == 0 and depth == 0 and has_train and not is_code(name) and " " not in name)
+            )
+            # What a folder holds out stays so, and in one for training only a name that says nothing else counts.
+            if counts and (found is None or (found == "train" and is_alone)):
+                found = _WORDS[words[place]]
+        return found or "train"
+
+    return {name: use(name) for name in names}

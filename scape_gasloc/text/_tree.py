@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Collection, Iterator
 from typing import Literal, TextIO
 
-from scape_gasloc.text import _json_records, _tables
+from scape_gasloc.text import _chats, _json_records, _tables
 from scape_gasloc.text._stored import Refused, catch_corruption, opened, other_kind, suffixes
 from scape_gasloc.text._utf8 import as_text, open_utf8
 
@@ -33,21 +33,30 @@ _SKIPPED_FOLDERS = {"__pycache__", "node_modules"}
 _ABOUT = re.compile(r"(^|/)(readme|licen[sc]e|copying)[^/]*$", re.IGNORECASE)
 _HEAD_BYTES = 2**16
 _MIN_ROWS = 3
+_FEW_FILES = 5  # scripts and readmes, which are no corpus
 
 
-def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str = "") -> list[str]:
-    """Returns the files below a folder, relative to it, that match `pattern`.
+class NoText(ValueError):
+    """A folder has no file to read."""
+
+
+def names_below(
+    folder: pathlib.Path, column: str, pattern: str, encoding: str = "", among: list[str] | None = None
+) -> list[str]:
+    """Returns the files below a folder, relative to it, that match `pattern`; `among` limits them.
 
     Without a pattern, it returns the files of one kind, the one with the most bytes: parquet, JSON lines, tables with the
-    column, or text and source code.
+    column, or text and source code. A .json with only questions and answers, or a table without plain text, may well be
+    a side file, so those count only where there is no other corpus.
     """
     if not folder.is_dir():
         raise ValueError(f"there is no file or folder {folder}. Check its name.")
-    names = all_names(folder)
+    names = all_names(folder) if among is None else among
     if pattern:
         chosen = matching(names, pattern)
     else:
         groups: dict[str, list[str]] = {"parquet": [], "lines": [], "text": [], "table": []}
+        spare = []
         for name in names:
             suffix, packing = suffixes(name)
             if suffix in (PARQUET, _ARROW):
@@ -55,12 +64,16 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
             elif suffix in _JSON_LINES or (
                 suffix == _JSON and (packing or _has_records(folder / name, column, "latin-1"))
             ):
-                groups["lines"].append(name)
+                is_side = suffix == _JSON and not packing and _has_only_pairs(folder / name, column)
+                (spare if is_side else groups["lines"]).append(name)
             elif suffix in _PLAIN or suffix in _SOURCE_CODE:
                 groups["text"].append(name)
             elif suffix in TABLES and _has_column(folder / name, column, encoding):
-                groups["table"].append(name)
+                is_side = not _has_column(folder / name, _only(column), encoding)
+                (spare if is_side else groups["table"]).append(name)
         chosen = max(groups.values(), key=lambda group: _weight(folder, group))
+        if spare and all(is_accessory(x) and not is_records(x) for x in chosen) and len(chosen) <= _FEW_FILES:
+            chosen = spare
         if not chosen:  # Next to other files, a .json probably contains settings.
             chosen = [name for name in names if suffixes(name)[0] == _JSON]
     if not chosen:
@@ -69,7 +82,7 @@ def names_below(folder: pathlib.Path, column: str, pattern: str, encoding: str =
         others = (
             f" (it has {', '.join(f'{count} of {suffix}' for suffix, count in common)})" if common else ""
         )
-        raise ValueError(
+        raise NoText(
             f"no text was found in {folder}, which is without {missing}{others}. Choose files by --files '*.log'."
         )
     return chosen
@@ -225,6 +238,17 @@ def _has_records(path: pathlib.Path, column: str, encoding: str) -> bool:
     # The first record is long, or other columns come before the text.
     is_named = _ask(path, encoding, lambda file: _json_records.names_column(file, column))
     return is_named and _ask(path, encoding, lambda file: _json_records.starts_with_a_record(file, column))
+
+
+def _only(column: str) -> str:
+    """Returns a name for the same column that is not the default, and so finds no chat in its place."""
+    return column.upper()
+
+
+def _has_only_pairs(path: pathlib.Path, column: str) -> bool:
+    head, _ = head_of(path, "latin-1")
+    is_named = any(f'"{name}"' in head for name in (*_chats.COLUMNS, "role", "from"))
+    return not is_named and not _has_records(path, _only(column), "latin-1")
 
 
 def _ask(path: pathlib.Path, encoding: str, question: Callable[[TextIO], bool | None]) -> bool:

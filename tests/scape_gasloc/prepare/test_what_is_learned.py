@@ -103,6 +103,15 @@ LOST = _documents.LOST
         (CHATML, {"thinking": "Hm."}, {}, LOST["reasoning"], "'Hm.'"),
         (CHATML, {}, {"tools": [{"function": {"name": "tide"}}]}, LOST["tools"], "'tide'"),
         (ONLY_CALLS, CALL, {}, LOST["text"], "'Yes.'"),
+        (CHATML, {"reasoning_content": "", "reasoning": "Hm."}, {}, LOST["reasoning"], "'Hm.'"),
+        (
+            CHATML,
+            {"content": [{"type": "text", "text": "Yes.", "train": False}]},
+            {},
+            LOST["key"],
+            "'train of a part'",
+        ),
+        (CHATML, {}, {"choices": ["Yes.", "No."], "label": False}, _documents.UNREAD, "'choices', 'label'"),
         (CHATML, {"weight": 0.5}, {}, LOST["key"], "'weight'"),
         (CHATML, {"train_detail": [{"begin_offset": 0}]}, {}, LOST["key"], "'train_detail'"),
         (CHATML, {}, {"why": "It says so in the table of the tides for Cork."}, _documents.UNREAD, "'why'"),
@@ -205,6 +214,15 @@ def test_so_are_splits_inside_a_file(tmp_path, name):
             "dev.jsonl": "dev",
         },
         {"wiki.train.txt": "train", "wiki.valid.txt": "validation", "the blood test.txt": "train"},
+        {
+            "train.jsonl": "train",
+            "testdata.jsonl": "test",
+            "held_out.jsonl": "dev",
+            "train_without_test.jsonl": "train",
+        },
+        {"corpus.txt": "train", "corpus_test.txt": "test", "sft.jsonl": "train", "sft_dev.jsonl": "dev"},
+        {"blood_test_results.jsonl": "train", "drug-testing.jsonl": "train", "a.jsonl": "train"},
+        {"train/unit_test.jsonl": "train", "train/valid.jsonl": "validation", "test/train.jsonl": "test"},
         {"train/a.md": "train", "test/b.md": "test"},
         {"train.py": "train", "eval.py": "train", "test/test_a.py": "train", "docs/test.rst.txt": "train"},
         {"a.txt": "train", "test/b.txt": "test", "validation.txt.gz": "validation"},
@@ -212,6 +230,41 @@ def test_so_are_splits_inside_a_file(tmp_path, name):
 )
 def test_which_names_hold_a_file_out(expected):
     assert uses_of([*expected], is_records, is_manuscript) == expected
+
+
+def test_a_side_file_of_questions_stays_aside_and_a_split_may_have_another_format(tmp_path):
+    (folder := tmp_path / "set").mkdir()
+    files = {
+        "a.jsonl": lines(texts("a")),
+        "quiz.json": FORMS["a.json"](PAIRS),
+        "test.parquet": parquet(texts("t", 999)),
+    }
+    for name, data in (files | {"validation.csv": table(texts("v"))}).items():
+        (folder / name).write_bytes(data)
+    assert [*make(tmp_path, "set", tokenizer="byte")["source"]["files"]] == ["validation.csv", "a.jsonl"]
+
+
+@pytest.mark.parametrize("chosen", ["CORK", [{"role": "assistant", "content": "CORK"}], None])
+def test_of_preferences_the_chosen_answer_is_learned_with_its_question(tmp_path, chosen):
+    records = [
+        {"prompt": f"Port {i}?", "chosen": chosen or chat(f"Port {i}?", "CORK"), "rejected": "no"}
+        for i in range(20)
+    ]
+    assert prepared(tmp_path, records, "a.parquet")["notes"][_documents.UNREAD]["first"][0].endswith(
+        "'rejected'"
+    )
+    text, learned = read(tmp_path)
+    assert text.count("Port 7?") == 1 and learned == "CORK<|im_end|>" * 20
+
+
+def test_a_result_that_is_an_object_reaches_a_template_for_strings_from_numpys_notation(tmp_path):
+    written = (
+        "[{'role': 'user', 'content': '%d} {'} {'role': 'assistant', 'content': None, 'tool_calls': array([{'function': "
+        "{'name': 'f'}}],\n dtype=object)}\n {'role': 'tool', 'content': {'m': 21}} {'role': 'assistant', 'content': 'A'}]"
+    )
+    template = CHATML.replace("m.content }}", "m.content if m.content is string }}{{ m.tool_calls }}")
+    assert not prepared(tmp_path, [{"messages": written % i} for i in range(20)], "a.csv", template)["notes"]
+    assert read(tmp_path)[0].count('{"m": 21}') == read(tmp_path)[0].count("} {<|im_end|>") == 20
 
 
 def test_a_folder_with_nothing_to_train_on_is_refused(tmp_path):
