@@ -289,13 +289,13 @@ def local(
     if path.is_file():
         check_text(path)
         return Files(path.parent, [path.name], column, separator, limit_bytes, encoding)
-    names = [x for x in all_names(path) if (matching([x], pattern) if pattern else is_text_name(x))]
+    everything = all_names(path)
+    names = matching(everything, pattern) if pattern else [*filter(is_text_name, everything)]
     uses = _splits.uses_of(names, is_records, is_manuscript) if by_names else {}
     held_out = [x for x in names if uses.get(x, "train") != "train"]
     if not held_out:
-        return Files(
-            path, names_below(path, column, pattern, encoding), column, separator, limit_bytes, encoding
-        )
+        names = names_below(path, column, pattern, encoding, everything)
+        return Files(path, names, column, separator, limit_bytes, encoding)
 
     def chosen(use: _splits.Use) -> list[str]:
         among = [x for x in names if uses[x] == use]

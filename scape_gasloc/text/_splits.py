@@ -27,6 +27,7 @@ _VAGUE = (
     "testing",
     "evaluation",
 )  # Alone these name a split, but in a longer name mostly a subject.
+_FEW_FILES = 10
 _WORD = re.compile("(?i:h[eo]ld[-_ ]out)|[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 
@@ -96,9 +97,13 @@ def uses_of(
         others(paths[x], *at) for x in names for at in places[x] if _WORDS[paths[x][at[0]][at[1]]] == "train"
     }
     has_train = any(len(words) == 1 for words in twins)  # something is named nothing but train
-    twins |= {
-        others(path, len(path) - 1, len(path[-1])) for x, path in paths.items() if path[-1] and not places[x]
-    }
+    # Among many pages, one is bound to be called like another with "-dev".
+    plain = [
+        x
+        for x, path in paths.items()
+        if path[-1] and not places[x] and (is_records(x) or len(names) <= _FEW_FILES)
+    ]
+    twins |= {others(paths[x], len(paths[x]) - 1, len(paths[x][-1])) for x in plain}
 
     def use(name: str) -> Use:
         found: Use | None = None

@@ -223,6 +223,10 @@ def test_so_are_splits_inside_a_file(tmp_path, name):
         {"corpus.txt": "train", "corpus_test.txt": "test", "sft.jsonl": "train", "sft_dev.jsonl": "dev"},
         {"blood_test_results.jsonl": "train", "drug-testing.jsonl": "train", "a.jsonl": "train"},
         {"train/unit_test.jsonl": "train", "train/valid.jsonl": "validation", "test/train.jsonl": "test"},
+        dict.fromkeys(
+            ("asyncio.txt", "asyncio-dev.txt", "abi.txt", "abi-testing.txt", *(f"{i}.txt" for i in range(9))),
+            "train",
+        ),
         {"train/a.md": "train", "test/b.md": "test"},
         {"train.py": "train", "eval.py": "train", "test/test_a.py": "train", "docs/test.rst.txt": "train"},
         {"a.txt": "train", "test/b.txt": "test", "validation.txt.gz": "validation"},
