@@ -1,0 +1,1 @@
+"""The six scripts of public_scripts.py."""
