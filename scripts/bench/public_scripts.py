@@ -40,7 +40,7 @@ SCRIPTS = {
     "Flax imagenet": Script(tasks.flax_imagenet, "SGD with Nesterov momentum, cosine", 200, 128),
     "Flax lm1b": Script(tasks.flax_lm1b, "AdamW, inverse square root", 300, 16, 32),
     "Haiku transformer": Script(tasks.haiku_transformer, "clipping and Adam", 300, 4, 64),
-    "Haiku rnn": Script(tasks.haiku_rnn, "Adam", 250, 32, 32),
+    "Haiku rnn": Script(tasks.haiku_rnn, "Adam", 800, 32, 32),
     "Keras guide": Script(tasks.keras_guide, "Keras's Adam", 200, 64),
 }
 
