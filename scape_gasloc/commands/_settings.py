@@ -10,6 +10,7 @@ import tyro
 
 from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
+from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._tuned import tuned
 from scape_gasloc.config.presets import _UNTUNED
 
@@ -19,11 +20,13 @@ FINETUNE = "finetune"
 _ANY_WORKERS = 2**14 * math.lcm(*range(1, 33))  # a batch that passes the checks until one is picked
 
 
-def base_of(name: str, arguments: Sequence[str]) -> settings.Config:
+def base_of(name: str, arguments: Sequence[str], in_file: Mapping[str, Any]) -> settings.Config:
     """The configuration to apply the changes to. `finished` adds the settings that depend on them."""
     wants_help = not {"-h", "--help"}.isdisjoint(arguments)
+    chosen = chosen_by(arguments, in_file)
     if name == FINETUNE and not wants_help:
-        return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS})
+        of_bits = {"optimizer.name": "adamw"} if "optimizer.bits" in chosen and allows_bits(chosen) else {}
+        return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS} | of_bits)
     return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
 
 

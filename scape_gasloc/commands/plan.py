@@ -153,7 +153,7 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config", default="llama1p8b")
     named, rest = first.parse_known_args(arguments)
-    base = _settings.base_of(named.config, rest)
+    base = _settings.base_of(named.config, rest, {})
     options, rest = tyro.cli(
         Settings, args=respelled(Settings, rest), prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}.",

@@ -139,14 +139,14 @@ def _parse(arguments: list[str]) -> tuple[settings.Config, Place | None, set[str
     first.add_argument("--resume", nargs="?", const=_NEWEST)
     options, rest = first.parse_known_args(arguments)
     folder, name = None, options.config or "demo"
+    in_file = settings.read_values(options.config_file) if options.config_file else {}
     if options.resume is not None:
         if options.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
         folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
         base = runs.load_config(folder)
     else:
-        base = _settings.base_of(name, rest)
-    in_file = settings.read_values(options.config_file) if options.config_file else {}
+        base = _settings.base_of(name, rest, in_file)
     base = settings.update(base, in_file)
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())

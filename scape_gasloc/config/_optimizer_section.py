@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
@@ -212,6 +212,15 @@ class OptimizerConfig(Settings):
                 f"optimizer.{key} must be left out with optimizer.bits, which decides how each parameter travels, got "
                 f"{getattr(self, key)}. Leave it out, or use --optimizer.bits 0.",
             )
+
+
+def allows_bits(chosen: Collection[str]) -> bool:
+    """Whether AdamW with `optimizer.bits` honours all these dotted names. Any other asks for a preset's own method."""
+    keys = {key.removeprefix("optimizer.") for key in chosen if key.startswith("optimizer.")}
+    of_trainer = ("bits", "offload", "no_decay", "embedding_factor")
+    return "payload_dtype" not in keys and all(
+        key in of_trainer or OPTIMIZERS["adamw"].takes(key) for key in keys
+    )
 
 
 def path_predicate(words: tuple[str, ...]) -> Callable[[str], bool]:

@@ -11,6 +11,7 @@ import numpy as np
 
 from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.data._marks import Marks, has_prompts
 from scape_gasloc.data.document_index import open_documents
@@ -53,7 +54,7 @@ def workers(config: Config, chosen: Collection[str], processes: int) -> dict[str
 def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """All other settings. The devices and the token files must exist."""
     picked: dict[str, Any] = {}
-    data = preflight.open_data(config)
+    data, given = preflight.open_data(config), config
     in_order = (
         _optimizer,
         _rate,
@@ -70,6 +71,10 @@ def picks(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     for pick in in_order:
         values = {key: value for key, value in pick(config, data, chosen).items() if key not in chosen}
         config, picked = update(config, values), picked | values
+    if picked.get("optimizer.bits") and not fits_with_checkpoint(
+        config
+    ):  # onebit has less than half the state
+        return {"optimizer.name": given.optimizer.name} | picks(given, {*chosen, "optimizer.name"})
     return picked
 
 
@@ -78,7 +83,7 @@ def described(config: Config, picked: Collection[str]) -> str:
     data, now = preflight.open_data(config), dotted(config)
     shown = (
         "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
-        "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten",
+        "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten", "optimizer.bits",
         "outer.local_steps", "outer.learning_rate", "outer.momentum", "run.steps",
     )  # fmt: skip
     flags = " ".join(f"--{key} {now[key]}" for key in shown if key in picked)
@@ -106,6 +111,8 @@ def _optimizer(config: Config, data: preflight.Data, chosen: Collection[str]) ->
     # A worker that is alone, or alone in its island, has nothing to compress.
     if config.mesh.data == 1 and _OF_EXCHANGE.isdisjoint(chosen):
         name = "adamw"
+    elif allows_bits(chosen):
+        return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
     sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1}

@@ -156,7 +156,8 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
     assert (config.optimizer.name, config.data.length, config.model.dtype) == ("adamw", 64, "float32")
     assert config.run.steps * config.tokens_per_step == pytest.approx(2 * 48_000, rel=0.05)
     three = picked("--mesh.data", "3", "--data.length", "32")
-    assert (three.optimizer.name, three.data.length, three.data.global_batch % 3) == ("onebit", 32, 0)
+    assert (three.optimizer.name, three.data.length, three.data.global_batch % 3) == ("adamw", 32, 0)
+    assert (three.optimizer.bits, three.schedule.learning_rate) == (2, config.schedule.learning_rate)
     assert picked("--mesh.data", "2", "--optimizer.name", "scape").optimizer.density == 0.1
     rounds = picked("--outer.name", "gasloc", "--mesh.worker", "4")
     assert rounds.optimizer.name == "adamw" and rounds.run.steps % rounds.outer.local_steps == 0
@@ -189,9 +190,20 @@ def test_a_folder_of_other_token_files_is_named(capsys):
         assert re.search(rf"has web\.bin(?s:.*)prepare --source {source} --out", capsys.readouterr().err)
 
 
+def test_bits_are_picked_unless_flags_or_memory_ask_for_another_method(monkeypatch):
+    def method(flags=""):
+        return picked("--mesh.data", "2", *flags.split()).optimizer._title
+
+    assert method("--optimizer.bits 1") == "adamw in 1 bit"
+    assert method("--optimizer.name adamw") == method("--optimizer.bits 0") == "adamw"
+    assert method("--optimizer.density 0.25").endswith("onebit")
+    monkeypatch.setattr(_picks, "fits_with_checkpoint", lambda config: not config.optimizer.bits)
+    assert method().endswith("onebit")
+
+
 def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
     def whitens(flags=""):
-        return picked("--mesh.data", "2", *flags.split()).optimizer.whiten
+        return picked("--mesh.data", "2", "--optimizer.name", "onebit", *flags.split()).optimizer.whiten
 
     assert whitens() and not whitens("--optimizer.whiten False") and not whitens("--optimizer.name adamw")
     assert not whitens("--run.steps 100000000")
