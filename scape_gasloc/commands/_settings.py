@@ -11,12 +11,12 @@ import tyro
 from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
-from scape_gasloc.config._tuned import tuned, tuned_adamw
+from scape_gasloc.config._tuned import tuned
 from scape_gasloc.config.presets import _UNTUNED
 
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
 _OF_A_RUN = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
-FINETUNE, _DEMO = "finetune", "demo"
+FINETUNE = "finetune"
 _ANY_WORKERS = 2**14 * math.lcm(*range(1, 33))  # a batch that passes the checks until one is picked
 
 
@@ -27,9 +27,6 @@ def base_of(name: str, arguments: Sequence[str], in_file: Mapping[str, Any]) -> 
     if name == FINETUNE and not wants_help:
         of_bits = {"optimizer.name": "adamw"} if "optimizer.bits" in chosen and allows_bits(chosen) else {}
         return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS} | of_bits)
-    if name == _DEMO and allows_bits(chosen):
-        base = settings.update(_UNTUNED[name](), {"optimizer": {"name": "adamw", "bits": 2}})
-        return tuned_adamw(base) if wants_help else base
     return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
 
 
@@ -57,8 +54,7 @@ def finished(
         return settings.update(config, {"data.global_batch": batch})
     if name not in _UNTUNED or in_file.keys() >= _OF_A_RUN:
         return config
-    chosen = chosen_by(arguments, in_file)
-    return (tuned_adamw if name == _DEMO and allows_bits(chosen) else tuned)(config, chosen)
+    return tuned(config, chosen_by(arguments, in_file))
 
 
 def chosen_by(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[str]:

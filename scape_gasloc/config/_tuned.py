@@ -12,7 +12,7 @@ _STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of 
 _SHORTEST = 500  # steps; nothing shorter was measured
 _WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
 _EMBEDDING_RATE = 0.064
-_RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9, "adamw": 0.45}  # the layers' learning rate, times the width
+_RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 
 
@@ -28,16 +28,6 @@ def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
     ):
         return config
     values = {"optimizer.whiten": True} | ({} if is_scape else _of_onebit(config))
-    return _with_rates(config, values, chosen)
-
-
-def tuned_adamw(config: Config, chosen: Collection[str] = ()) -> Config:
-    """The same for AdamW, whose settings do not depend on its bits. A worker that is alone has nothing to compress."""
-    alone = {"optimizer.bits": 0} if config.mesh.data == 1 else {}
-    return _with_rates(config, {"optimizer.b1": 0.95} | alone, chosen)
-
-
-def _with_rates(config: Config, values: dict[str, Any], chosen: Collection[str]) -> Config:
     # Rounds want other rates, and a trained model far lower ones.
     if config.outer.name == "none" and not config.checkpoint.parameters_from:
         values |= _rates(config, chosen)

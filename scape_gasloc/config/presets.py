@@ -38,8 +38,7 @@ _TEXTS = {
 def demo() -> Config:
     """Eight virtual workers train a byte-level Llama on the standard library's sources: minutes on two CPU cores.
 
-    The optimizer is whitened onebit, so that programs can change its density or name. The command line knows what the user
-    chose, and takes AdamW in two bits unless a flag asks for another method.
+    The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
     """
     return tuned(_demo())
 

@@ -20,19 +20,10 @@ def changes(line, base):
     return {key: x for key, x in settings.dotted(parsed(f"{base} {line}")).items() if x != before[key]}
 
 
-@pytest.mark.parametrize("name", [name for name in PRESETS if name != "demo"])
+@pytest.mark.parametrize("name", PRESETS)
 def test_without_flags_the_command_line_gives_the_configuration(name):
     assert parsed(f"--config {name}") == settings.preset(name)
     assert settings.preset(name).optimizer.whiten == (name in _UNTUNED)
-
-
-def test_the_demo_compresses_adamw_unless_a_flag_asks_for_another_method():
-    assert parsed("").optimizer._title == "adamw in 2 bits"
-    assert changes("--optimizer.bits 0", "") == {"optimizer.bits": 0}
-    assert parsed("--mesh.data 1").optimizer._title == "adamw"
-    for flag in ("name onebit", "density 1", "whiten True", "block_size 4096", "payload_dtype float32"):
-        assert parsed(f"--optimizer.{flag}") == settings.preset("demo")
-    assert parsed("--optimizer.name scape").optimizer._title == "whitened scape"
 
 
 def test_plan_sees_the_settings_that_train_takes():
@@ -77,7 +68,7 @@ def test_the_warm_up_has_200_steps_where_the_run_is_long_enough():
     ],
 )
 def test_a_flag_wins_even_if_it_repeats_a_default(flags, expected):
-    assert changes(flags, f"{UNTIED} --optimizer.name onebit") == expected
+    assert changes(flags, UNTIED) == expected
 
 
 @pytest.mark.parametrize("values", [{"optimizer": {"b1": 0.9}, "log": None}, {"optimizer.b1": 0.9}])
@@ -124,7 +115,7 @@ def test_a_baseline_is_not_whitened_behind_the_users_back(name):
     ],
 )
 def test_commands_of_the_releases_are_still_valid(line):
-    assert parsed(line).optimizer.is_sparse
+    assert parsed(line).optimizer.whiten
 
 
 @pytest.mark.parametrize(
