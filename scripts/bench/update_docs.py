@@ -183,6 +183,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     },
     "compress": _of("compress/tables.json", "sizes"),
     "compress_limits": _of("compress/tables.json", "limits"),
+    "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
     "race": _of("race/tables.json", "race"),
     "race_steps": _of("race/tables.json", "steps"),
