@@ -41,7 +41,7 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
             remarks.append(
                 f"Held out by their names, and not read: {listed(source.unread)}. --split all reads them."
             )
-    named = settings.split if isinstance(source, HubSource) else path.absolute().name.partition(".")[0]
+    named = path.absolute().name.partition(".")[0] if path.exists() else settings.split
     if _splits.use_of(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
         remarks.append(
             f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."

@@ -56,7 +56,7 @@ def names_below(
         chosen = matching(names, pattern)
     else:
         groups: dict[str, list[str]] = {"parquet": [], "lines": [], "text": [], "table": []}
-        spare = []
+        spare: list[str] = []
         for name in names:
             suffix, packing = suffixes(name)
             if suffix in (PARQUET, _ARROW):

@@ -90,8 +90,8 @@ REFUSED = {
     "apply_if_finite": (lambda: optax.apply_if_finite(scape(), 3), "skip_nonfinite=True"),
     "flatten": (lambda: optax.flatten(scape()), "optax.flatten, which"),
     "no axis": (lambda: scape(axis_name=None), "Build it with axis_name='data'"),
-    "adamw": (lambda: optax.adamw(1e-3), "chain scape_jax.all_reduce_gradients"),
-    "sgd": (lambda: optax.sgd(1e-3), "chain scape_jax.all_reduce_gradients"),
+    "adamw": (lambda: optax.adamw(1e-3), "chain scape_jax.compress.* or scape_jax.all_reduce_gradients"),
+    "sgd": (lambda: optax.sgd(1e-3), "chain scape_jax.compress.* or scape_jax.all_reduce_gradients"),
     "masked": (
         lambda: optax.masked(scape(), {"in": True, "bias": False, "out": True}),
         "Give it to an optimizer of",
