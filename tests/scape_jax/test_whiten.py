@@ -9,7 +9,8 @@ from flax import nnx
 
 import scape_jax
 from scape_jax import plain, reference_whiten
-from scape_jax._whiten import cost, matrices, roots, transformation
+from scape_jax._core import matrices
+from scape_jax._whiten import cost, roots, transformation
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
