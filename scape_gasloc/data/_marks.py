@@ -86,6 +86,8 @@ class Marks:
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
         self._documents = {i: _index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files if end_of_text is not None else ()):
+            if i in self._chats:
+                continue
             with contextlib.suppress(FileNotFoundError, ValueError):  # Tokens from `write_tokens` have none.
                 self._documents[i] = _index(file.path, ".documents")
 

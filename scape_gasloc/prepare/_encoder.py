@@ -135,11 +135,9 @@ class Encoder:
 
     def _found(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
         """Yields the place of each document that is used, its part if a name decides that, and the document."""
-        has_template = None
         for place, text, _, use in with_places(block, *self._format, notes):
-            if isinstance(text, Chat) and text.written:
-                has_template = has_template or getattr(self.tokenizer, "template", None)
-                text = text if has_template else text.written
+            if isinstance(text, Chat) and text.written and not getattr(self.tokenizer, "template", None):
+                text = text.written
             if self._by_names and use == "test":
                 notes.add(_documents.HELD_OUT, place)
             else:

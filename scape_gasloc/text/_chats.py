@@ -11,6 +11,8 @@ import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from scape_gasloc.data._turns import REASONING
+
 COLUMNS = ("messages", "conversations", "conversation")
 """Where a chat is looked for, in a record that lacks the default column."""
 DEFAULT_COLUMN = "text"
@@ -239,7 +241,7 @@ def _message(turn: Any) -> dict[str, Any]:
         ]
     if calls := _parsed(turn.pop("tool_calls", None), "tool_calls"):
         turn["tool_calls"] = [*map(_call, calls if isinstance(calls, list) else [calls])]
-    if content is None and (calls or {"reasoning_content", "thinking", "reasoning"} & turn.keys()):
+    if content is None and (calls or turn.keys() & REASONING):
         content = ""
     if isinstance(content, list) and all(
         isinstance(x, dict) and isinstance(_text_of(x), str) for x in content
