@@ -44,6 +44,7 @@ def run(
     *args: jax.Array,
     reference: Callable[..., Any],
     kernels: Mapping[str, Callable[..., Any]],
+    mosaic: Callable[..., Any] | None = None,
     implementation: str | None = None,
     unsupported: str | None = None,
     interpret: bool = False,
@@ -56,6 +57,7 @@ def run(
       *args: the arrays, at least one.
       reference: the plain-JAX form.
       kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
+      mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
         reference elsewhere and for GPUs that are too old; "xla" always takes the reference; "pallas" or "triton" that kernel
         or raises an error.
@@ -76,30 +78,41 @@ def run(
         raise ValueError(
             f"interpret=True needs a named kernel, got implementation={implementation!r}. Use 'pallas' or 'triton'."
         )
+    interpret, why_not = interpret or (implementation is not None and _interpreted.get()), missing
+    if mosaic and implementation != "xla" and not _pallas.has_backend():
+        kernels, why_not = {"pallas": mosaic}, lambda language: None if interpret else _not_hopper()
     if implementation is None:
         unsupported = unsupported or divided_by_xla() or old_gpu()
-        best = next((kernel for name, kernel in kernels.items() if missing(name) is None), None)
+        best = next((kernel for name, kernel in kernels.items() if why_not(name) is None), None)
         if unsupported is None and best is not None:
             by_kernel = lambda x, *rest: best(_note(x, op=op, reason="", before="open kernel"), *rest)  # noqa: E731
             if plain_if_divided:
                 by_kernel = lambda *args: lax.cond(_divided_p.bind(), reference, best, *args)  # noqa: E731
             return lax.platform_dependent(*args, cuda=by_kernel, default=reference)
-        unsupported = unsupported or "; ".join(filter(None, map(missing, kernels)))
+        unsupported = unsupported or "; ".join(filter(None, map(why_not, kernels)))
         return reference(_note(args[0], op=op, reason=unsupported, before="reference"), *args[1:])
     if implementation == "xla":
         return reference(*args)
     if implementation not in kernels:
         raise NotImplementedError(f"{op} has no {implementation!r} kernel, only {', '.join(kernels)}.")
-    kernel, interpret = kernels[implementation], interpret or _interpreted.get()
+    kernel = kernels[implementation]
     unsupported = unsupported or (None if interpret else old_gpu())
     if implementation == "pallas":  # the other's own message names what to install
-        unsupported = unsupported or missing(implementation)
+        unsupported = unsupported or why_not(implementation)
     if unsupported is not None:
-        raise NotImplementedError(f"{op}: no {implementation!r} kernel for this call: {unsupported}.")
+        raise NotImplementedError(
+            f"{op}: no {implementation!r} kernel for this call: {unsupported}. implementation=None takes what can run."
+        )
     if interpret:
         return kernel(*args, interpret=True)
     reason = f"the {implementation!r} kernel runs on CUDA devices only"
     return kernel(_note(args[0], op=op, reason=reason, before="named kernel"), *args[1:])
+
+
+def on_gpu() -> bool:
+    """Whether what is traced here is for GPUs. A shard_map knows its devices; outside of one it is JAX's default."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")
 
 
 def capability() -> float | None:
@@ -119,6 +132,16 @@ def old_gpu() -> str | None:
     if found is None or found >= MIN_CAPABILITY:
         return None
     return f"Triton needs GPUs of compute capability {MIN_CAPABILITY} or higher, this one has {found}"
+
+
+def _not_hopper() -> str | None:
+    """Why no kernel in Mosaic GPU is used. Only for Hopper can they be compiled without a card, and so be tested."""
+    found, device = capability(), jax.sharding.get_abstract_mesh().abstract_device
+    if found is None and device is not None and device.platform != "cpu":
+        is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
+    else:
+        is_hopper = found in (None, 9.0)
+    return None if is_hopper else "on this JAX the kernel is for GPUs of compute capability 9.0 only"
 
 
 def missing(language: str) -> str | None:

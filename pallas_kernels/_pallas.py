@@ -16,7 +16,7 @@ from jax import lax
 from pallas_kernels._rows import Rows
 
 
-class _Later:
+class Later:
     """A module that is imported at its first use, which a run on CPUs may never come to."""
 
     def __init__(self, name: str):
@@ -29,12 +29,12 @@ class _Later:
 
 
 _BACKEND = "jax.experimental.pallas.triton"
-pl: Any = _Later("jax.experimental.pallas")
-plt: Any = _Later(_BACKEND)
+pl: Any = Later("jax.experimental.pallas")
+plt: Any = Later(_BACKEND)
 
 
 def has_backend() -> bool:
-    """Whether Pallas can be lowered to Triton; imports both. JAX is to lose that, and the twins then take over."""
+    """Whether Pallas can be lowered to Triton; imports both. From JAX 0.12.2 on it cannot."""
     try:
         return bool(importlib.import_module(_BACKEND))
     except ImportError:

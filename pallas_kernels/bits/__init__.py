@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
-from pallas_kernels.bits import pallas
+from pallas_kernels.bits import mosaic, pallas
 from pallas_kernels.bits.reference import bit_at, num_words, ones_mask, pack, popcount, unpack
 
 __all__ = ["bit_at", "num_words", "ones_mask", "pack", "pack_rows", "popcount", "unpack", "unpack_rows"]
@@ -49,6 +49,7 @@ def pack_rows(
         mask,
         reference=lambda mask: pack(mask != 0),
         kernels={"pallas": functools.partial(pallas.pack, block=block)},
+        mosaic=functools.partial(mosaic.pack, block=block),
         implementation=implementation,
         unsupported=no_kernel(Rows(mask.size, block), mask.dtype, allowed=MASK_DTYPES),
         interpret=interpret,
@@ -78,6 +79,7 @@ def unpack_rows(
         words,
         reference=functools.partial(unpack, size=size),
         kernels={"pallas": functools.partial(pallas.unpack, size=size, block=block)},
+        mosaic=functools.partial(mosaic.unpack, size=size, block=block),
         implementation=implementation,
         unsupported=no_kernel(Rows(entries, block), allowed=()),
         interpret=interpret,

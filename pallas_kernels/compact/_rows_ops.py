@@ -1,19 +1,27 @@
 """The four operations between a packed mask, the list of its entries, and their columns, on the rows of a flat leaf."""
 
 import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, Rows, check_words, no_kernel
-from pallas_kernels.compact import pallas, reference
+from pallas_kernels.compact import mosaic, pallas, reference
 
 DTYPES = ("float32", "bfloat16", "float16", "int32", "uint32", "uint8")
 
 
 def _no_kernel(rows: Rows, *dtypes: jnp.dtype, allowed: tuple[str, ...] = DTYPES) -> str | None:
     return no_kernel(rows, *dtypes, allowed=allowed) or (None if rows.kept else "no entries are kept")
+
+
+def _forms(name: str, rows: Rows) -> dict[str, Any]:
+    plain, kernel, newer = (
+        functools.partial(getattr(x, name), rows=rows) for x in (reference, pallas, mosaic)
+    )
+    return {"reference": plain, "kernels": {"pallas": kernel}, "mosaic": newer}
 
 
 def compact_rows(
@@ -55,8 +63,7 @@ def compact_rows(
         "compact_rows",
         x.reshape(-1),
         words,
-        reference=functools.partial(reference.compact, rows=rows),
-        kernels={"pallas": functools.partial(pallas.compact, rows=rows)},
+        **_forms("compact", rows),
         implementation=implementation,
         unsupported=_no_kernel(rows, x.dtype),
         interpret=interpret,
@@ -105,8 +112,7 @@ def scatter_rows(
         buffer.reshape(-1),
         values,
         words,
-        reference=functools.partial(reference.scatter, rows=rows),
-        kernels={"pallas": functools.partial(pallas.scatter, rows=rows)},
+        **_forms("scatter", rows),
         implementation=implementation,
         unsupported=_no_kernel(rows, buffer.dtype),
         interpret=interpret,
@@ -146,8 +152,7 @@ def index_rows(
     out = _dispatch.run(
         "index_rows",
         words,
-        reference=functools.partial(reference.indices, rows=rows),
-        kernels={"pallas": functools.partial(pallas.indices, rows=rows)},
+        **_forms("indices", rows),
         implementation=implementation,
         unsupported=_no_kernel(rows),
         interpret=interpret,
@@ -191,8 +196,7 @@ def mask_rows(
     return _dispatch.run(
         "mask_rows",
         columns.reshape(-1),
-        reference=functools.partial(reference.mask, rows=rows),
-        kernels={"pallas": functools.partial(pallas.mask, rows=rows)},
+        **_forms("mask", rows),
         implementation=implementation,
         unsupported=_no_kernel(rows, columns.dtype, allowed=("uint16", "int32")),
         interpret=interpret,

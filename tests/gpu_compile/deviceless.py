@@ -54,7 +54,12 @@ def run(module: str, *arguments: str) -> list[dict[str, Any]]:
     """`gpu_compiler.run` in a process whose kernels `ptxas_reports` can tell of."""
     with tempfile.TemporaryDirectory() as dump:
         flags = (f"--xla_dump_to={dump}", "--xla_dump_emitter_re=ptx")
-        return gpu_compiler.run(module, *arguments, flags=flags, environment={"GPU_COMPILE_PTX": dump})
+        return gpu_compiler.run(
+            module,
+            *arguments,
+            flags=flags,
+            environment=dict.fromkeys(("GPU_COMPILE_PTX", "MOSAIC_GPU_DUMP_TO"), dump),
+        )
 
 
 # Inside that process ---------------------------------------------------------------------------------------------
@@ -66,14 +71,19 @@ def compile_on(mesh: Any, jitted: Callable[..., Any], *arrays: Any, spills: bool
         return jitted.lower(*arrays).compile(compiler_options={} if spills else NO_SPILLS)
 
 
-def record_jax_triton() -> None:
-    """From now on the PTX of what jax-triton calls is put where XLA dumps its own, for `ptxas_reports`."""
+def record_jax_triton() -> dict[str, int]:
+    """From now on the PTX of what jax-triton calls is put where XLA dumps its own, for `ptxas_reports`.
+
+    Returns a dict that gets the bytes of shared memory of each, which only a card would check.
+    """
     from jax._src.lib import gpu_triton
 
     make_kernel, make_call = gpu_triton.TritonKernel, gpu_triton.TritonKernelCall
+    shared = {}
     made = []  # jax-triton keeps them too, and calls one more than once
 
     def kernel(name: str, num_warps: int, num_ctas: int, shared_bytes: int, ptx: str, *rest: Any) -> Any:
+        shared[name] = shared_bytes
         made.append((make_kernel(name, num_warps, num_ctas, shared_bytes, ptx, *rest), name, ptx))
         return made[-1][0]
 
@@ -84,6 +94,7 @@ def record_jax_triton() -> None:
         return make_call(called, *rest)
 
     gpu_triton.TritonKernel, gpu_triton.TritonKernelCall = kernel, call
+    return shared
 
 
 def ptxas_reports() -> dict[str, dict[str, int]]:
@@ -107,6 +118,7 @@ def _ptxas_report(file: Path, target: str) -> dict[str, dict[str, int]]:
     kernels = re.findall(
         r"Compiling entry function '(\S+)'(.*?)(?=Compiling entry|\Z)", done.stderr, re.DOTALL
     )
+    kernels = [(name.removesuffix("_mosaic_gpu_kernel"), text) for name, text in kernels]
     return {
         name: {key: int(re.search(line, text)[1]) for key, line in _PTXAS_LINES.items()}
         | ({"races": races(file.read_text())} if _IN_PLACE.fullmatch(name) else {})

@@ -13,9 +13,9 @@ _SHAPE = re.compile(r"\b([a-z]+\d*)\[([\d,]*)\]")
 _LINE = re.compile(r"\s*(ROOT )?%?([\w.\-]+) = (\(.*?\)|\S+) ([\w\-]+)\(([^)]*)\)(.*)")
 _HEAD = re.compile(r"^(?:ENTRY )?%?([\w.\-]+) \(.*\{$")
 _NAMES_ONLY = ("parameter", "constant", "bitcast", "get-tuple-element", "tuple")
-_KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:pallas_call|triton_kernel_call)"')
-# Of Pallas, then of jax-triton.
-KERNEL_CALLS = ("__gpu$xla.gpu.triton", "triton_kernel_call", "triton_kernel_call_ffi")
+_KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:pallas_call|mpmd_map|triton_kernel_call)"')
+# Of Pallas with either backend, then of jax-triton.
+KERNEL_CALLS = ("__gpu$xla.gpu.triton", "mosaic_gpu_v2", "triton_kernel_call", "triton_kernel_call_ffi")
 
 
 class _Line(NamedTuple):
@@ -125,6 +125,8 @@ def entry_operations(text: str) -> list[Operation]:
         name = kernel[1] if kernel else target[1] if target and not ours else line.opcode
         operands = [types.get(x, "") for x in line.operands]
         moved = shape_bytes(line.result) + sum(map(shape_bytes, operands))
+        if name.startswith("__cublas"):  # its last result is room to work in
+            moved -= shape_bytes(line.result.rpartition(", ")[2])
         if line.opcode == "fusion" and (called := re.search(r"calls=%?([\w.\-]+)", line.rest)):
             moved = _fusion_bytes(computations[called[1]])
         source = re.search(r'op_name="([^"]*)"', line.rest)

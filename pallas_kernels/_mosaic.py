@@ -1,0 +1,64 @@
+"""Shared parts of the kernels in Mosaic GPU, the only backend that Pallas has for GPUs since JAX 0.12.2.
+
+It has vectors of whole tiles and scalars, but no mask on a load or store, and no index that differs from lane to lane. So
+what depends on data or ends inside a tile is scalar code, and each of a program's four warps takes a share of it.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from pallas_kernels._pallas import Later, equally_varying
+
+WARPS = 4
+
+plgpu: Any = Later("jax.experimental.pallas.mosaic_gpu")
+
+
+def call(
+    kernel: Callable[..., None],
+    name: str,
+    programs: int,
+    operands: Sequence[jax.Array],
+    output: tuple[int, Any],
+    into: jax.Array | None,
+    interpret: bool,
+) -> jax.Array:
+    """Runs kernel(program, *operand refs, output ref) on flat buffers, and returns the output. See `_pallas.call`.
+
+    The interpreter raises an error at a race.
+    """
+    arrays = equally_varying([jnp.ravel(x) for x in (*operands, *(() if into is None else (into,)))])
+    kind = jax.typeof(arrays[0]).manual_axis_type
+    run = functools.partial(
+        plgpu.kernel,
+        lambda *refs: kernel(lax.axis_index("program"), *refs),
+        grid=(programs,),
+        grid_names=("program",),
+        kernel_name=name,
+        # No kernel here reads what it writes.
+        compiler_params=plgpu.CompilerParams(unsafe_no_auto_barriers=True),
+        interpret=plgpu.InterpretGPUParams(detect_races=True) if interpret else None,
+    )
+    if into is None:
+        return run(out_type=jax.ShapeDtypeStruct(output[:1], output[1], manual_axis_type=kind))(*arrays)
+    target = jax.new_ref(arrays.pop())
+    run()(*arrays, target)
+    return jax.freeze(target)
+
+
+def for_each(first: Any, end: Any, body: Callable[[jax.Array], None]) -> None:
+    """Runs the scalar code body(i) for first <= i < end, every fourth on each warp."""
+
+    def of_warp(warp: jax.Array) -> None:
+        def step(i: jax.Array) -> jax.Array:
+            body(i)
+            return i + WARPS
+
+        lax.while_loop(lambda i: i < end, step, first + warp)
+
+    plgpu.warp_map(of_warp)
