@@ -48,6 +48,16 @@ def mend_dead_code_rule(library: Any) -> None:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
+def assumed_capability(library: Any) -> int | None:
+    """Hopper's, as Pallas assumes, where jax-triton could ask neither a driver nor JAX's table of cards; else None."""
+    if getattr(library, "gpu_info", None) is None:
+        try:
+            library.triton_kernel_call_lib.get_compute_capability(0)
+        except (AttributeError, RuntimeError):  # no plugin, or no driver
+            return _SM_90
+    return None
+
+
 def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
     """Replaces jax-triton 0.3.1's rule, which needs a GPU and has no argument for these options or for `maxnreg`.
 
@@ -61,11 +71,7 @@ def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
         registers = params.pop("maxnreg", None)
         if registers is None:
             return lower(library.get_cuda_backend, ctx, *args, **params)
-        if params["compute_capability"] is None:
-            try:
-                params["compute_capability"] = library.triton_kernel_call_lib.get_compute_capability(0)
-            except RuntimeError:  # there is no driver to ask; Pallas assumes the same
-                params["compute_capability"] = _SM_90
+        params["compute_capability"] = params["compute_capability"] or assumed_capability(library)
 
         class Backend(library.cb.CUDABackend):
             def parse_options(self, opts: dict[str, Any]) -> Any:

@@ -20,6 +20,7 @@ from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
 # jax-triton 0.3.1 goes with JAX 0.10, 0.4.1 with JAX 0.12.
 _OLD_LINE = jax.__version_info__ < (0, 11)
+_WANTED = f"jax-triton=={'0.3.1' if _OLD_LINE else '0.4.1'}"
 _OPTIONS = {
     # Triton would write the version of its own ptxas, which an older one, such as CUDA 13.0's, refuses. It uses nothing
     # newer than this version.
@@ -83,7 +84,7 @@ def _imported(module: str) -> Any:
     except ImportError as error:
         raise NotImplementedError(
             f"implementation='triton' needs {module.partition('.')[0].replace('_', '-')}, which cannot be imported here "
-            f"({error}). Install the extra: pip install 'scape-gasloc[cuda]'."
+            f"({error}). The trainer's extra cuda has it; beside your own JAX, pip install {_WANTED} triton."
         ) from error
 
 
@@ -91,7 +92,7 @@ def call(
     kernel: Any,
     name: str,
     programs: int,
-    operands: Sequence[jax.Array | None],
+    operands: Sequence[jax.Array | np.ndarray | None],
     outputs: Sequence[tuple[int, jnp.dtype]],
     *,
     constants: Mapping[str, Any],
@@ -194,6 +195,7 @@ def _compile(
             kernel=kernel,
             out_type=list(shapes),
             input_output_aliases={len(operands) + j: i for j, i in enumerate(old)},
+            compute_capability=_compat.assumed_capability(jax_triton.triton_lib),
             backend_options={**_OPTIONS, "maxnreg": registers},
             **{names[i]: x for i, x in old.items()},
             **arguments,

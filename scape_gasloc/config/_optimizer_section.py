@@ -77,7 +77,7 @@ class OptimizerConfig(Settings):
     nothing, and treats others that are not finite as zero."""
     implementation: Literal["auto", "xla", "pallas", "triton"] = "auto"
     """How scape and onebit compute their update: xla is plain JAX, pallas and triton are GPU kernels, and auto uses GPU or
-    CPU kernels where they fit."""
+    CPU kernels where they fit. With bits, only xla and auto can be chosen."""
     sharded: bool = False
     """Divide SCAPE's float32 parameters and moments among the workers, and give every worker a bfloat16 copy."""
     offload: Literal["off", "auto", "on"] = "off"

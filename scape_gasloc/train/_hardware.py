@@ -13,6 +13,7 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
+from pallas_kernels.low_rank.reference import BLOCK
 from scape_gasloc import models
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._problems import did_you_mean
@@ -109,7 +110,7 @@ def compression_secs(device: Device, model: models.Config) -> float:
     """Seconds that `optimizer.bits` adds to a step, without its small QR decompositions."""
     stacks = filter(None, stacks_of(models.abstract_params(model)))
     # Five products with the strong directions and three rotations, in full precision: at a sixteenth of the peak.
-    operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * x.block) for x in stacks)
+    operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * BLOCK) for x in stacks)
     moved = _COMPRESS_BYTES * models.num_params(model)
     return 16 * operations / (UTILISATION * device.flops) + moved / (
         _MEMORY_SHARE * device.memory_bytes_per_sec

@@ -29,7 +29,8 @@ def make_optimizer(
     bits, factor = config._bits, config.optimizer.embedding_factor
     tx = _at_one_rate(config, schedule, None if bits else axis_name)
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
-    tx = behind(scape_jax.compress(axis_name, bits), tx) if bits else tx
+    plain: Any = "xla" if config.optimizer.implementation == "xla" else None
+    tx = behind(scape_jax.compress(axis_name, bits, implementation=plain), tx) if bits else tx
     return behind(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
 
 

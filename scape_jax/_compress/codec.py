@@ -8,16 +8,16 @@ import functools
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
 
 from pallas_kernels.few_bits import STEPS
+from pallas_kernels.low_rank import Coded
 
 # The byte s stands for 2^((s - 128) / 2). Outside this range squares leave float32.
 _SCALES = np.array([0, *2.0 ** ((np.arange(1, 256) - 128) / 2)], np.float32)
 
 
-def encoded(rows: jax.Array, bits: int) -> tuple[tuple[jax.Array, jax.Array], jax.Array]:
-    """float32 (..., n) -> ((the codes, uint8 (..., n bits / 8); the rows' scales, uint8 (...)), what rounding loses).
+def encoded(rows: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
+    """float32 (..., n) -> (the codes, uint8 (..., n bits / 8); the rows' scales, uint8 (...)).
 
     With 1 or 2 bits the step has the least squared error for a bell curve. A larger one would be unbiased, but would raise
     Adam's second moment. With 4 bits the steps reach the largest number, since rows may be too short for a bell curve.
@@ -30,17 +30,13 @@ def encoded(rows: jax.Array, bits: int) -> tuple[tuple[jax.Array, jax.Array], ja
     codes = (levels + half).astype(jnp.uint8)
     # The numbers of a byte lie far apart in the row, so that packing works on whole vectors.
     pieces = [x << np.uint8(bits * i) for i, x in enumerate(jnp.split(codes, 8 // bits, axis=-1))]
-    return (functools.reduce(jnp.bitwise_or, pieces), scale), rows - (levels + 0.5) * step
+    return functools.reduce(jnp.bitwise_or, pieces), scale
 
 
-def decoded(message: tuple[jax.Array, jax.Array], bits: int) -> jax.Array:
-    """The middle of each step. All workers get the same bits: there is one product, and no sum."""
+def coded(message: tuple[jax.Array, jax.Array]) -> Coded:
+    """What a message stands for. All workers get the same bits from it: there is one product, and no sum."""
     codes, scale = message
-    shifts = lax.broadcasted_iota(jnp.uint8, (*codes.shape[:-1], 8 // bits, 1), codes.ndim - 1) * np.uint8(
-        bits
-    )
-    numbers = ((codes[..., None, :] >> shifts) & np.uint8(2**bits - 1)).astype(jnp.float32)
-    return lax.collapse(numbers - (2**bits - 1) / 2, codes.ndim - 1) * _step(scale)
+    return Coded(codes, _step(scale))
 
 
 def _step(scale: jax.Array) -> jax.Array:

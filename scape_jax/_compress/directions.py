@@ -5,8 +5,10 @@ shape, and their memory is (K, n).
 """
 
 import functools
+import itertools
 import math
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,9 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.compact import materialize
-from pallas_kernels.few_bits import hadamard
-from scape_jax._compress.layout import Stack
+from pallas_kernels.low_rank import Coded, join_tiles, split_tiles
+from pallas_kernels.low_rank.reference import dot
+from scape_jax._compress.layout import STRONG_BITS, Stack
 
 DECAY = 0.95  # of what all workers remember
 INERTIA = (
@@ -25,9 +27,6 @@ INERTIA = (
 STRONG_FLOOR, COLUMN_FLOOR = 1e-4, 1e-2  # of a power, against the mean one
 _TINY = 1e-18
 _CACHED = 1 << 20  # entries
-
-# At a GPU's default precision the parts would not add up to the matrix.
-dot = functools.partial(jnp.matmul, precision="highest")
 
 
 class Frame(NamedTuple):
@@ -60,7 +59,7 @@ def first_memory(stack: Stack) -> jax.Array:
 
 def _remembered(memory: jax.Array, stack: Stack) -> list[jax.Array]:
     pieces = lax.split(memory, [math.prod(shape) for shape in stack.memory], axis=1)
-    return [x.reshape(stack.count, *shape) for x, shape in zip(pieces, stack.memory, strict=True)]
+    return [x.reshape(len(memory), *shape) for x, shape in zip(pieces, stack.memory, strict=True)]
 
 
 def _size(power: jax.Array, floor: float) -> jax.Array:
@@ -87,10 +86,13 @@ def _directions(sketch: jax.Array) -> tuple[jax.Array, jax.Array]:
     return q.mT, _size(jnp.abs((q * rows).sum(2))[:, None], STRONG_FLOOR)
 
 
-def frame_of(memory: jax.Array, count: jax.Array, stack: Stack) -> Frame:
-    *sketches, power = _remembered(memory, stack)
+def frames_of(memories: Sequence[jax.Array], count: jax.Array, stack: Stack) -> list[Frame]:
+    """For several stacks of one shape at once: on a GPU, each turn of the loop costs the start of its kernels."""
+    *sketches, power = _remembered(jnp.concatenate(memories), stack)
     (across, down), sizes = zip(*map(_directions, sketches), strict=True)
-    return Frame(across, down, sizes, _size(power.mT, COLUMN_FLOOR) * flips(count, stack))
+    frame = Frame(across, down, sizes, _size(power.mT, COLUMN_FLOOR) * flips(count, stack))
+    ends = itertools.pairwise(itertools.accumulate(map(len, memories), initial=0))
+    return [jax.tree.map(operator.itemgetter(slice(*pair)), frame) for pair in ends]
 
 
 def flips(count: jax.Array, stack: Stack) -> jax.Array:
@@ -99,70 +101,66 @@ def flips(count: jax.Array, stack: Stack) -> jax.Array:
     return signs(first + jnp.arange(stack.short, dtype=jnp.uint32))[None, None]
 
 
-def rotated(x: jax.Array, stack: Stack) -> jax.Array:
-    """Mixes neighbours in a row, so that they lie on a bell curve. It is its own inverse."""
-    turn = hadamard(stack.block) / np.float32(math.sqrt(stack.block))
-    return dot(x.reshape(-1, stack.block), turn).reshape(x.shape)
+def _factors(of_rows: jax.Array, of_columns: jax.Array, frame: Frame) -> tuple[jax.Array, ...]:
+    """A V^T + U B^T as the two factors of one product, and the sizes of the rest."""
+    return (
+        jnp.concatenate([of_rows, frame.down], 2),
+        jnp.concatenate([frame.across, of_columns], 2),
+        frame.columns,
+    )
 
 
-def _strong(of_rows: jax.Array, of_columns: jax.Array, frame: Frame) -> jax.Array:
-    """A V^T + U B^T, in one product."""
-    return dot(jnp.concatenate([of_rows, frame.down], 2), jnp.concatenate([frame.across, of_columns], 2).mT)
-
-
-def apart(x: jax.Array, frame: Frame, stack: Stack) -> tuple[list[jax.Array], list[jax.Array]]:
+def apart(
+    x: jax.Array, frame: Frame, *, implementation: str | None
+) -> tuple[list[jax.Array], list[jax.Array]]:
     """(the three parts of `Stack.parts`, in which the numbers of a row have about one size; the rows and columns in use)."""
     of_rows = dot(x, frame.across)
     of_columns = dot(frame.down.mT, x).mT - dot(frame.across, dot(of_rows.mT, frame.down))
-    rest = (x - _strong(of_rows, of_columns, frame)) * (1 / frame.columns)
-    rest = jnp.pad(rest, ((0, 0), (0, 0), (0, stack.width - stack.short)))
-    return [of_rows / frame.sizes[0], of_columns / frame.sizes[1], rotated(rest, stack)], [x.any(2), x.any(1)]
-
-
-def _natural(parts: list[jax.Array], frame: Frame, stack: Stack) -> tuple[jax.Array, jax.Array, jax.Array]:
-    rest = rotated(parts[2], stack)[..., : stack.short] * frame.columns
-    return parts[0] * frame.sizes[0], parts[1] * frame.sizes[1], rest
+    rest, *flags = split_tiles(x, *_factors(of_rows, of_columns, frame), implementation=implementation)
+    return [of_rows / frame.sizes[0], of_columns / frame.sizes[1], rest], flags
 
 
 def together(
-    means: list[jax.Array],
-    lost: list[jax.Array],
+    means: list[Coded],
+    lost: list[Coded],
     flags: list[jax.Array],
     memory: jax.Array,
     frame: Frame,
-    stack: Stack,
+    **options: Any,
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """(the mean gradient, this worker's residual, the new memory), from the parts after their exchange.
 
     flags: the rows and the columns in which any worker had something to send. The others stay 0, which one bit cannot say.
+    options: of `join_tiles`.
     """
-    rows, columns = materialize([x.astype(jnp.float32) for x in flags])
-    is_used = rows[:, :, None] * columns[:, None, :] > 0
-    of_rows, of_columns, rest = _natural(lost, frame, stack)
-    residual = jnp.where(is_used, _strong(of_rows, of_columns, frame) + rest, 0.0)
-    of_rows, of_columns, rest = _natural(means, frame, stack)
-    mean = jnp.where(is_used, _strong(of_rows, of_columns, frame) + rest, 0.0)
+
+    def joined(parts: list[Coded]) -> tuple[jax.Array, ...]:
+        a, b = (x.numbers(STRONG_BITS) * size for x, size in zip(parts, frame.sizes, strict=False))
+        return a, b, *join_tiles(*_factors(a, b, frame), *flags, *parts[2], **options)
+
+    residual = joined(lost)[2]
+    of_rows, of_columns, mean, squares, power = joined(means)
 
     # One step of a power iteration for each side, in which every gradient counts alike, also a spike.
-    norm = jnp.linalg.norm(mean, axis=(1, 2), keepdims=True)
-    inverse = jnp.where(norm > 0, 1 / norm, 0.0)
+    inverse = jnp.where(squares > 0, 1 / jnp.sqrt(squares), 0.0)[:, None, None]
     a, b = of_rows * inverse, of_columns * inverse
+    # Not of b: XLA would make one product of the two, and copy the mean for it.
+    overlap = dot(frame.across.mT, of_columns) * inverse
     across = dot(a.mT, mean).mT * inverse + INERTIA * frame.across
-    down = dot(mean, b) * inverse - dot(a, dot(frame.across.mT, b)) + INERTIA * frame.down
-    power = jnp.square(rest * inverse).sum(1) + INERTIA / stack.short
+    down = dot(mean, b) * inverse - dot(a, overlap) + INERTIA * frame.down
+    power = power[:, None] * inverse * inverse + INERTIA / mean.shape[2]
     news = jnp.concatenate([lax.collapse(x, 1) for x in (across, down, power)], axis=1)
     return mean, residual, DECAY * memory + news
 
 
-def one_by_one(function: Callable[..., Any], stack: Stack, *arrays: Any) -> Any:
-    """`function(*arrays, stack)`. A CPU takes large matrices in turn, so that each stays in its cache."""
+def by_matrix(function: Callable[..., Any], stack: Stack, *arrays: Any) -> Any:
+    """`function(*arrays)`. A CPU takes large matrices in turn, so that each stays in its cache."""
 
     def of_one(arrays: Any) -> Any:
-        results = function(*jax.tree.map(lambda x: x[None], arrays), stack._replace(count=1))
-        return jax.tree.map(lambda x: x[0], results)
+        return jax.tree.map(lambda x: x[0], function(*jax.tree.map(lambda x: x[None], arrays)))
 
     if stack.count == 1 or stack.count * stack.long * stack.short < _CACHED:
-        return function(*arrays, stack)
+        return function(*arrays)
     return lax.platform_dependent(
-        arrays, cpu=functools.partial(lax.map, of_one), default=lambda arrays: function(*arrays, stack)
+        arrays, cpu=functools.partial(lax.map, of_one), default=lambda arrays: function(*arrays)
     )

@@ -8,13 +8,14 @@ owner's answer loses, W times, so that the mean over the workers of what is lost
 import itertools
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
-from scape_jax._compress.codec import decoded, encoded
+from pallas_kernels.low_rank import Coded
+from scape_jax._compress.codec import coded, encoded
 from scape_jax._core import collectives
 from scape_jax._core.owners import from_owners, to_owners
 from scape_jax._core.worker_types import AxisName
@@ -23,8 +24,8 @@ from scape_jax._core.worker_types import AxisName
 class Exchanged(NamedTuple):
     """Like the arguments of `rounded_mean`. All but `lost` is the same on all workers, bit for bit."""
 
-    means: list[jax.Array]
-    lost: list[jax.Array]
+    means: list[Coded]
+    lost: list[Coded]
     exact: list[jax.Array]
     flags: list[jax.Array]
     note: jax.Array
@@ -49,22 +50,22 @@ def rounded_mean(
     shares = [_shares(x.reshape(math.prod(x.shape[:-1]), x.shape[-1]), workers) for x in arrays]
     numbers = _shares(_flat(exact, jnp.float32), workers)
     numbers = jnp.concatenate([numbers, jnp.tile(note[None], (workers, 1))], axis=1)
-    sent = [encoded(x, b) if x.size else ((), x) for x, b in zip(shares, bits, strict=True)]
-    message = [_bytes(numbers), [codes for codes, _ in sent]]
+    sent = [encoded(x, b) if x.size else () for x, b in zip(shares, bits, strict=True)]
+    message = [_bytes(numbers), sent]
 
     words, marks = to_owners(
         _joined(message, 1), _shares(jnp.packbits(_flat(flags, bool)), workers), axis_name
     )
     arrived, codes = _cut(words, message)
     answers, lost = [], []
-    for x, b, (_, error), others in zip(shares, bits, sent, codes, strict=True):
-        answer, error = _answer(x, error, others, me, b) if x.size else ((), x)
+    for x, b, own, others in zip(shares, bits, sent, codes, strict=True):
+        answer, error = _answer(x, own, others, me, b) if x.size else ((), _empty(x))
         answers.append(answer)
         lost.append(error)
 
     words, marks = from_owners(_joined([_bytes(_numbers(arrived).mean(0)), answers], 0), marks, axis_name)
     arrived, codes = _cut(words, message)
-    means = [decoded(c, b) if c else jnp.zeros(x.shape) for x, b, c in zip(shares, bits, codes, strict=True)]
+    means = [coded(c) if c else _empty(x) for x, c in zip(shares, codes, strict=True)]
     numbers, notes = jnp.split(_numbers(arrived), [-note.size + numbers.shape[1]], axis=1)
     return Exchanged(
         means=[_like(x, like) for x, like in zip(means, arrays, strict=True)],
@@ -75,17 +76,23 @@ def rounded_mean(
     )
 
 
-def _answer(
-    shares: jax.Array, lost: jax.Array, arrived: tuple[jax.Array, jax.Array], me: jax.Array, bits: int
-) -> tuple[tuple[jax.Array, jax.Array], jax.Array]:
+def _answer(shares: jax.Array, sent: Any, arrived: Any, me: jax.Array, bits: int) -> tuple[Any, Coded]:
     """(the owner's rounded mean of its rows; what this worker has lost of all rows)."""
-    codes, scales = arrived
-    others = codes, jnp.where((jnp.arange(len(shares)) == me)[:, None], 0, scales)
+
+    def of_others(codes: jax.Array, scales: jax.Array) -> Coded:
+        return coded((codes, jnp.where((jnp.arange(len(shares)) == me)[:, None], 0, scales)))
+
     own = lax.dynamic_index_in_dim(shares, me, keepdims=False)
     # A reduction would first store the decoded rows of all workers.
-    total, _ = lax.scan(lambda total, one: (total + decoded(one, bits), None), own, others, unroll=4)
-    answer, error = encoded(total / len(shares), bits)
-    return answer, lax.dynamic_update_index_in_dim(lost, len(shares) * error, me, 0)
+    total, _ = lax.scan(lambda total, x: (total + x.numbers(bits), None), own, of_others(*arrived), unroll=4)
+    answer = encoded(total / len(shares), bits)
+    error = total - len(shares) * coded(answer).numbers(bits)
+    codes, steps, _ = of_others(*sent)
+    return answer, Coded(codes, -steps, lax.dynamic_update_index_in_dim(shares, error, me, 0))
+
+
+def _empty(shares: jax.Array) -> Coded:
+    return Coded(jnp.zeros(shares.shape, jnp.uint8), jnp.zeros((*shares.shape[:-1], 1), jnp.float32))
 
 
 def _shares(x: jax.Array, workers: int) -> jax.Array:
@@ -94,8 +101,9 @@ def _shares(x: jax.Array, workers: int) -> jax.Array:
     return x.reshape(workers, len(x) // workers, *x.shape[1:])
 
 
-def _like(shares: jax.Array, like: jax.Array) -> jax.Array:
-    return shares.reshape(-1)[: like.size].reshape(like.shape)
+def _like(shares: Coded, like: jax.Array) -> Coded:
+    rows = like.shape[:-1]
+    return jax.tree.map(lambda x: lax.collapse(x, 0, 2)[: math.prod(rows)].reshape(*rows, x.shape[2]), shares)
 
 
 def _flat(arrays: Sequence[jax.Array], dtype: type) -> jax.Array:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 
+from pallas_kernels.low_rank.reference import width_of
 from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_jax._core.layout import is_named_dense
 from scape_jax._core.matrices import Matrices, matrices_of
@@ -49,16 +50,6 @@ class Stack(NamedTuple):
         return min(2 * (self.short // 32), 32), min(2 * -(-self.short // 32), 48)
 
     @property
-    def width(self) -> int:
-        """Of a row with its filling, so that it has whole bytes."""
-        return -(-self.short // 8) * 8
-
-    @property
-    def block(self) -> int:
-        """Entries that are rotated together."""
-        return math.gcd(self.width, 16)
-
-    @property
     def memory(self) -> tuple[tuple[int, int], ...]:
         """Shapes of what all workers remember of a matrix: a sketch for each side, and the power of each column."""
         return (self.short, self.ranks[0]), (self.long, self.ranks[1]), (self.short, 1)
@@ -67,7 +58,11 @@ class Stack(NamedTuple):
         """What travels: the strong part of each row, that of each column, and the rest."""
         rows, columns = self.count * self.long, self.count * self.short
         across, down = self.ranks
-        return Part(rows, across, STRONG_BITS), Part(columns, down, STRONG_BITS), Part(rows, self.width, bits)
+        return (
+            Part(rows, across, STRONG_BITS),
+            Part(columns, down, STRONG_BITS),
+            Part(rows, width_of(self.short), bits),
+        )
 
 
 def stacks_of(tree: Any) -> list[Stack | None]:

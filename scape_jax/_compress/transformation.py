@@ -4,6 +4,7 @@
 """
 
 import functools
+import itertools
 from typing import Any, NamedTuple
 
 import jax
@@ -11,12 +12,14 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from pallas_kernels._dispatch import on_gpu
+from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._compress import directions
 from scape_jax._compress.exchange import rounded_mean
 from scape_jax._compress.layout import BITS, Stack, groups_of, sent_bytes, stacks_of
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.exchange import StepStats
+from scape_jax._core.exchange import Implementation, StepStats
 from scape_jax._core.worker_types import AxisName
 from scape_jax._entry.make_method import make_method
 
@@ -44,7 +47,9 @@ class CompressState(NamedTuple):
     hands_on = True  # type: ignore[misc]
 
 
-def compress(axis_name: AxisName = "data", bits: int = 2) -> Optimizer:
+def compress(
+    axis_name: AxisName = "data", bits: int = 2, *, implementation: Implementation = None
+) -> Optimizer:
     """Averages the workers' gradients in few bits. Put it in front of your optimizer, and change nothing else.
 
     The result is an ordinary gradient, the same on all workers bit for bit, so clipping, `optax.MultiSteps` and
@@ -58,9 +63,11 @@ def compress(axis_name: AxisName = "data", bits: int = 2) -> Optimizer:
     Args:
       axis_name: mesh axis (or axes) of the workers.
       bits: 1, 2 or 4. For large matrices, 2 sends 1/14 of the bytes of float32, and 1 sends 1/27.
+      implementation: None takes kernels on GPUs if jax-triton is installed, "triton" demands them, and "xla" is plain JAX.
+        All workers need the same.
 
     Raises:
-      ValueError: bits is another number.
+      ValueError: bits or implementation has another value.
       TypeError: a parameter is not a real floating-point array; names its path.
 
     Example:
@@ -78,9 +85,13 @@ def compress(axis_name: AxisName = "data", bits: int = 2) -> Optimizer:
         raise ValueError(
             f"bits must be 1, 2 or 4, got {bits!r}. Use 2 for the loss of dense training, or 1 for about half the bytes."
         )
+    if implementation not in (None, "xla", "triton"):
+        raise ValueError(
+            f"implementation must be None, 'xla' or 'triton' for compress, got {implementation!r}."
+        )
     return make_method(
         CompressState,
-        functools.partial(_step, axis_name, bits),
+        functools.partial(_step, axis_name, bits, implementation),
         functools.partial(sent_bytes, bits=bits),
         axis_name=axis_name,
         init=_first_fields,
@@ -97,6 +108,7 @@ def _first_fields(params: Any) -> dict[str, Any]:
 def _step(
     axis_name: AxisName,
     bits: int,
+    implementation: Implementation,
     grads: Any,
     fields: dict[str, Any],
     params: Any,
@@ -109,7 +121,7 @@ def _step(
     unsent = [g + e for g, e in zip(leaves, residuals, strict=True)]
     if collectives.axis_size(axis_name) > 1:
         means, residuals, memories, note = _exchanged(
-            unsent, stacks_of(grads), memories, count, note, bits, axis_name
+            unsent, stacks_of(grads), memories, count, note, bits, _chosen(implementation), axis_name
         )
     else:
         means, note = collectives.all_sum((unsent, note), axis_name)
@@ -128,6 +140,14 @@ def _step(
     )
 
 
+def _chosen(implementation: Implementation) -> Implementation:
+    if is_shared() and implementation == "triton":  # jax-triton has no rule for their vmap
+        raise NotImplementedError(
+            "compress has no kernels for workers that share a device. Use implementation=None."
+        )
+    return implementation or (None if on_gpu() and not is_shared() else "xla")
+
+
 def _exchanged(
     unsent: list[jax.Array],
     stacks: list[Stack | None],
@@ -135,18 +155,22 @@ def _exchanged(
     count: jax.Array,
     note: jax.Array,
     bits: int,
+    implementation: Implementation,
     axis_name: AxisName,
 ) -> tuple[list[jax.Array], list[jax.Array], list[jax.Array], jax.Array]:
     """(means, residuals, memories, note) after the exchange."""
     groups, whole = groups_of(stacks), [i for i, stack in enumerate(stacks) if not stack]
     coded = {i: stack for i, stack in enumerate(stacks) if stack}
     memory_of = {i: x.reshape(coded[i].count, -1) for i, x in zip(coded, memories, strict=True)}
-    known, parts, flags = [], [], []
-    for stack, members in groups:
+    memories = [jnp.concatenate([memory_of[i] for i in members]) for _, members in groups]
+    frames, parts, flags = [], [], []
+    for shape, alike in itertools.groupby(range(len(groups)), lambda n: groups[n][0]._replace(count=0)):
+        frames += directions.frames_of([memories[n] for n in alike], count, shape)
+    apart = functools.partial(directions.apart, implementation=implementation)
+    together = functools.partial(directions.together, bits=bits, implementation=implementation)
+    for (stack, members), frame in zip(groups, frames, strict=True):
         x = jnp.concatenate([upright(unsent[i], coded[i]) for i in members])
-        memory = jnp.concatenate([memory_of[i] for i in members])
-        known.append((memory, frame := directions.frame_of(memory, count, stack)))
-        own_parts, own_flags = directions.one_by_one(directions.apart, stack, x, frame)
+        own_parts, own_flags = directions.by_matrix(apart, stack, x, frame)
         parts += own_parts
         flags += own_flags
 
@@ -158,7 +182,7 @@ def _exchanged(
         means[i] = mean
     for n, (stack, members) in enumerate(groups):
         own = found.means[3 * n : 3 * n + 3], found.lost[3 * n : 3 * n + 3], found.flags[2 * n : 2 * n + 2]
-        results = directions.one_by_one(directions.together, stack, *own, *known[n])
+        results = directions.by_matrix(together, stack, *own, memories[n], frames[n])
         pieces = (lax.split(x, [coded[i].count for i in members]) for x in results)
         for i, mean, residual, memory in zip(members, *pieces, strict=True):
             means[i], residuals[i] = (stored(x, coded[i], unsent[i].shape) for x in (mean, residual))

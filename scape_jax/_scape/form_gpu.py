@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from pallas_kernels import divided_by_xla
+from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
@@ -54,19 +55,12 @@ def takes_kernels(opts: ScapeOptions) -> bool:
         return False
     if opts.implementation is not None:
         return opts.implementation != "xla"
-    if not _on_gpu():
+    if not on_gpu():
         return False
     if reason := opts.no_kernel() or divided_by_xla():
         _log_fallback(reason)
         return False
     return True
-
-
-def _on_gpu() -> bool:
-    # A shard_map knows its devices; outside of one it is JAX's default.
-    device = jax.sharding.get_abstract_mesh().abstract_device
-    platform = jax.default_backend() if device is None else device.platform
-    return platform in ("gpu", "cuda")
 
 
 @functools.cache

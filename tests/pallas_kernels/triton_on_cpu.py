@@ -8,20 +8,27 @@ import importlib
 import importlib.util
 import os
 import sys
+from pathlib import Path
 
+import jax
 import pytest
 
 from pallas_kernels import _triton
-from tests.gpu_compile import deviceless
+
+# As in scape_gasloc/simulate/gpu_compiler.py, which the tests of the libraries alone cannot import.
+FOLDER = Path(
+    os.environ.get("GPU_COMPILE_DIR") or Path(__file__).parents[2] / ".gpu-compile",
+    f"{jax.__version__}-triton",
+)
 
 os.environ["TRITON_INTERPRET"] = "1"
-if deviceless.triton_folder().is_dir():
-    sys.path.append(str(deviceless.triton_folder()))
+if FOLDER.is_dir():
+    sys.path.append(str(FOLDER))
 
 AVAILABLE = importlib.util.find_spec("triton") is not None
 needs_triton = pytest.mark.skipif(
     not AVAILABLE,
-    reason=f"Triton is not installed and not in {deviceless.triton_folder()}: make gpu-compile",
+    reason=f"Triton is not installed and not in {FOLDER}: make gpu-compile",
 )
 
 

@@ -9,9 +9,11 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
+from pallas_kernels import _dispatch
 from scape_jax import plain, reference_compress
 from scape_jax._compress.layout import state_entries
 from tests.helpers import assert_bit_equal, long, make_mesh
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
 
@@ -19,9 +21,9 @@ SHAPE = (4, 1, 96, 64)
 
 
 @functools.cache
-def compiled(workers, bits):
+def compiled(workers, bits, implementation=None):
     """(init, update) for gradients with a leading axis of workers. Each worker's result comes back, too."""
-    tx, mesh = scape_jax.compress("data", bits), make_mesh(workers)
+    tx, mesh = scape_jax.compress("data", bits, implementation=implementation), make_mesh(workers)
 
     def init(grads):
         return scape_jax.resize_workers(
@@ -40,9 +42,9 @@ def compiled(workers, bits):
     return jax.jit(init), update
 
 
-def run(steps, bits=2, state=None):
+def run(steps, bits=2, state=None, **options):
     """(the result of each step, the last state); all workers must get the same bits."""
-    init, update = compiled(len(jax.tree.leaves(steps[0])[0]), bits)
+    init, update = compiled(len(jax.tree.leaves(steps[0])[0]), bits, **options)
     state, results = jax.device_get(init(steps[0])) if state is None else state, []
     for grads in steps:
         means, state = jax.device_get(update(grads, state))
@@ -78,11 +80,22 @@ def take_over(reference, state):
     ],
 )
 def test_it_takes_the_steps_of_the_reference(shape, bits):
+    follow_the_reference(shape, bits)
+
+
+@needs_triton
+@pytest.mark.parametrize(("shape", "bits"), [(SHAPE, 2), ((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
+def test_the_triton_kernels_take_them(shape, bits):
+    with _dispatch.interpreted():
+        follow_the_reference(shape, bits, implementation="triton")
+
+
+def follow_the_reference(shape, bits, **options):
     reference, state, steps = reference_compress.Compress(shape, bits), None, gradients(shape, 8)
     steps[:, :, :, 5] = 0
     steps[4] *= 100
     for grads in steps:
-        (mean,), state = run([grads], bits, state)
+        (mean,), state = run([grads], bits, state, **options)
         assert_nearly_all_close(mean, reference.step(grads))
         assert_nearly_all_close(state.residual, reference.residual)
         assert np.linalg.norm(state.memory - memory_of(reference)) < 0.01 * np.linalg.norm(state.memory)
@@ -230,3 +243,8 @@ def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least)
 def test_other_bits_are_refused(bits):
     with pytest.raises(ValueError, match="bits must be 1, 2 or 4"):
         scape_jax.compress(bits=bits)
+
+
+def test_an_implementation_that_it_does_not_have():
+    with pytest.raises(ValueError, match="None, 'xla' or 'triton' for compress, got 'pallas'"):
+        scape_jax.compress(implementation="pallas")

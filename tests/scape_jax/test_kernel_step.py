@@ -58,7 +58,7 @@ LEAVES = {"w": (37, 19), "norm": (4, 32), "temperature": ()}
 @pytest.fixture
 def on_gpu(monkeypatch):
     """Makes the optimizer see a GPU. The operations still choose where the program is lowered, which is here."""
-    monkeypatch.setattr(form_gpu, "_on_gpu", lambda: True)
+    monkeypatch.setattr(form_gpu, "on_gpu", lambda: True)
 
 
 def steps(num_workers, count=3, shapes=LEAVES, **settings):

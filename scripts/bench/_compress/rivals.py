@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 import scape_jax
+from pallas_kernels.low_rank.reference import rotated
 from scape_jax._compress import directions
 from scape_jax._compress.layout import Stack, stacks_of
 from scape_jax._compress.transformation import stored, upright
@@ -63,12 +64,12 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
         if stack is None:
             return jax.lax.pmean(x, "data"), jnp.zeros_like(x)
         flips = directions.flips(count, stack)
-        rows = directions.rotated(upright(x, stack) * flips, stack).reshape(-1, stack.short)
+        rows = rotated(upright(x, stack) * flips).reshape(-1, stack.short)
         is_own = (jnp.arange(len(rows)) * workers // len(rows) == jax.lax.axis_index("data"))[:, None]
         sent = jnp.where(is_own, rows, rounded(rows))
         mean = jax.lax.pmean(sent, "data")
         results = rounded(mean), jnp.where(is_own, workers * (mean - rounded(mean)), rows - sent)
-        back = [directions.rotated(y.reshape(stack.count, stack.long, -1), stack) * flips for y in results]
+        back = [rotated(y.reshape(stack.count, stack.long, -1)) * flips for y in results]
         mean, residual = (stored(y, stack, x.shape) for y in back)
         return mean, residual
 

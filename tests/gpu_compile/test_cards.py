@@ -1,0 +1,22 @@
+"""Every kernel compiles for each generation of cards since Ampere, or gives way to plain JAX there."""
+
+import pytest
+
+from pallas_kernels import _pallas
+from scripts.gpu._calls import OPS
+from tests.gpu_compile import compile_cards, deviceless
+from tests.helpers import long
+
+pytestmark = long
+IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_rows", "mask_rows")
+
+
+@pytest.mark.parametrize("capability", compile_cards.CARDS)
+def test_every_kernel(compiler, capability):
+    lines = deviceless.run("tests.gpu_compile.compile_cards", capability)
+    assert [line["op"] for line in lines if line["implementation"] is None] == list(OPS)
+    for line in lines:
+        assert "error" not in line
+        gives_way = line["op"] in IN_MOSAIC and not _pallas.has_backend() and capability != "9.0"
+        assert (line["op"].replace("window", "rows") in line["operations"]) != gives_way, line
+        assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
