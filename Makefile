@@ -45,7 +45,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest test-oldest lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo test test-all test-next test-newest test-oldest test-libraries lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -54,6 +54,7 @@ help:
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
+	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make docs    build the documentation site into $(SITE)"
@@ -74,7 +75,7 @@ test: $(VENV)/.installed-test
 
 test-all: ecosystem gpu-compile s3-server tunix sphinx
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
-	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-oldest test-newest CHOICE=)
+	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-oldest test-newest test-libraries CHOICE=)
 
 test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
@@ -109,6 +110,25 @@ test-oldest:
 	$(OLDEST_INSTALL) ".[test]" "$(call oldest,optax)" "$(call oldest,safetensors)"
 	$(subst $(PY),.venv-oldest/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(OLDEST_TESTS)
 	rm -rf .venv-oldest
+
+# The libraries beside a user's JAX: pip must leave all that is there as it is, and add three packages at most. The tests run
+# from a copy, so that they import what was installed; those that need Flax or the trainer are skipped.
+JAX ?= jax
+LIBRARY_PIP = .venv-libraries/bin/python -m pip --disable-pip-version-check --no-input
+LIBRARY_TESTS ?= -m "not long" tests/scape_jax tests/gasloc_jax
+test-libraries:
+	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear .venv-libraries
+	$(LIBRARY_PIP) install --quiet "$(JAX)"
+	$(LIBRARY_PIP) freeze > .venv-libraries/before.txt
+	$(LIBRARY_PIP) install --quiet ./libraries
+	$(LIBRARY_PIP) freeze | diff .venv-libraries/before.txt - | awk '{ print } /^</ { n = 9 } /^>/ { n++ } END { exit n > 4 }'
+	$(LIBRARY_PIP) check
+	$(LIBRARY_PIP) install --quiet -c constraints.txt pytest pytest-xdist hypothesis
+	cp -R tests examples pyproject.toml .venv-libraries
+	cd .venv-libraries && export ONLY_LIBRARIES=1 && bin/python tests/alone.py && \
+		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS) && \
+		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/pallas_kernels/test_mosaic.py
+	rm -rf .venv-libraries
 
 lint: $(VENV)/.installed-dev
 	$(PY) -m ruff check .
@@ -214,6 +234,6 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-tunix .venv-maxtext .gpu-compile \
-		.s3-server build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
+		.s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -6,8 +6,10 @@ devices can only be set before one exists.
 
 import atexit
 import functools
+import inspect
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 
@@ -35,6 +37,24 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 # The same examples in every run, and no time limit for one: the first call of each shape compiles.
 hypothesis.settings.register_profile("repeatable", deadline=None, derandomize=True, database=None)
 hypothesis.settings.load_profile("repeatable")
+
+
+class _OnlyLibraries:
+    """Asked last for a module. Under `make test-libraries` it skips what needs the trainer, or a library of models."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> None:
+        if name not in ("scape_gasloc", "scripts", "flax", "equinox", "orbax"):
+            return
+        # The libraries must do without them.
+        if "site-packages" not in next(
+            x.filename for x in inspect.stack(0)[1:] if "importlib" not in x.filename
+        ):
+            pytest.skip(f"needs {name}", allow_module_level=True)
+
+
+if os.environ.get("ONLY_LIBRARIES"):
+    sys.meta_path.append(_OnlyLibraries)
 
 
 @pytest.fixture(autouse=True, scope="module")

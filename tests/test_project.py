@@ -214,7 +214,8 @@ def test_commands_exist(page):
         elif words[0] == "scape-gasloc":
             assert words[1] in NAMES.values(), command
         elif words[:2] == ["pip", "install"]:
-            assert (ROOT / "constraints.txt").is_file() and "constraints.txt" in words, command
+            # The libraries alone must leave a user's versions as they are.
+            assert "./libraries" in words or "constraints.txt" in words, command
             extras = re.findall(r"\[(\w+)\]", command)
             assert set(extras) <= set(EXTRAS), command
         else:
