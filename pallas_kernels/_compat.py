@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.interpreters import mlir, partial_eval
@@ -48,14 +49,14 @@ def mend_dead_code_rule(library: Any) -> None:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
-def assumed_capability(library: Any) -> int | None:
-    """Hopper's, as Pallas assumes, where jax-triton could ask neither a driver nor JAX's table of cards; else None."""
-    if getattr(library, "gpu_info", None) is None:
-        try:
-            library.triton_kernel_call_lib.get_compute_capability(0)
-        except (AttributeError, RuntimeError):  # no plugin, or no driver
-            return _SM_90
-    return None
+def assumed_capability(library: Any, may_start_devices: bool = False) -> int | None:
+    """Hopper's, as Pallas assumes, where jax-triton has neither a card to ask nor JAX's table of cards; else None.
+
+    Asking a driver that is not there can end the process.
+    """
+    may_ask = may_start_devices or may_ask_devices()
+    has_no_card = jax.default_backend() != "gpu" if may_ask else jax.config.values["jax_platforms"] == "cpu"
+    return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
 
 
 def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
@@ -63,7 +64,7 @@ def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
 
     For kernels without `maxnreg`, which are not ours, the new rule does the same as the old one.
     """
-    _needed("jax-triton", library, "triton_kernel_call_p", "triton_kernel_call_lib", "get_cuda_backend")
+    _needed("jax-triton", library, "triton_kernel_call_p", "get_cuda_backend")
     _needed("jax-triton", library, "triton_kernel_call_lowering", "cb.CUDABackend", "cb.GPUTarget")
     lower = library.triton_kernel_call_lowering
 
@@ -71,7 +72,7 @@ def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
         registers = params.pop("maxnreg", None)
         if registers is None:
             return lower(library.get_cuda_backend, ctx, *args, **params)
-        params["compute_capability"] = params["compute_capability"] or assumed_capability(library)
+        params["compute_capability"] = params["compute_capability"] or assumed_capability(library, True)
 
         class Backend(library.cb.CUDABackend):
             def parse_options(self, opts: dict[str, Any]) -> Any:

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _compat, _dispatch
 from scape_gasloc.simulate.gpu_compiler import H100
 from scripts.gpu._calls import OPS
 from tests.gpu_compile import deviceless
@@ -47,15 +47,11 @@ def compiled(op: Any, mesh: Mesh, implementation: str | None) -> list[str]:
 
 
 def main(capability: str) -> None:
-    from jax._src.lib import gpu_triton
-
     shared = deviceless.record_jax_triton()
     mesh = Mesh(np.array(deviceless.devices(1, target_of(capability))), ("one",))
-    # What JAX and the driver would say on that card.
+    # What would be found on that card.
     mock.patch.object(_dispatch, "capability", return_value=float(capability)).start()
-    mock.patch.object(
-        gpu_triton, "get_compute_capability", return_value=round(10 * float(capability))
-    ).start()
+    mock.patch.object(_compat, "assumed_capability", return_value=round(10 * float(capability))).start()
     for name, op in OPS.items():
         for implementation in (None, "triton"):
             line: dict[str, Any] = {"op": name, "implementation": implementation}

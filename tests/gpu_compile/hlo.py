@@ -12,6 +12,7 @@ _BYTES = {"pred": 1, "s8": 1, "u8": 1, "s16": 2, "u16": 2, "bf16": 2, "f16": 2, 
 _SHAPE = re.compile(r"\b([a-z]+\d*)\[([\d,]*)\]")
 _LINE = re.compile(r"\s*(ROOT )?%?([\w.\-]+) = (\(.*?\)|\S+) ([\w\-]+)\(([^)]*)\)(.*)")
 _HEAD = re.compile(r"^(?:ENTRY )?%?([\w.\-]+) \(.*\{$")
+_CALLS = re.compile(r"calls=%?([\w.\-]+)")
 _NAMES_ONLY = ("parameter", "constant", "bitcast", "get-tuple-element", "tuple")
 _KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:pallas_call|mpmd_map|triton_kernel_call)"')
 # Of Pallas with either backend, then of jax-triton.
@@ -72,24 +73,16 @@ def _computations(text: str) -> dict[str, list[_Line]]:
     return found
 
 
-def _fusion_bytes(lines: list[_Line]) -> int:
+def _fusion_bytes(name: str, computations: dict[str, list[_Line]]) -> int:
     """Read and written by a fused computation."""
+    lines = computations[name]
     by_name = {line.name: line for line in lines}
 
     def origin(name: str) -> str:
         line = by_name.get(name)
         return origin(line.operands[0]) if line is not None and line.opcode == "bitcast" else name
 
-    users: dict[str, list[tuple[_Line, int]]] = {}
-    for line in lines:
-        if line.opcode != "bitcast":
-            for place, operand in enumerate(line.operands):
-                users.setdefault(origin(operand), []).append((line, place))
-    total = 0
-    for line in lines:
-        if line.opcode == "parameter":
-            parts = [_read_part(user, place, line) for user, place in users.get(line.name, [])]
-            total += min(sum(parts), shape_bytes(line.result))
+    total = sum(_read(line, lines, computations) for line in lines if line.opcode == "parameter")
     (root,) = [line for line in lines if line.root]
     results = (
         [by_name[origin(x)] for x in root.operands]
@@ -102,12 +95,22 @@ def _fusion_bytes(lines: list[_Line]) -> int:
     return total
 
 
-def _read_part(user: _Line, place: int, parameter: _Line) -> int:
-    if user.opcode in ("slice", "dynamic-slice", "gather") and place == 0:
-        return shape_bytes(user.result)
-    if user.opcode == "dynamic-update-slice" and place == 0:
-        return 0
-    return shape_bytes(parameter.result)
+def _read(value: _Line, lines: list[_Line], computations: dict[str, list[_Line]]) -> int:
+    """The bytes of a value that the lines of its computation read."""
+
+    def part(user: _Line, place: int) -> int:
+        if user.opcode == "bitcast":
+            return _read(user, lines, computations)
+        if user.opcode == "fusion":
+            inner = computations[_CALLS.search(user.rest)[1]]
+            parameter = next(x for x in inner if x.opcode == "parameter" and x.operands == [str(place)])
+            return _read(parameter, inner, computations)
+        if user.opcode in ("slice", "dynamic-slice", "gather") and place == 0:
+            return shape_bytes(user.result)
+        return 0 if user.opcode == "dynamic-update-slice" and place == 0 else shape_bytes(value.result)
+
+    parts = [part(user, i) for user in lines for i, name in enumerate(user.operands) if name == value.name]
+    return min(sum(parts), shape_bytes(value.result))
 
 
 def entry_operations(text: str) -> list[Operation]:
@@ -118,21 +121,24 @@ def entry_operations(text: str) -> list[Operation]:
         types[line.name] = line.result
         if line.opcode in _NAMES_ONLY:
             continue
+        uses, operands = line.operands, [types.get(x, "") for x in line.operands]
+        called = _CALLS.search(line.rest)
+        # JAX 0.12 makes a fusion of a kernel and the slices that it reads.
+        inner = computations[called[1]] if called and "kind=kCustom" in line.rest else []
+        if call := next((x for x in inner if x.opcode == "custom-call" and _KERNEL.search(x.rest)), None):
+            operands = [next(x.result for x in inner if x.name == name) for name in call.operands]
+            line = call._replace(name=line.name)
         target = re.search(r'custom_call_target="([^"]+)"', line.rest)
         ours = target is not None and target[1] in KERNEL_CALLS
-        # JAX 0.12 makes a fusion of a kernel and the slice that it reads.
-        kernel = _KERNEL.search(line.rest) if ours or "kind=kCustom" in line.rest else None
+        kernel = _KERNEL.search(line.rest) if ours else None
         name = kernel[1] if kernel else target[1] if target and not ours else line.opcode
-        operands = [types.get(x, "") for x in line.operands]
         moved = shape_bytes(line.result) + sum(map(shape_bytes, operands))
         if name.startswith("__cublas"):  # its last result is room to work in
             moved -= shape_bytes(line.result.rpartition(", ")[2])
-        if line.opcode == "fusion" and (called := re.search(r"calls=%?([\w.\-]+)", line.rest)):
-            moved = _fusion_bytes(computations[called[1]])
+        if line.opcode == "fusion" and called:
+            moved = _fusion_bytes(called[1], computations)
         source = re.search(r'op_name="([^"]*)"', line.rest)
         found.append(
-            Operation(
-                name, moved, operands, line.result, source[1] if source else "", line.name, line.operands
-            )
+            Operation(name, moved, operands, line.result, source[1] if source else "", line.name, uses)
         )
     return found
