@@ -31,7 +31,7 @@ def _zenoh() -> Any:
         import zenoh
     except ImportError as error:
         raise ValueError(
-            'a swarm needs the package eclipse-zenoh, which is missing. Install the extra "swarm": pip install ".[swarm]".'
+            'a swarm needs the package eclipse-zenoh, which is missing. Install it: pip install "eclipse-zenoh<2".'
         ) from error
     return zenoh
 

@@ -30,6 +30,7 @@ needs_triton = pytest.mark.skipif(
     not AVAILABLE,
     reason=f"Triton is not installed and not in {FOLDER}: make gpu-compile",
 )
+needs_pallas = pytest.mark.skipif(jax.__version_info__ >= (0, 12, 2), reason="Pallas has no Triton backend")
 
 
 def both_kernels(op: str, function: str) -> pytest.MarkDecorator:

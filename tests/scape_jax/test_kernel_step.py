@@ -18,7 +18,7 @@ import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax._scape import form_gpu
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
-from tests.pallas_kernels.triton_on_cpu import needs_triton
+from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
@@ -98,7 +98,9 @@ def test_one_worker(on_gpu, settings):
 
 
 @pytest.mark.parametrize("workers", [2, pytest.param(1, marks=long)])
-@pytest.mark.parametrize("kind", ["pallas", pytest.param("triton", marks=needs_triton)])
+@pytest.mark.parametrize(
+    "kind", [pytest.param("pallas", marks=needs_pallas), pytest.param("triton", marks=needs_triton)]
+)
 def test_the_kernels_themselves(kind, workers):
     """Named and interpreted, through the whole step."""
     with _dispatch.interpreted():
@@ -266,6 +268,7 @@ def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypa
     assert_same(steps(2, 2), steps(2, 2, implementation="xla"))
 
 
+@needs_pallas
 def test_a_named_kernel_runs_or_says_why_not():
     with pytest.raises(NotImplementedError, match="lowered for cpu"):
         steps(1, count=2, implementation="pallas")
