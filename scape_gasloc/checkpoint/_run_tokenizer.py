@@ -36,7 +36,7 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path 
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
     sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
-    problem = "" if _keep_origin(sources, origin, partial) else _copy(sources[0], partial)
+    problem = "" if _keep_origin(sources, origin, partial, note) else _copy(sources[0], partial)
     if problem:
         shutil.rmtree(partial)
         note(f"the run keeps no tokenizer: {problem}. To use its model, --tokenizer will have to name one")
@@ -57,7 +57,7 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
     return tokenizer_of(source)
 
 
-def _keep_origin(sources: list[str], origin: Path | None, to: Path) -> bool:
+def _keep_origin(sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]) -> bool:
     """Writes the run's origin, if its model is prompted otherwise than one that is new and has only seen plain documents."""
     files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
     # The template that made the chats counts, whichever the model had before.
@@ -69,7 +69,8 @@ def _keep_origin(sources: list[str], origin: Path | None, to: Path) -> bool:
             tokenizer = get_tokenizer(origin) if origin and files else None
             if tokenizer is not None and made_by(files[0], tokenizer):  # Runs may go on with other tokens.
                 return False
-    except (ValueError, ImportError):
+    except (ValueError, ImportError) as error:
+        note(f"the run does not record how its model is prompted: {error}")
         return False
     if tokenizer is not None:
         _origin.keep(origin, tokenizer, to, has_chats=chats is not None)

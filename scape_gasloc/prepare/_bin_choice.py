@@ -16,7 +16,7 @@ from scape_gasloc._here import quoted
 from scape_gasloc.data.corpus import Split
 from scape_gasloc.prepare._bin_files import BIN, IDX, NANOGPT, TEXT, BinFile, open_bin, other_kind, says_so
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.text import _tree
+from scape_gasloc.text import _splits, _tree
 
 _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
 _HELD_OUT = {
@@ -217,7 +217,9 @@ def _split(folder: pathlib.Path, files: dict[str, BinFile]) -> Choice:
     def named(words: set[str]) -> list[str]:
         return [name for name in files if _word(name) in words]
 
-    held_out = named(_HELD_OUT) if named(_TRAIN) else []
+    uses = _splits.uses_of(list(files), is_records=lambda _: True, is_code=lambda _: False)
+    held_out = [name for name in files if uses[name] in ("dev", "test")]
+    held_out = named(_HELD_OUT) if named(_TRAIN) else held_out
     validation = named(_VALIDATION) or [name for name in held_out if _word(name) != "test"] or held_out
     train = [name for name in files if name not in validation and name not in held_out]
     if not train:

@@ -44,6 +44,15 @@ def test_a_run_keeps_its_tokenizer(project):
     _run_tokenizer.keep(config, folder, pytest.fail)  # a run that goes on has it already
 
 
+def test_an_origin_that_cannot_be_read_is_not_passed_over(project):
+    (config, folder), notes = new_run(), []
+    (project / "model").mkdir()
+    (project / "model" / "tokenizer.json").write_text("{")
+    _run_tokenizer.keep(config, folder, notes.append, project / "model")
+    assert "does not record how its model is prompted" in notes[0]
+    assert _run_tokenizer.of_run(config, folder).name == get_tokenizer("data/mine").name
+
+
 def test_a_run_without_one_finds_it_from_its_own_folder(project, monkeypatch):
     """As the released version left them: its config.json names the token files from the working folder."""
     _, folder = new_run()

@@ -80,6 +80,14 @@ def test_other_names_of_the_parts(names, tmp_path):
     assert documents_of(tmp_path / "out") == [TRAIN, VALIDATION]
 
 
+@pytest.mark.parametrize("names", [("wiki", "test"), ("wiki", "wiki_test"), ("wiki", "holdout")])
+def test_a_file_that_is_held_out_needs_none_that_is_named_train(names, tmp_path):
+    for name, documents in zip(names, (TRAIN, VALIDATION), strict=True):
+        megatron(tmp_path / f"{name}_text_document", documents)
+    run(tmp_path, tmp_path / "out")
+    assert documents_of(tmp_path / "out") == [TRAIN, VALIDATION]
+
+
 def test_text_beside_the_tokens_is_named_and_can_be_chosen(tmp_path):
     (nanogpt(tmp_path) / "input.txt").write_text(TEXT)
     assert "Not read: input.txt. To prepare the text" in run(tmp_path, tmp_path / "out")["remarks"][0]

@@ -66,6 +66,11 @@ def test_without_a_template_the_completion_continues_the_prompt(tmp_path, tokeni
     assert "7 + 0 = SAME" in text and learned.replace("<|im_end|>", "") == " SAME" * 20
 
 
+def test_a_completion_that_has_its_end_marker_learns_it_once(tmp_path):
+    prepared(tmp_path, [{"prompt": f"{i}", "completion": "CORK<|im_end|>\n"} for i in range(20)])
+    assert read(tmp_path)[1] == "CORK<|im_end|>" * 20
+
+
 def test_of_a_prompt_that_is_a_chat_nothing_is_learned(tmp_path):
     answer = [{"role": "assistant", "content": "NEW"}]
     prepared(
