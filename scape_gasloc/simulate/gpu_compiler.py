@@ -46,6 +46,11 @@ T4 = H100.replace("capability { major: 9 }", "capability { major: 7 minor: 5 }")
 # Pallas warns at every lowering of a kernel. Which kernels JAX uses is decided in pallas_kernels/_dispatch.py.
 _KNOWN_WARNING = "ignore:The Pallas Triton backend is deprecated:DeprecationWarning"
 _CUDNN = 90700  # version 9.7 as in H100, in cuDNN's own notation
+_WITHOUT_DEVICE = (
+    "--xla_gpu_autotune_level=0",  # nothing can be timed
+    "--xla_gpu_enable_triton_gemm=false",  # so cuBLAS has to do the matrix products
+    "--xla_gpu_experimental_disable_binary_libraries=true",  # from JAX 0.12.1 on, XLA would ask cuDNN for its plans
+)
 
 
 def folder() -> Path:
@@ -102,8 +107,7 @@ def run(
         "SCAPE_NATIVE": "0",  # programs are traced as on a GPU
         "CUDA_VISIBLE_DEVICES": "-1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
-        # Without a device nothing can be tuned, and cuBLAS has to do the matrix products.
-        "XLA_FLAGS": " ".join(("--xla_gpu_enable_triton_gemm=false", "--xla_gpu_autotune_level=0", *flags)),
+        "XLA_FLAGS": " ".join((*_WITHOUT_DEVICE, *flags)),
     } | dict(environment or {})  # fmt: skip
     environment.pop("TRITON_INTERPRET", None)
     code = f"import {module}; {module}.main(*{arguments!r})"
