@@ -105,16 +105,14 @@ class ModelConfig(Settings):
                 **dict(zip(_SCALING, factors, strict=True)), original_length=round(length)
             )
         model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
+        if model.scan_unroll >= model.n_layers:
+            return model
         # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile,
         # which the slow steps of a wide model repay sooner.
-        if (
-            model.dtype == "float32"
-            and not model.remat
-            and model.width >= 128
-            and model.scan_unroll < model.n_layers <= (32 if model.width >= 512 else 12)
-        ):
-            return dataclasses.replace(model, scan_unroll=model.n_layers)
-        return model
+        most = 32 if model.width >= 512 else 12 if model.width >= 128 else 0
+        unrolls = model.dtype == "float32" and not model.remat and model.n_layers <= most
+        # Never in part, as demo's four layers would have it: with layers left over, XLA holds all activations twice.
+        return dataclasses.replace(model, scan_unroll=model.n_layers if unrolls else 1)
 
     def shape(self) -> models.Config | None:
         """The same as `build`, or None if that raises an error, which `check` notes."""

@@ -342,3 +342,8 @@ def test_settings_are_frozen():
 def test_layers_are_unrolled_where_that_pays_on_a_cpu(layers, width, changes, is_unrolled):
     model = settings.ModelConfig("tiny", n_layers=layers, width=width, **changes).build()
     assert model.scan_unroll == (layers if is_unrolled else 1)
+
+
+def test_layers_are_never_unrolled_in_part():
+    """A model from the Hub takes the preset demo, whose four layers an iteration doubled its activations."""
+    assert settings.ModelConfig(preset="demo", n_layers=30, dtype="bfloat16").build().scan_unroll == 1
