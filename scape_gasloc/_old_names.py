@@ -46,6 +46,7 @@ _ELSEWHERE = {
     "scape_gasloc.commands.compare": {"expand": "scape_gasloc._files"},
     "scape_gasloc.commands.pretrain": {
         "expand": "scape_gasloc._files",
+        "FLAG": "scape_gasloc.evaluate.trained",
         "is_hf": "scape_gasloc.evaluate.trained",
         "prepare_devices": "scape_gasloc.train.mesh",
         "require_same": "scape_gasloc.distributed._processes",

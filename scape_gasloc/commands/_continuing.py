@@ -8,8 +8,6 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-import jax
-
 from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
 from scape_gasloc.checkpoint import runs
@@ -24,6 +22,8 @@ from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _picks, preflight
+from scape_gasloc.train._hardware import Device
+from scape_gasloc.train._memory import _on_cpu
 
 
 def _note(text: str) -> None:
@@ -46,17 +46,24 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     return update(base, {"model": to_dict(model), "data.length": length})
 
 
-def before_devices(config: Config, chosen: Collection[str] | None, processes: int) -> Config:
-    """Prepares the sources that are text. For `finetune`, `chosen` names the settings that the user gave."""
+def before_devices(
+    config: Config, chosen: Collection[str] | None, processes: int, gpu: Device | None = None
+) -> Config:
+    """Prepares the sources that are text. For `finetune`, `chosen` names the settings that the user gave.
+
+    gpu: the kind of card, if the run is only planned. It then needs no text.
+    """
     source = config.checkpoint.parameters_from
-    if chosen is not None and (not source or "data.source" not in chosen):
+    has_text = "data.source" in chosen if chosen is not None else config.data.sources != ("stdlib",)
+    if chosen is not None and not (source and (has_text or gpu)):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
     if not source:
         return config
     if not trained.is_hf(source):
         runs.load_config(source)  # raises a clear error if this is no run
-    config = with_tokens(config, source, must_exist=chosen is not None)
+    if has_text or not gpu:
+        config = with_tokens(config, source, must_exist=chosen is not None)
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
         try:
@@ -70,34 +77,28 @@ def before_devices(config: Config, chosen: Collection[str] | None, processes: in
     return config if chosen is None else update(config, _picks.workers(config, chosen, processes))
 
 
-def with_devices(config: Config, chosen: Collection[str] | None) -> Config:
+def with_devices(config: Config, chosen: Collection[str] | None, gpu: Device | None = None) -> Config:
     """Adds the settings that depend on the devices, and says what `finetune` picked."""
     source = config.checkpoint.parameters_from
     if chosen is None:
-        if (
-            not config.data.mask_documents
-            and not preflight.missing_data(config)
-            and preflight.has_chats(config)
-        ):
-            config = update(
-                config, {"data.mask_documents": True}
-            )  # Chats never see each other, so the settings say so.
+        # Chats never see each other, so the settings say so.
+        if not preflight.missing_data(config) and preflight.has_chats(config):
+            config = update(config, {"data.mask_documents": True})
         is_open = source and config.model.dtype is None and config.model.build().dtype != "float32"
-        widens = is_open and jax.default_backend() == "cpu" and trained.is_hf(source)
+        widens = is_open and _on_cpu(gpu) and trained.is_hf(source)
         return update(config, {"model.dtype": "float32"}) if widens else config
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
     # Hosts may differ in cores and free memory.
     with announced("picking the settings", _note):
-        picked: dict[str, Any] = json.loads(from_first(lambda: json.dumps(_picks.picks(config, chosen))))
+        picked: dict[str, Any] = json.loads(from_first(lambda: json.dumps(_picks.picks(config, chosen, gpu))))
     config = update(config, picked)
     if is_first():
-        of_mesh = {"mesh.data", "mesh.worker"}
-        workers = (
-            () if of_mesh & {*chosen} else ("mesh.data" if config.outer.name == "none" else "mesh.worker",)
-        )
-        print(example(tokens_here(config.data.sources[0], config.data.cache)))
-        print(_picks.described(config, {*picked, *workers}), flush=True)
+        workers = {"mesh.data" if config.outer.name == "none" else "mesh.worker"}
+        shown = {*picked, *(workers if {"mesh.data", "mesh.worker"}.isdisjoint(chosen) else ())}
+        if not gpu:
+            print(example(tokens_here(config.data.sources[0], config.data.cache)))
+        print(_picks.described(config, shown, chosen, gpu), flush=True)
     return config
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -55,6 +56,13 @@ def finished(
     if name not in _UNTUNED or in_file.keys() >= _OF_A_RUN:
         return config
     return tuned(config, chosen_by(arguments, in_file))
+
+
+def given(base: settings.Config, arguments: Sequence[str], key: str) -> Any:
+    """The word or whole number that a setting will have, before the flags are checked together."""
+    value, first = settings.dotted(base)[key], argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    first.add_argument(*{f"--{key}", f"--{key.replace('_', '-')}"}, default=value, type=type(value), dest="x")
+    return first.parse_known_args(respelled(settings.Config, arguments))[0].x
 
 
 def chosen_by(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[str]:

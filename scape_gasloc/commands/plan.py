@@ -2,38 +2,42 @@
 
     scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 400gbit
     scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 25gbit --tokens-per-sec 9000 --optimizer.density 0.01
+    scape-gasloc plan --config finetune --checkpoint.parameters_from HuggingFaceTB/SmolLM2-360M --device rtx4090
     scape-gasloc plan --config llama500m --workers 64 --bandwidth 100gbit --latency 5us --curve --out runs/plan
 
-Nothing is trained and no parameter allocated: bytes come from formulas, and times from a simulation. The speed of a
-worker is measured (--tokens-per-sec, --step-secs) or estimated from a device's data sheet. Settings of a run may follow,
-such as --data.global_batch 512. --curve writes scaling.md, scaling.json and scaling.png. --paper adds the published step
-times of SCAPE, with predictions made from the dense ones. --measured comm.json compares predictions with the cells that
-scripts/bench/comm.py measured.
+It takes the --config, --config-file, --resume and settings of scape-gasloc train, and plans the run that train makes of them
+on GPUs. No weights are fetched or allocated: bytes come from formulas, and times from a simulation. The speed of a worker is
+measured (--tokens-per-sec, --step-secs) or estimated from a data sheet.
 
 Exit codes: 0 done; 2 wrong settings; 130 after Ctrl-C.
 """
 
 from __future__ import annotations
 
-import argparse
+import contextlib
 import dataclasses
+import io
 import json
 import pathlib
 import shlex
 import sys
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import tyro
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from pallas_kernels._dispatch import MIN_CAPABILITY
+from pallas_kernels.workers._mesh.shared_mesh import largest_divisor
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._here import here
-from scape_gasloc.commands import _plan_memory, _settings
+from scape_gasloc._pipes import exit_if_closed
+from scape_gasloc.commands import _continuing, _settings, pretrain
 from scape_gasloc.commands._command import print_anywhere, program, with_paths
+from scape_gasloc.commands._plan_memory import Changes, advice, has_room_for_bits
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._words import idle_words
 from scape_gasloc.config.presets import PRESETS
@@ -41,12 +45,14 @@ from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.launch._bandwidth import parse_latency
 from scape_gasloc.models._presets import of_size
 from scape_gasloc.report._terminal import console_on
-from scape_gasloc.report.progress import quantity
+from scape_gasloc.report.progress import amount, quantity
 from scape_gasloc.simulate import Network, compare
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
-from scape_gasloc.train._hardware import UTILISATION, device_of
+from scape_gasloc.simulate.compiled_memory import compiled_memory
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, device_of, usable_share
+from scape_gasloc.train._memory import as_flags, estimate_memory
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -54,7 +60,7 @@ class Settings:
     """Workers, links and devices of the run."""
 
     workers: int | None = None
-    """Number of workers, each with one device; for the memory, --mesh.workers_per_device lets them share."""
+    """Number of workers: --mesh.data, or in rounds --mesh.worker. The default is that of the settings."""
     bandwidth: str | None = None
     """Bandwidth of each worker's link, such as 100mbit or 400gbit."""
     latency: str = "5us"
@@ -64,7 +70,7 @@ class Settings:
     step_secs: float | None = None
     """Measured time of one worker alone for its part of the global batch, including the optimizer."""
     device: str = "gh200"
-    """Without measurements, estimate the speed from this device's data sheet."""
+    """The card: a name, a memory as in 12gb, or both as in a100-80gb. A memory alone has the speed of an rtx4090."""
     utilisation: float = UTILISATION
     """Assumed share of the device's peak performance."""
     densities: tuple[float, ...] = (0.1, 0.01)
@@ -72,9 +78,9 @@ class Settings:
     local_steps: int | None = None
     """Steps of a round of DiLoCo and GASLoC. The default is that of the configuration, or 30."""
     compile: bool = False
-    """Also show the memory that XLA plans for H100s. Compiling takes a minute for each column, and needs no GPU."""
+    """Also show the memory that XLA plans for H100s. Compiling takes a minute, and needs no GPU."""
     curve: bool = False
-    """Also predict the scaling over 4 to 1024 workers, as table, JSON and picture."""
+    """Also predict the scaling over 4 to 1024 workers, as scaling.md, scaling.json and scaling.png."""
     paper: bool = False
     """Also show the step times of SCAPE's paper, with predictions."""
     curve_workers: tuple[int, ...] = (4, 8, 16, 32, 64, 128, 256, 512, 1024)
@@ -88,9 +94,9 @@ class Settings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints the plan; returns the exit code."""
     print_anywhere()
-    arguments, console = sys.argv[1:] if arguments is None else list(arguments), console_on()
+    arguments, console = sys.argv[1:] if arguments is None else list(arguments), console_on(highlight=False)
     try:
-        options, config = parse(arguments)
+        options, config, added = _parse(arguments)
         if options.measured is not None:
             rows = measured_rows(options.measured)
             show("predicted beside measured", report.MEASURED_COLUMNS, rows, console)
@@ -100,81 +106,116 @@ def main(arguments: Sequence[str] | None = None) -> int:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
         own, alternatives = plan.predict_own(), [plan.predict(method) for method in methods]
-    except ValueError as error:
+        memory = list(_memory(arguments, options, config, added))
+    except (ValueError, OSError, ModuleNotFoundError) as error:
+        exit_if_closed(error)
         print(f"error: {error}", file=sys.stderr)
         return 2
     for warning in idle_words(config):
-        console.print(f"WARNING: {warning}", highlight=False, soft_wrap=True)
-    chosen, reason = planning.advice(alternatives)
-    parameters = models.num_params(config.model.build())
+        console.print(f"WARNING: {warning}", soft_wrap=True)
+    with_bits = has_room_for_bits(config, device_of(options.device))
+    chosen, reason = planning.advice(alternatives, config.optimizer.name, with_bits)
+    name = config.checkpoint.parameters_from or config.model.preset
     text = (
-        f"{config.model.preset}, {parameters / 1e6:,.1f} M parameters, {options.workers} workers, "
+        f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers, "
         f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
         f"{plan.local_steps} steps.",
         f"Assumed: {assumed}.",
-        f"Take {chosen.method}: {reason}. Times do not show the loss: with fewer entries or exchanges, more steps are "
+        f"Take {chosen.method}, {reason}. Times do not show the loss: with fewer entries or exchanges, more steps are "
         "needed.",
     )
     show(text[0], report.COLUMNS, report.plan_rows([own, *alternatives]), console)
-    for line in (*text[1:], *planning.swarm_advice(plan, own)):
-        console.print(line, highlight=False)
-    device = None if plan.device is None else options.device
-    note = console.print if options.compile else None
-    try:
-        columns, memory, verdict = _plan_memory.table(config, plan.workers, device, note)
-    except ModuleNotFoundError as error:
-        print(f"error: --compile: {error}", file=sys.stderr)
-        return 2
-    except ValueError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    if memory:
-        show("", columns, memory, console)
-    console.print(verdict, highlight=False)
+    for line in (*text[1:], *planning.swarm_advice(plan, own), *memory):
+        console.print(line, soft_wrap=True)
     if options.paper:
         show(report.PAPER, report.PAPER_COLUMNS, report.paper_rows(), console)
-        console.print(paper.explanation(), highlight=False)
+        console.print(paper.explanation())
     if options.curve:
         report.write_scaling(
             options.out, plan, [own, *alternatives], text, workers=sorted(options.curve_workers),
-            links=str(options.bandwidth), command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
-            with_paper=options.paper,
+            title=f"{name}, {options.bandwidth} links (predicted)", with_paper=options.paper,
+            command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
         )  # fmt: skip
-        console.print(
-            f"scaling.md, scaling.json, scaling.png: {options.out}",
-            highlight=False,
-            soft_wrap=True,
-        )
+        console.print(f"scaling.md, scaling.json, scaling.png: {options.out}", soft_wrap=True)
     return 0
+
+
+def _memory(flags: list[str], options: Settings, config: settings.Config, added: Changes) -> Iterator[str]:
+    """Lines on the memory of a device, whether the run fits, and what to change if it does not."""
+
+    def run_with(changes: Changes) -> tuple[settings.Config, Changes]:
+        with contextlib.redirect_stdout(io.StringIO()):
+            _, run, more = _parse([*flags, *as_flags(changes).split()])
+        return run, more | changes
+
+    gpu, estimate = device_of(options.device), estimate_memory(config, on_gpu=True)
+    room = usable_share() * gpu.memory_bytes
+    has = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
+    yield f"Memory: {estimate}." + f" For this run, also give train {as_flags(added)}." * bool(added)
+    if options.compile:
+        compiled = compiled_memory(config)
+        room -= max(0, compiled.total_bytes - estimate.total_bytes)
+        yield f"Compiled: {amount(compiled.total_bytes)}, of which {amount(compiled.kept_bytes)} stay between steps."
+    if estimate.total_bytes <= room:
+        yield f"It fits {has}."
+    else:
+        yield f"It does not fit {has} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
 
 
 def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
     """Returns workers and links, and the settings of the run."""
-    first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument("--config", default="llama1p8b")
-    named, rest = first.parse_known_args(arguments)
-    base = _settings.base_of(named.config, rest, {})
+    return _parse(arguments)[:2]
+
+
+def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes]:
+    """The run is the one that `train` makes of the arguments and of some further flags, which are also returned."""
     options, rest = tyro.cli(
-        Settings, args=respelled(Settings, rest), prog=program(), return_unknown_args=True,
-        description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}.",
+        Settings, args=respelled(Settings, arguments), prog=program(), return_unknown_args=True,
+        description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}. Devices: {', '.join(DEVICES)}.",
     )  # fmt: skip
-    config = _settings.finished(named.config, _settings.with_flags(base, rest, prog=program()), rest, {})
-    return with_paths(options), config
+    if options.workers is not None and options.workers < 1:
+        raise ValueError(f"--workers must be at least 1, got {options.workers}. One worker sends nothing.")
+    if not any(word.startswith(("--config", "--resume")) for word in rest):
+        rest = ["--config", "llama1p8b", *rest]
+    gpu, added = device_of(options.device), Changes()
+
+    def for_workers(base: settings.Config, flags: list[str]) -> list[str]:
+        """A configuration's batch is fitted to the workers. One that the user gave is refused, as `train` does it."""
+        now, chosen = lambda key: _settings.given(base, flags, key), _settings.chosen_by(flags, {})
+        key, other = ("mesh.data", "mesh.worker")[:: 1 if now("outer.name") == "none" else -1]
+        workers = options.workers or now(key)
+        parts = max(1, workers * now(other) * now("mesh.fsdp"))
+        rows = max(1, -(-now("data.global_batch") // parts))
+        wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
+        if "data.global_batch" not in chosen:
+            wanted["data.global_batch"] = rows * parts
+        if "data.accumulate" not in chosen:
+            wanted["data.accumulate"] = largest_divisor(rows, base.data.accumulate)
+        added.update({name: value for name, value in wanted.items() if value != now(name)})
+        return as_flags({key: workers} | added).split()  # or `finetune` would count the GPUs of this machine
+
+    config, resumed, chosen = pretrain._parse(rest, for_workers)
+    is_old = gpu.capability < MIN_CAPABILITY
+    if is_old and config.optimizer.implementation == "auto":  # No kernel runs there.
+        config = settings.update(config, {"optimizer.implementation": "xla"})
+    if not resumed:
+        config = _continuing.with_devices(_continuing.before_devices(config, chosen, 1, gpu), chosen, gpu)
+    if is_old and config.model.build().dtype != "float32":
+        added["model.dtype"] = "float32"
+    return with_paths(options), settings.update(config, added), added
 
 
 def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan, str]:
     """Returns the plan, and a description of what it assumes about compute and links."""
-    local_steps = options.local_steps
-    if local_steps is None:
-        local_steps = 30 if config.outer.name == "none" else config.outer.steps_per_round
-    _check(options, local_steps, config.outer.delay)
-    assert options.workers is not None and options.bandwidth is not None
-    device = None
+    usual = 30 if config.outer.name == "none" else config.outer.steps_per_round
+    local_steps = usual if options.local_steps is None else options.local_steps
+    device, workers = None, options.workers or config.linked_workers
+    _check(options, workers, local_steps, config.outer.delay)
     if options.tokens_per_sec is not None:
         token_secs = 1 / options.tokens_per_sec
         speed = f"{quantity(options.tokens_per_sec)} tokens/s of one worker"
     elif options.step_secs is not None:
-        token_secs = options.step_secs / (config.tokens_per_step / options.workers)
+        token_secs = options.step_secs / (config.tokens_per_step / workers)
         speed = f"{options.step_secs:g} s for a step of one worker"
     else:
         device = device_of(options.device)
@@ -183,30 +224,25 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
             f"{options.device} at {options.utilisation:.0%} of {device.flops / 1e12:.0f} TFLOP/s (assumed, not measured), "
             f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory bandwidth"
         )
-    network = Network(
-        upload_bits=parse_bandwidth(options.bandwidth), upload_latency_secs=parse_latency(options.latency)
-    )
-    plan = planning.Plan(config=config, workers=options.workers, network=network, token_secs=token_secs,
+    bits = parse_bandwidth(options.bandwidth or "1gbit")  # which a single worker does not use
+    network = Network(upload_bits=bits, upload_latency_secs=parse_latency(options.latency))
+    plan = planning.Plan(config=config, workers=workers, network=network, token_secs=token_secs,
                          device=device, local_steps=local_steps)  # fmt: skip
     links = (
         f"links of {options.bandwidth} of payload both ways, {options.latency} a message, rings; the all-reduce starts "
         "after the backward pass, masks are gathered beside it"
     )
-    return plan, f"{speed}; {links}"
+    return plan, f"{speed}; {links}" if options.bandwidth else speed
 
 
-def _check(options: Settings, local_steps: int, delay: int) -> None:
-    if options.workers is None or options.bandwidth is None:
-        raise ValueError(
-            "--workers and --bandwidth must be given, for example --workers 64 --bandwidth 400gbit."
-        )
-    if options.workers < 1:
-        raise ValueError(f"--workers must be at least 1, got {options.workers}. One worker sends nothing.")
+def _check(options: Settings, workers: int, local_steps: int, delay: int) -> None:
+    if options.bandwidth is None and (workers > 1 or options.curve):
+        raise ValueError("--bandwidth must be given for several workers, for example --bandwidth 400gbit.")
     if options.curve and (not options.curve_workers or min(options.curve_workers) < 1):
         raise ValueError(
             f"--curve-workers must be numbers >= 1, got {options.curve_workers}. Typical: 4 64 1024."
         )
-    largest = max(options.workers, *(options.curve_workers if options.curve else ()), 1)
+    largest = max(workers, *(options.curve_workers if options.curve else ()), 1)
     if largest > planning.MAX_WORKERS:
         raise ValueError(
             f"--workers and --curve-workers must be at most {planning.MAX_WORKERS}, got {largest}. More would take minutes."

@@ -31,6 +31,7 @@ import os
 import sys
 import time
 import traceback
+from collections.abc import Callable
 
 import jax
 from rich.console import Console
@@ -52,7 +53,7 @@ from scape_gasloc.distributed._lost import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
 from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
-from scape_gasloc.evaluate.trained import FLAG
+from scape_gasloc.evaluate import trained
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _instead, build, preflight, prepare_for, train
@@ -74,6 +75,8 @@ def main(arguments: list[str] | None = None) -> int:
         prepare_heap()
         try:
             config, resumed, chosen = _parse(rest)
+            if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
+                trained.hf_here(source)  # The weights are fetched before other processes wait for this one.
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
@@ -131,8 +134,13 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     return _parse(arguments)[:2]
 
 
-def _parse(arguments: list[str]) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Also returns, for a run whose other settings are still to be picked, the names of those that the user gave."""
+def _parse(
+    arguments: list[str], more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: []
+) -> tuple[settings.Config, Place | None, set[str] | None]:
+    """Also returns, for a run whose other settings are still to be picked, the names of those that the user gave.
+
+    more: gives further flags, from the configuration and the user's flags.
+    """
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
     first.add_argument("--config-file")
@@ -148,6 +156,7 @@ def _parse(arguments: list[str]) -> tuple[settings.Config, Place | None, set[str
     else:
         base = _settings.base_of(name, rest, in_file)
     base = settings.update(base, in_file)
+    rest += more(base, rest)
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
@@ -156,16 +165,10 @@ def _parse(arguments: list[str]) -> tuple[settings.Config, Place | None, set[str
         return _settings.with_flags(base, rest, **for_help), folder, None
     picks = name == _settings.FINETUNE
     # The model's shape comes first, so that flags can change it.
-    config = _settings.with_flags(_continuing.with_model(base, _start(base, rest), picks), rest, **for_help)
+    source = _settings.given(base, rest, "checkpoint.parameters_from")
+    config = _settings.with_flags(_continuing.with_model(base, source, picks), rest, **for_help)
     chosen = _settings.chosen_by(rest, in_file) if picks else None
     return _settings.finished(name, config, rest, in_file), None, chosen
-
-
-def _start(base: settings.Config, arguments: list[str]) -> str:
-    """The model that the run starts from, or ""."""
-    first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument(FLAG, FLAG.replace("_", "-"), default=base.checkpoint.parameters_from, dest="source")
-    return first.parse_known_args(arguments)[0].source
 
 
 def _keep_output_to_python() -> None:

@@ -62,27 +62,31 @@ class Trained:
 
 
 def is_hf(folder: str | Place) -> bool:
-    """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no safetensors.
+    """Returns whether a folder has a model in Hugging Face format. A run also has a config.json, but no model_type in it.
 
     A name on the hub counts as such a folder, unless it begins with ./, which a Path drops.
     """
     is_path, folder = str(folder).startswith("./"), place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
+    if (folder / _origin.MODEL).is_file() and b'"model_type"' in (folder / _origin.MODEL).read_bytes():
+        return True
     return any(folder.glob("*.safetensors")) or (not is_path and _hub.is_hub_name(str(folder)))
 
 
-def hf_here(folder: str | Place) -> Path:
+def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
     """The folder of a model in Hugging Face format, or of its copy on this machine if it is in a bucket or on the hub."""
     folder = place(folder)
     if isinstance(folder, BucketPath):
-        return copy_of(folder, lambda name: name.endswith(".safetensors") or is_of_tokenizer(name))
+        return copy_of(
+            folder, lambda name: (weights and name.endswith(".safetensors")) or is_of_tokenizer(name)
+        )
     if _hub.is_hub_name(name := str(folder)):
         settings = _hub.fetch(name, weights=False)
         if not (settings / _origin.MODEL).is_file():
             raise ValueError(f"{name} has no {_origin.MODEL} on the hub. Name a model for transformers.")
         models.read_hf_config(settings)  # This refuses other kinds of model before the download.
-        return _hub.fetch(name, weights=True)
+        return _hub.fetch(name, weights=weights)
     return folder
 
 
@@ -185,7 +189,7 @@ def run_config(folder: Place) -> Config:
 
 def start_from(folder: Place, config: Config) -> Config:
     """Returns the settings of a run that starts from the Hugging Face model in `folder`, and so has its shape."""
-    model = models.read_hf_config(hf_here(folder))
+    model = models.read_hf_config(hf_here(folder, weights=False))
     changes = {
         "model": section_for(model, near=config.model.preset),
         "data.length": min(config.data.length, model.max_length),

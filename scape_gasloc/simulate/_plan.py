@@ -105,8 +105,9 @@ class Plan:
 
 
 def secs_per_token(config: Config, device: Device, utilisation: float) -> float:
-    """Seconds that `device` takes for a token in forward and backward pass, at this share of its peak."""
-    return flops_per_token(config.model.build(), config.data.length) / (utilisation * device.flops)
+    """Seconds that the devices of a worker take for a token in forward and backward pass, at this share of their peak."""
+    flops = utilisation * device.flops * config.mesh.devices / config.linked_workers
+    return flops_per_token(config.model.build(), config.data.length) / flops
 
 
 def configured(config: Config) -> Method:
@@ -136,7 +137,8 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "muon"))
-    return [METHODS["adamw"], DENSE, METHODS["adams_bf16"], *few_bits, *signs, *sparse, *rounds]
+    dense = METHODS["adamw"], Method("muon", METHODS["adamw"].make), DENSE, METHODS["adams_bf16"]
+    return [*dense, *few_bits, *signs, *sparse, *rounds]
 
 
 def swarm_advice(plan: Plan, own: Prediction) -> list[str]:
@@ -162,30 +164,24 @@ def curve_methods() -> list[Method]:
     return [known[name] for name in CURVES]
 
 
-def advice(rows: Sequence[Prediction]) -> tuple[Prediction, str]:
-    """Chooses a method among `rows`, which are ordered like `alternatives`; returns it and the reason.
+def advice(rows: Sequence[Prediction], optimizer: str, with_bits: bool) -> tuple[Prediction, str]:
+    """Chooses among the methods of docs/choosing.md, with `optimizer.bits` only if that fits; returns row and reason.
 
-    This is the first method that spends a tenth of its step or less on exposed communication: later ones have little left to
-    save, and differ more from dense training. If there is none, it is the fastest method.
+    This is the first in its order that spends a tenth of its step or less on exposed communication: later ones have little
+    left to save, and differ more from dense training. If there is none, it is the fastest.
     """
-    dense = next(row for row in rows if row.method == DENSE.name)
+    dense = "muon" if optimizer == "muon" else "adamw"
+    how = {dense: "without compression"}
+    how |= {f"{dense}_{n}bit": f"which is {dense} with --optimizer.bits {n}" for n in (2, 1) if with_bits}
+    whitened = "with --optimizer.whiten True" + ", as --optimizer.bits would not fit" * (not with_bits)
+    how |= {"onebit": whitened, "onebit_d0.25": whitened}
+    how["gasloc_1peer_int8"] = "which is --outer.name gasloc --outer.payload_dtype int8"
+    among = [row for name in how for row in rows if row.method == name]
     share = lambda row: row.exposed_secs / row.step_secs if row.step_secs else 0.0  # noqa: E731
-    fastest = min(rows, key=lambda row: row.step_secs)
-    among = rows[rows.index(dense) :]
-    chosen = next((row for row in among if share(row) <= TOLERATED), None)
-    reason = f"communication is {share(dense):.0%} of the dense step"
-    if chosen is dense:
-        return dense, f"{reason}: sparser or rarer exchanges have little to save"
-    if chosen is None:
-        return fastest, f"{reason}, and with every method more than {TOLERATED:.0%}; this one is the fastest"
-    reason += f" and {share(chosen):.0%} of this one's"
-    if chosen is fastest:
-        return chosen, f"{reason}, which is also the fastest"
-    saving = 1 - fastest.step_secs / chosen.step_secs
-    return chosen, (
-        f"{reason}, the first in the table at {TOLERATED:.0%} or less; the fastest, {fastest.method}, would save "
-        f"{saving:.0%} more and is further from dense training"
-    )
+    fastest = min(among, key=lambda row: row.step_secs)
+    chosen = next((row for row in among if share(row) <= TOLERATED), fastest)
+    reason = f"{how[chosen.method]}. Communication is {share(among[0]):.0%} of the dense step"
+    return chosen, reason if chosen is among[0] else f"{reason} and {share(chosen):.0%} of this one's"
 
 
 def as_dict(row: Prediction) -> dict[str, Any]:

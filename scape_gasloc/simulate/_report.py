@@ -75,7 +75,7 @@ def write_scaling(
     text: Sequence[str],
     *,
     workers: Sequence[int],
-    links: str,
+    title: str,
     command: str,
     with_paper: bool,
 ) -> None:
@@ -83,7 +83,7 @@ def write_scaling(
 
     Args:
       text: paragraphs above the tables.
-      links: the bandwidth as text, for the title of the picture.
+      title: of the picture.
       with_paper: append the paper's figures.
     """
     methods, columns = curve_methods(), ("method", *(f"{w}" for w in workers))
@@ -112,5 +112,4 @@ def write_scaling(
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8", errors="replace")
     (folder / "scaling.json").write_text(_json.dumps(result, indent=1) + "\n")
-    title = f"{plan.config.model.preset}, {links} links (predicted)"
     scaling_figure(strong, weak, all_tokens, worker_tokens, title).savefig(folder / "scaling.png", dpi=110)

@@ -19,6 +19,7 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.simulate import gpu_compiler
+from scape_gasloc.train._memory import _has_attention_kernel
 from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
 from scape_gasloc.train._sharing import devices_for
 from scape_gasloc.train.optimizers import make_optimizer
@@ -62,9 +63,7 @@ def main(values: str) -> None:
     """Prints the fields of CompiledMemory as a line of JSON."""
     config = settings.update(settings.Config(), json.loads(values))
     jax.config.update("jax_num_cpu_devices", config.mesh.devices)
-    if config.model.attention is None and models.fits_cudnn(
-        config.model.build()
-    ):  # the choice that a GPU would get
+    if _has_attention_kernel(config, on_gpu=True):
         gpu_compiler.allow_cudnn()
         config = settings.update(config, {"model.attention": "cudnn"})
     began = time.perf_counter()
@@ -112,14 +111,16 @@ def _with_kernels(config: settings.Config) -> settings.Config:
 
 
 def _lowered(config: settings.Config, step: Any, mesh: Mesh) -> jax.stages.Lowered:
-    params = models.abstract_params(config.model.build())
-    rows, length = config.data.global_batch, config.data.length + 1
+    params, rows = models.abstract_params(config.model.build()), config.data.global_batch
+
+    def batch(sharding: Any, *leading: int) -> dict[str, Any]:
+        ids = lambda n: jax.ShapeDtypeStruct((*leading, config.data.length + n), np.int32, sharding=sharding)  # noqa: E731
+        return {"tokens": ids(1)} | ({"documents": ids(0)} if config.data.mask_documents else {})
+
     if config.outer.name == "none":
-        sharding = NamedSharding(mesh, PartitionSpec(batch_axes(mesh)))
-        tokens = jax.ShapeDtypeStruct((rows, length), np.int32, sharding=sharding)
-        arguments = step.abstract_params(params), step.abstract_state(params), {"tokens": tokens}
+        tokens = batch(NamedSharding(mesh, PartitionSpec(batch_axes(mesh))), rows)
+        arguments = step.abstract_params(params), step.abstract_state(params), tokens
         return step.lower(*arguments, final=True, platforms=("cuda",))
-    workers, steps = config.mesh.worker, config.outer.steps_per_round
-    shape = (workers, steps, rows // workers, length)
-    tokens = jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding_of_batches(step))
-    return step.lower(step.abstract_state(params), {"tokens": tokens}, platforms=("cuda",))
+    workers = config.mesh.worker
+    tokens = batch(sharding_of_batches(step), workers, config.outer.steps_per_round, rows // workers)
+    return step.lower(step.abstract_state(params), tokens, platforms=("cuda",))

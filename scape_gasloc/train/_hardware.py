@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import sys
 
 import jax
@@ -26,25 +27,36 @@ class Device:
     """An accelerator, by its data sheet.
 
     Attributes:
-      flops: peak dense bfloat16 operations a second.
+      flops: peak dense bfloat16 operations a second with sums in float32; those in float32 for a card without bfloat16.
       memory_bytes_per_sec: peak memory bandwidth.
-      memory_bytes: size of the memory, of the smallest variant.
+      memory_bytes: size of the memory, which every card of this name has at least.
+      capability: NVIDIA's compute capability.
     """
 
     flops: float
     memory_bytes_per_sec: float
-    memory_bytes: int
+    memory_bytes: float
+    capability: float = 9.0
 
 
 DEVICES = {
-    "gh200": Device(989e12, 4.0e12, 96 * 10**9),
-    "h200": Device(989e12, 4.8e12, 141 * 10**9),
-    "h100": Device(989e12, 3.35e12, 80 * 10**9),
-    "a100": Device(312e12, 1.555e12, 40 * 10**9),
+    "gh200": Device(989e12, 4.0e12, 96e9),
+    "h200": Device(989e12, 4.8e12, 141e9),
+    "h100": Device(989e12, 3.35e12, 80e9),
+    "a100": Device(312e12, 1.555e12, 40e9, 8.0),
+    "l40s": Device(362e12, 864e9, 48e9, 8.9),
+    "l4": Device(121e12, 300e9, 24e9, 8.9),
+    "a10": Device(125e12, 600e9, 24e9, 8.6),
+    "t4": Device(8.1e12, 320e9, 16e9, 7.5),
+    "v100": Device(14.1e12, 900e9, 16e9, 7.0),
+    "rtx5090": Device(209.5e12, 1792e9, 32e9, 12.0),
+    "rtx4090": Device(165.2e12, 1008e9, 24e9, 8.9),
+    "rtx4080": Device(97.5e12, 717e9, 16e9, 8.9),
+    "rtx4060": Device(30.2e12, 272e9, 8e9, 8.9),
+    "rtx3090": Device(71e12, 936e9, 24e9, 8.6),
+    "rtx3060": Device(25.6e12, 360e9, 12e9, 8.6),
 }
-UTILISATION = (
-    0.4  # share of the peak flops that well-tuned training code reaches, counting the model's own operations
-)
+UTILISATION = 0.4  # share of the peak flops that well-tuned code reaches with the model's own operations
 _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all parameters reach
 
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
@@ -60,13 +72,16 @@ def usable_share() -> float:
 
 
 def device_of(name: str) -> Device:
-    """The device of this name; raises ValueError with the nearest name for an unknown one."""
-    if name not in DEVICES:
+    """The device of a name such as rtx4090, 12gb or a100-80gb; raises ValueError for an unknown one."""
+    pattern = r"(?s)^(.*?)(?:(?:^|-)([1-9][0-9]*(?:\.[0-9]+)?)gb)?$"
+    card, size = re.findall(pattern, name.lower().replace(" ", ""))[0]
+    device = DEVICES.get(card or (size and "rtx4090"))
+    if device is None:
         raise ValueError(
-            f"--device must be one of {', '.join(DEVICES)}, got {name!r}.{did_you_mean(name, tuple(DEVICES))} For others "
-            "give --tokens-per-sec or --step-secs."
+            f"--device must be one of {', '.join(DEVICES)}, got {name!r}.{did_you_mean(card, tuple(DEVICES))} For others "
+            "give the memory, as in 12gb or a100-80gb."
         )
-    return DEVICES[name]
+    return dataclasses.replace(device, memory_bytes=float(size) * 1e9) if size else device
 
 
 def peak_share(model: models.Config, length: int, kind: str, count: int) -> float | None:
@@ -74,7 +89,7 @@ def peak_share(model: models.Config, length: int, kind: str, count: int) -> floa
 
     kind: what JAX calls the device, such as "NVIDIA H100 80GB HBM3".
     """
-    device = next((device for name, device in DEVICES.items() if name in kind.lower()), None)
+    device = next((DEVICES[word] for word in re.findall(r"\w+", kind.lower()) if word in DEVICES), None)
     if device is None or model.dtype != "bfloat16":
         return None
     return flops_per_token(model, length) / (count * device.flops)

@@ -1,17 +1,20 @@
 """The memory that a run needs on each device, estimated from its settings, and settings that fit into what is available.
 
-The estimate is meant to be right within a third: enough to refuse a run that cannot fit and to say which settings would, not
-to plan the last gigabyte.
+For a GPU it counts the buffers that XLA assigns, and tests/gpu_compile/compile_memory.py compares it with XLA's own plan.
+For a CPU it is meant to be right within a third.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
+from collections.abc import Mapping
 from typing import Any
 
 import jax
 
 from pallas_kernels import decoder
+from pallas_kernels._dispatch import old_gpu
 from pallas_kernels.workers._mesh.replica import make_replica
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
@@ -19,11 +22,14 @@ from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
+from scape_gasloc.train._hardware import Device, usable_share
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
 from scape_jax._compress.layout import state_entries
 from scape_jax._whiten.cost import Cost, cost_of
 
-_TRUSTED = 0.8  # share of the memory that recommended settings may take, since the estimate is not exact
+_TRUSTED = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
+_GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
+_WORKSPACE_BYTES = 2**25  # of cuBLAS
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,17 +43,14 @@ class MemoryEstimate:
     activations_bytes: int
     outer_bytes: int = 0
     swarm_bytes: int = 0
+    other_bytes: int = 0
 
     @property
     def total_bytes(self) -> int:
         return sum(dataclasses.astuple(self))
 
     def __str__(self) -> str:
-        parts = (
-            f"{f.name.removesuffix('_bytes')} {amount(getattr(self, f.name))}"
-            for f in dataclasses.fields(self)
-            if getattr(self, f.name)
-        )
+        parts = (f"{name.removesuffix('_bytes')} {amount(x)}" for name, x in vars(self).items() if x)
         return f"{amount(self.total_bytes)} per device ({', '.join(parts)})"
 
 
@@ -61,36 +64,38 @@ def estimate_memory(
       devices: that the workers share; by default as many as the settings ask for.
     """
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
-    model = config.model.build()
+    model, optimizer = config.model.build(), config.optimizer
     parameters = models.num_params(model) // config.mesh.devices_of_worker
-    # Masters in float32 and a bfloat16 copy to compute with. With optimizer.sharded the masters are part of its state.
-    copies = 6 if model.dtype == "bfloat16" and not config.optimizer.sharded else 4
-    outer = 0 if config.outer.name == "none" else _outer_bytes_per_parameter(config, on_gpu)
-    scratch = parameters * (8 if on_gpu else 12) if config._bits else 0  # fitted to XLA's own figures
+    state, offloaded = _state_bytes_per_parameter(config, on_gpu)
+    outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
+    # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
+    has_zeros = (
+        on_gpu and optimizer.name != "scape" and (config.data.accumulate > 1 or model.scan_unroll == 1)
+    )
+    zeros = has_zeros * 4 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_part(config))}))
+    gradients = parameters * 4 * (2 if config.data.accumulate > 1 else 1) + zeros
+    fetched = int(parameters * max(offloaded, outer_offloaded))
     of_one = MemoryEstimate(
-        parameters_bytes=parameters * copies,
-        gradients_bytes=parameters * 4 * (2 if config.data.accumulate > 1 else 1),
-        optimizer_bytes=int(parameters * _state_bytes_per_parameter(config, on_gpu)),
-        update_bytes=parameters * 4 + _whitening(config).scratch_bytes + scratch,
+        # With optimizer.sharded the masters in float32 are part of the state.
+        parameters_bytes=parameters * (2 if optimizer.sharded and model.dtype == "bfloat16" else 4),
+        gradients_bytes=gradients,
+        optimizer_bytes=int(parameters * state),
+        update_bytes=max(_scratch_bytes(config, on_gpu), zeros) + fetched,
         activations_bytes=_activations_bytes(config, on_gpu),
         outer_bytes=parameters * outer,
     )
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
     if sharing > 1:
         of_one = _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
-    else:  # `compress` works in the memory that the activations have left
-        update_bytes = of_one.update_bytes - min(scratch, of_one.activations_bytes)
-        of_one = dataclasses.replace(of_one, update_bytes=update_bytes)
-    return dataclasses.replace(of_one, swarm_bytes=_swarm_bytes(config))
-
-
-def _swarm_bytes(config: Config) -> int:
-    """What a member's first device holds of the whole model, however that is sharded.
-
-    In float32 these are its own proposal, a peer's, and their pull. Narrow messages are smaller, but come with the mean that
-    they are made from.
-    """
-    return 12 * models.num_params(config.model.build()) if config.swarm.is_on else 0
+    else:  # The update works in the memory that all but the final gradients have left.
+        left = of_one.activations_bytes + gradients - 4 * parameters
+        least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
+        of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - left))
+    gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
+    # A swarm member's first device holds three whole models, however they are sharded: its own proposal, a peer's, and their
+    # pull. Narrow messages are smaller, but come with the mean that they are made from.
+    swarm = 12 * models.num_params(model) if config.swarm.is_on else 0
+    return dataclasses.replace(of_one, swarm_bytes=swarm, other_bytes=on_gpu * int(gaps + _WORKSPACE_BYTES))
 
 
 def _shared(
@@ -101,7 +106,7 @@ def _shared(
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
     islands = workers // members
-    state, common = _state_bytes_per_parameter(config, on_gpu=False), kind.common_bytes
+    state, common = _state_bytes_per_parameter(config, on_gpu=False)[0], kind.common_bytes
     state_of_island = int(parameters * (common + members * (state - common)))
     # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
     busy_islands, computing = (islands, workers) if together else (1, 1)
@@ -109,50 +114,94 @@ def _shared(
     waiting = members if members > 1 and not together else 0
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
     update = busy_islands * members * one.update_bytes if kind.compresses or config._bits else 0
-    outer = parameters * (_outer_bytes_per_parameter(config, on_gpu=False) - 8) if one.outer_bytes else 0
     return MemoryEstimate(
-        parameters_bytes=copies * model_bytes + busy_islands * (one.parameters_bytes - model_bytes),
+        parameters_bytes=copies * model_bytes,
         gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
         optimizer_bytes=copies * state_of_island,
         update_bytes=max(one.update_bytes, update - computing * one.activations_bytes),
         activations_bytes=computing * one.activations_bytes,
-        outer_bytes=islands * outer,
+        outer_bytes=copies * one.outer_bytes,
     )
 
 
 def _activations_bytes(config: Config, on_gpu: bool) -> int:
-    """Values that are kept for the backward pass, and the logits."""
-    model, length = config.model.build(), config.data.length
-    tensor = config.mesh.tensor  # divides heads, feed-forward units and vocabulary
-    sequences = config.data.global_batch // (config.mesh.batch_parts * config.data.accumulate)
-    # Fitted to XLA's own figures: for each token and layer, about ten values of the model's width and four of the
-    # feed-forward width (GELU: six). With remat only the layers' inputs are kept, and all values of one layer.
-    per_layer = 10 * model.width + (6 if model.family == "gpt" else 4) * model.ff_width // tensor
-    # Heads that are wider than width / n_heads add queries, keys, values and results. Norms of the heads keep their inputs.
-    wider = model.head_size - model.width // model.n_heads
-    per_layer += (
-        (model.n_heads + model.kv_heads) * (2 * wider + model.has_qk_norm * model.head_size) // tensor
-    )
-    values = model.n_layers * (model.width if model.remat else per_layer) + (per_layer if model.remat else 0)
-    narrow = model.dtype == "bfloat16"
-    total = (
-        sequences * length * values * (2 if narrow and on_gpu else 4)
-    )  # XLA:CPU computes bfloat16 in float32
-    fits_kernel = not narrow and model.attention is None and config.mesh.devices_of_worker == 1
-    if not on_gpu and not (fits_kernel and decoder.LIBRARY.is_built()):
-        # Without a kernel for attention, scores, exponentials, probabilities and their gradient are kept as float32.
-        layers = 1 if model.remat else model.n_layers
-        total += 4 * 4 * sequences * length * length * (model.n_heads // tensor) * layers
-    if config.mesh.fsdp > 1:  # each device gathers all weights of one layer at a time, and the embedding
-        table = model.vocab_size * model.width
-        one_layer = (models.num_params(model) - table) // model.n_layers
-        total += (one_layer + table) // tensor * (2 if narrow else 4)
+    """What is kept for the backward pass, and what the loss or the backward pass of one layer needs beside it."""
+    model, length, mesh = config.model.build(), config.data.length, config.mesh
+    tokens = config.tokens_per_step // (mesh.batch_parts * config.data.accumulate)
+    size = 2 if model.dtype == "bfloat16" and on_gpu else 4  # XLA:CPU computes bfloat16 in float32
+    # Entries for each token. The tensor axis divides all but the width.
+    width, ff, heads = model.width, model.ff_width / mesh.tensor, model.n_heads / mesh.tensor
+    queries, keys = heads * model.head_size, model.kv_heads * model.head_size / mesh.tensor
+    normed = (queries + keys) * model.has_qk_norm
+    scores = 0 if _has_attention_kernel(config, on_gpu) else heads * length
+    weights = sum(x.size for x in jax.tree.leaves(models.abstract_params(model)["layers"])) / mesh.tensor
+    # Bytes for each token of a layer that is recomputed, or that the CPU's kernels compute.
+    wider = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
+    fused = size * (10 * width + (6 if model.family == "gpt" else 4) * ff + wider + normed)
+    if model.remat:
+        kept = size * width + (not on_gpu) * (fused + 16 * scores) / model.n_layers
+    elif not on_gpu:
+        kept = fused + 16 * scores
+    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and grouped heads' scores once.
+        kept = size * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed) + scores * (
+            4 if keys < queries else 8
+        )
+    else:
+        # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
+        # and the scores before and after the softmax, which for grouped heads are also transposed.
+        kept = size * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 12 * (2 * width + normed)
+        kept += scores * (4 + size + 4 * (keys < queries))
+    table, one_layer = model.vocab_size * width / mesh.tensor, weights / model.n_layers
+    backward = tokens * (fused + 12 * scores) + size * one_layer
     chunk = min(model.loss_chunk or length, length)
-    return total + 3 * sequences * chunk * model.vocab_size * 4 // tensor
+    logits = tokens * chunk / length * model.vocab_size / mesh.tensor
+    if chunk < length or not on_gpu:  # with the ids of the vocabulary, and a chunk's gradient of the head
+        loss = 12 * logits + on_gpu * 6 * table
+    else:  # in float32, and their gradient, which several devices hold in both dtypes
+        loss = logits * (4 + size) + (size == 2) * (4 * logits * (mesh.devices > 1) + 2 * table)
+        backward += size * logits
+    total = tokens * model.n_layers * kept
+    if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
+        total += (one_layer + table * (2 - model.tied_head)) * (size + 4)
+    elif model.dtype == "bfloat16" and not model.remat and not config.optimizer.sharded:
+        total += 2 * weights  # as the forward pass rounded them
+    if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
+        loss -= 4 * weights  # Here XLA makes room for the layers' gradients only after the loss.
+    return int(total + max(loss, on_gpu * backward))
 
 
-def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
-    """Bytes of the optimizer's state on a device, without what `optimizer.offload` keeps in the host's memory."""
+def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
+    """Whether attention does without its scores in memory, as `attention_implementation` and `attend_within` decide."""
+    model = config.model.build()
+    if model.attention is not None:
+        return model.attention == "cudnn"
+    if not on_gpu:
+        return model.dtype == "float32" and config.mesh.devices_of_worker == 1 and decoder.LIBRARY.is_built()
+    refused = config.data.mask_documents and (config.data.length % 2 or config.mesh.together)
+    return models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
+
+
+def _scratch_bytes(config: Config, on_gpu: bool) -> int:
+    """What update and exchange need beside the gradients, by the most that XLA plans for each parameter."""
+    optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
+    has_kernels = kind.takes("implementation") and optimizer.implementation != "xla" and old_gpu() is None
+    is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
+    if config._bits:
+        each = 14 if on_gpu else 16
+    elif not on_gpu:
+        each = 4
+    elif optimizer.whiten or (is_plain and not optimizer.sharded):
+        each = 13 if optimizer.whiten and is_plain else 8
+    else:  # the new bfloat16 copy of sharded parameters, or the parameters that a round receives
+        each = 3 if optimizer.sharded else 1 if config.outer.name == "none" else 4
+    total = _whitening(config).scratch_bytes
+    if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
+        each, total = max(each, 6), total + 2 * cost_of(_part(config)["layers"]).state_bytes
+    return total + each * models.num_params(config.model.build()) // config.mesh.devices_of_worker
+
+
+def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
+    """Bytes of the optimizer's state on a device, and those that `optimizer.offload` fetches for the update."""
     optimizer, workers = config.optimizer, config.mesh.data
     parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
     whitening = _whitening(config).state_bytes / parameters
@@ -160,14 +209,14 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> float:
     ages = optimizer.staleness_power > 0 or replays
     kind = OPTIMIZERS[optimizer.name]
     size = kind.state_bytes + kind.owned_bytes / workers + ages
-    # What can be offloaded: the residual, and with an owner for each row also the moments and masters of these rows.
-    offloadable = 4.0
+    # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
+    offloadable = size - ages - kind.common_bytes + 4 * bool(config._bits)
     if optimizer.sharded or replays:
-        offloadable += (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
+        offloadable = 4 + (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
         size = offloadable + 0.25 + ages / workers
-    if optimizer.offload != "off" and on_gpu and kind.takes("sharded") and config.outer.name == "none":
-        return size - offloadable
-    return size + whitening + (4 * state_entries(_part(config)) / parameters if config._bits else 0)
+    size += whitening + (4 * state_entries(_part(config)) / parameters if config._bits else 0)
+    offloaded = offloadable * (optimizer.offload != "off" and on_gpu and config.outer.name == "none")
+    return size - offloaded, offloaded
 
 
 def _whitening(config: Config) -> Cost:
@@ -186,87 +235,95 @@ def _part(config: Config) -> Any:
     return params
 
 
-def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> int:
-    """Bytes of momentum, anchors (the parameters before the round), proposal, received parameters, and residual."""
+def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
+    """The same for outer momentum, residual and anchors (the parameters before the round), which XLA hardly offloads."""
     outer = config.outer
-    if config.optimizer.offload != "off" and on_gpu:
-        # They come back to the device after the local steps, when activations and gradients are gone.
-        return 0 if outer.fragments == 1 else 4
-    momentum = 4 if outer.momentum_in_use else 0
-    return momentum + 4 + 8 + (4 if outer.has_residual else 0)
+    size = 0 if outer.name == "none" else 4 * (1 + bool(outer.momentum_in_use) + outer.has_residual)
+    stays = size if config.optimizer.offload == "off" or not on_gpu else min(size, 4)
+    return stays, size - stays
 
 
 def memory_problem(config: Config) -> str | None:
     """An error message with settings that would fit, if the run does not fit into this machine's memory."""
-    on_cpu = jax.default_backend() == "cpu"
-    available = available_bytes() if on_cpu else device_bytes()
-    devices = devices_here(config)
-    if available is None or _needed_bytes(config, devices) <= available:
+    on_cpu, available, needed = _on_cpu(None), _available(None), _needed_bytes(config)
+    if available is None or needed <= available:
         return None
-    estimate = estimate_memory(config, devices=devices)
-    have = f"{amount(available)} are available"
-    if on_cpu:
-        local_workers = config.mesh.devices // jax.process_count()
-        lines = [
-            f"memory: {local_workers} workers on one CPU need about {amount(_needed_bytes(config, devices))}, {have}."
-        ]
-    else:
-        lines = [
-            f"memory: each {jax.default_backend().upper()} needs about {amount(estimate.total_bytes)}, {have} on one."
-        ]
-    lines.append(f"Estimated: {estimate}.")
-    fitting = what_fits(config, _TRUSTED * available)
+    workers, kind = config.mesh.devices // jax.process_count(), jax.default_backend().upper()
+    who = f"{workers} workers on one CPU need" if on_cpu else f"each {kind} needs"
+    lines = [f"memory: {who} about {amount(needed)}, {amount(available)} are available."]
+    lines.append(f"Estimated: {estimate_memory(config, devices=devices_here(config))}.")
+    fitting = what_fits(config, _TRUSTED * available) or what_fits(config, available)
     if fitting is None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
-        flags = " ".join(f"--{key} {value}" for key, value in fitting.items())
-        need = amount(_needed_bytes(update(config, fitting), devices))
-        lines.append(f"Here it fits with {flags} (about {need}), or take a smaller --config.")
+        need = amount(_needed_bytes(update(config, fitting)))
+        lines.append(f"Here it fits with {as_flags(fitting)} (about {need}), or take a smaller --config.")
     if on_cpu:
         count = devices_for(config, config.mesh.devices)
-        gpu = 1.1 * estimate_memory(config, on_gpu=True).total_bytes
+        gpu = estimate_memory(config, on_gpu=True).total_bytes / usable_share()
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
         lines.append(f"As it is set it needs a machine with {count} GPUs of {amount(gpu)} or more{platform}.")
     return "\n    ".join(lines)
 
 
-def fits_with_checkpoint(config: Config) -> bool:
+def as_flags(values: Mapping[str, Any]) -> str:
+    return " ".join(f"--{key} {value}" for key, value in values.items())
+
+
+def _on_cpu(gpu: Device | None) -> bool:
+    """Here and below, `gpu` is the kind of card that a run is planned for, or None for the devices of this machine."""
+    return gpu is None and jax.default_backend() == "cpu"
+
+
+def _available(gpu: Device | None) -> int | None:
+    return (
+        int(usable_share() * gpu.memory_bytes)
+        if gpu
+        else available_bytes()
+        if _on_cpu(gpu)
+        else device_bytes()
+    )
+
+
+def _devices(config: Config, gpu: Device | None) -> int:
+    return devices_for(config, config.mesh.devices) if gpu else devices_here(config)
+
+
+def fits_with_checkpoint(config: Config, gpu: Device | None = None) -> bool:
     """Whether the run fits with room to spare, on a CPU beside the copy of its state that a checkpoint is written from."""
-    on_cpu = jax.default_backend() == "cpu"
-    available = available_bytes() if on_cpu else device_bytes()
     try:
-        devices = devices_here(config)
+        needed = _needed_bytes(config, gpu)
     except ValueError:  # its workers cannot be dealt over these devices
         return False
-    one = estimate_memory(config, devices=config.mesh.devices)
-    copy = (
-        config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes) if on_cpu else 0
-    )
-    return available is None or _needed_bytes(config, devices) + copy <= _TRUSTED * available
+    if _on_cpu(gpu):
+        one = estimate_memory(config, devices=config.mesh.devices)
+        needed += config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes)
+    return (available := _available(gpu)) is None or needed <= _TRUSTED * available
 
 
-def _needed_bytes(config: Config, devices: int) -> int:
+def _needed_bytes(config: Config, gpu: Device | None = None) -> int:
     """Bytes for one device, or on a CPU for all workers of this process, which share the machine's memory."""
-    devices = min(devices, config.mesh.devices)
-    sharing = min(devices, jax.local_device_count()) if jax.default_backend() == "cpu" else 1
-    estimate = estimate_memory(config, devices=devices)
+    devices = _devices(config, gpu)
+    sharing = min(devices, jax.local_device_count()) if _on_cpu(gpu) else 1
+    estimate = estimate_memory(config, on_gpu=not _on_cpu(gpu), devices=devices)
     return (estimate.total_bytes - estimate.swarm_bytes) * sharing + estimate.swarm_bytes
 
 
-def what_fits(config: Config, available: float) -> dict[str, Any] | None:
+def what_fits(config: Config, available: float, gpu: Device | None = None) -> dict[str, Any] | None:
     """The settings to change so that the run fits into `available` bytes; None if nothing helps.
 
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
-    batch, devices = config.data.global_batch, devices_here(config)
+    batch, devices = config.data.global_batch, _devices(config, gpu)
     # With a list of steps or links for each worker, these have to stay as many.
     alike = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
-    # Fewer workers leave the load of a device as it is if that is set.
-    alike &= not 1 < config.mesh.workers_per_device < config.mesh.workers
+    # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
+    alike &= not gpu and not 1 < config.mesh.workers_per_device < config.mesh.workers
     name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
     counts = [dotted(config)[name]]
-    # Fewer workers help only where they share the memory.
-    while alike and (jax.default_backend() == "cpu" or devices < config.mesh.devices) and counts[-1] % 2 == 0:
+    # Fewer workers help only where they share the memory, and must still be dealt evenly over the GPUs.
+    step = 1 if _on_cpu(gpu) else devices
+    while alike and (_on_cpu(gpu) or devices < config.mesh.devices) and counts[-1] % (2 * step) == 0:
         counts.append(counts[-1] // 2)
     for workers in counts:
         for remat in sorted({config.model.build().remat, True}):
@@ -275,7 +332,7 @@ def what_fits(config: Config, available: float) -> dict[str, Any] | None:
                 if batch % (parts * accumulate):
                     continue
                 wanted = {name: workers, "data.accumulate": accumulate, "model.remat": remat}
-                if _needed_bytes(update(config, wanted), devices) <= available:
+                if _needed_bytes(update(config, wanted), gpu) <= available:
                     now = dotted(config) | {"model.remat": config.model.build().remat}
                     return {key: value for key, value in wanted.items() if value != now[key]}
     return None

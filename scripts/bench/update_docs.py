@@ -1,4 +1,4 @@
-"""Writes the tables of the README and of docs/benchmarks/, and their picture of the methods, from the runs in docs/results.
+"""Writes the tables of the README and of docs/, and the picture of the methods, from the runs in docs/results.
 
     python scripts/bench/update_docs.py
     python scripts/bench/update_docs.py --check
@@ -27,7 +27,7 @@ from scripts.bench._links import straggler_report as straggler
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 # The methods that the pages show, by their names in whitening.py, convergence.py, gossip.py and straggler.py.
 PICTURED = {
@@ -145,17 +145,6 @@ def update() -> Iterator[Row]:
             }
 
 
-def shared_memory() -> Iterator[Row]:
-    for r in read("shared_memory.json"):
-        if r["way"] in ("adamw", "scape", "onebit", "gasloc", "spice"):
-            planned, estimated = r["kept_bytes"] + r["temporary_bytes"], r["estimated_bytes"]
-            yield {
-                "method": r["way"],
-                "planned by XLA, GB": f"{planned / 1e9:.1f}",
-                "estimated, GB": f"{estimated / 1e9:.1f}",
-            }
-
-
 def _time(secs: list[float], in_secs: bool) -> str:
     least, median, most = (f"{x:.1f}" if in_secs else f"{1e3 * x:,.0f}" for x in secs)
     return f"{median} {'s' if in_secs else 'ms'} ({least} to {most})"
@@ -177,10 +166,9 @@ def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
-    **{
-        table.__name__: table
-        for table in (headline, loss_for_bytes, gossip, slow_link, update, shared_memory)
-    },
+    **{table.__name__: table for table in (headline, loss_for_bytes, gossip, slow_link, update)},
+    "memory": _of("memory.json", "memory"),
+    "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
     "compress_limits": _of("compress/tables.json", "limits"),
     "public_scripts": _of("public_scripts/tables.json", "scripts"),

@@ -44,7 +44,7 @@ class Settings:
     sizes: tuple[float, ...] = tuple(plan.SEEDS)
     """Millions of parameters."""
     cost: bool = False
-    """Only write cost.json: the operations and memory of llama500m on an H100. It needs `make gpu-compile`, but no GPU."""
+    """Only write cost.json: the operations and state of llama500m on an H100. It needs `make gpu-compile`, but no GPU."""
 
 
 class _Shared(Study[Run]):

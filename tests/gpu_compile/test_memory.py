@@ -49,7 +49,23 @@ def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
     """Into the three quarters of 80 GB that JAX takes."""
     report = compile_shared.report(way)
     planned = report["kept_bytes"] + report["temporary_bytes"]
-    assert planned < 60e9 and report["estimated_bytes"] == pytest.approx(planned, rel=1 / 3)
+    assert planned < 60e9 and planned <= report["estimated_bytes"] < 4 / 3 * planned
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        ("gasloc134m", ""),
+        ("SmolLM2-135M", "8 GB"),
+        ("Qwen2.5-0.5B", "float32, 24 GB"),
+        ("Qwen2.5-1.5B", "SCAPE, 80 GB"),
+    ],
+    ids=compile_memory.name_of,
+)
+def test_the_estimate_is_just_above_what_xla_plans_now(compiler, run):
+    """The stored plans would not show that the step has changed. On JAX 0.12.1 cuDNN's attention did not compile."""
+    config = compile_memory.config_of(run[0], compile_memory.RUNS[run])
+    assert 0 <= compile_memory.excess(config, vars(compiled_memory(config))) <= 0.15
 
 
 def test_spice_compiles_with_a_gpu_for_each_worker(compiler):

@@ -10,7 +10,6 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.simulate.compiled_memory import _compiled
-from scape_gasloc.train._memory import estimate_memory
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.study import Row
 
@@ -36,8 +35,6 @@ def rows() -> Iterator[Row]:
             "optimizer": way,
             "operations, against AdamW": f"{x['operations'] / found['AdamW']['operations'] - 1:+.2%}",
             "state, bytes per parameter": f"{x['state_bytes']:.1f}",
-            "GB on a GPU": f"{x['planned_bytes'] / 1e9:.1f}",
-            "GB by the trainer's estimate": f"{x['estimated_bytes'] / 1e9:.1f}",
         }
 
 
@@ -83,7 +80,5 @@ def main(way: str) -> None:
     found = {
         "operations": operations(program.as_text() or ""),
         "state_bytes": memory.argument_size_in_bytes / parameters - 4,
-        "planned_bytes": memory.argument_size_in_bytes + memory.temp_size_in_bytes,
-        "estimated_bytes": estimate_memory(config, on_gpu=True).total_bytes,
     }
     print(json.dumps(found), flush=True)

@@ -9,12 +9,13 @@ import socket
 import subprocess
 from pathlib import Path
 
+import jax
 import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _continuing, evaluate, export_hf, generate, pretrain
+from scape_gasloc.commands import _continuing, evaluate, export_hf, generate, plan, pretrain
 from scape_gasloc.config import dotted
 from scape_gasloc.data import _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
@@ -22,6 +23,7 @@ from scape_gasloc.evaluate import trained
 from scape_gasloc.prepare import Settings, prepare
 from scape_gasloc.report import metrics
 from scape_gasloc.train import _memory, _picks
+from scape_gasloc.train._hardware import device_of
 from tests.helpers import long
 from tests.scape_gasloc.chat_models import (
     BOS,
@@ -173,6 +175,30 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
     )
 
 
+@pytest.mark.parametrize(("device", "source"), [("t4-1gb", "notes"), ("rtx4090", "chats.jsonl")])
+def test_plan_has_the_picks_and_the_memory_of_train_on_that_card(device, source, monkeypatch):
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.06")
+    planned = plan.parse([*START, "--data.source", source, "--workers", "2", "--device", device])[1]
+    gpu = device_of(device)
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    monkeypatch.setattr(_memory, "device_bytes", lambda: 0.06 * gpu.memory_bytes)
+    monkeypatch.setattr(_picks, "capability", lambda: gpu.capability)
+    config = picked("--mesh.data", "2", source=source)
+    assert settings.update(planned, {"optimizer.implementation": "auto"}) == config
+    is_small = device != "rtx4090"
+    assert config.model.dtype == ("float32" if is_small else "bfloat16")
+    assert config.optimizer.bits == 2 and config.data.mask_documents != is_small
+
+
+def test_plan_needs_neither_weights_nor_text(capsys):
+    Path("shape").mkdir()
+    shutil.copy("model/config.json", "shape")
+    assert plan.main("--config finetune --checkpoint.parameters_from shape --device 8gb".split()) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert f"shape, {models.num_params(models.read_hf_config('model')) / 1e6:.1f} M parameters" in said
+    assert "this assumes 20 M tokens of plain text" in said and "It fits on 8gb" in said
+
+
 def test_few_chats_keep_their_questions_and_the_last_step_learns():
     few = "--mesh.data", "8", "--run.steps", "4"
     save_chats(Path("few.jsonl"), 14)
@@ -197,7 +223,7 @@ def test_bits_are_picked_unless_flags_or_memory_ask_for_another_method(monkeypat
     assert method("--optimizer.bits 1") == "adamw in 1 bit"
     assert method("--optimizer.name adamw") == method("--optimizer.bits 0") == "adamw"
     assert method("--optimizer.density 0.25").endswith("onebit")
-    monkeypatch.setattr(_picks, "fits_with_checkpoint", lambda config: not config.optimizer.bits)
+    monkeypatch.setattr(_picks, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.bits)
     assert method().endswith("onebit")
 
 
@@ -208,9 +234,9 @@ def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
     assert whitens() and not whitens("--optimizer.whiten False") and not whitens("--optimizer.name adamw")
     assert not whitens("--run.steps 100000000")
     with monkeypatch.context() as small:
-        small.setattr(_picks, "fits_with_checkpoint", lambda config: not config.optimizer.whiten)
+        small.setattr(_picks, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.whiten)
         assert not whitens()
-    monkeypatch.setattr(_picks, "_on_cpu", lambda: False)
+    monkeypatch.setattr(_picks, "_on_cpu", lambda gpu: False)
     on_gpus = "--model.dtype float32 --data.length 64 --data.global_batch"
     assert whitens(f"{on_gpus} 512") and not whitens(f"{on_gpus} 2")
 

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import math
+import re
 import signal
 import subprocess
 import sys
@@ -12,10 +13,11 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.commands import _plan_memory, plan
-from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.simulate import METHODS, exchange_of, gpu_compiler
 from scape_gasloc.simulate import _plan as planning
+from scape_gasloc.train._hardware import device_of, peak_share
+from tests.gpu_compile import compile_memory
 
 ROOT = Path(__file__).parents[3]
 
@@ -107,13 +109,12 @@ def test_a_device_sets_compute_and_update():
 
 def test_advice_goes_with_the_link():
     """Nothing to save on a fast link, more and more on slower ones."""
-    taken = [
-        planning.advice(rows_of(bandwidth=bandwidth)[1])[0].method
-        for bandwidth in ("1tbit", "300gbit", "40gbit", "8gbit", "100mbit")
-    ]
-    assert taken == ["adams", "adams_bf16", "adamw_2bit", "onebit_d0.25", "gasloc_1peer_fragments4"]
-    reason = planning.advice(rows_of(bandwidth="1tbit")[1])[1]
-    assert "have little to save" in reason
+    rows = {x: rows_of(bandwidth=x)[1] for x in ("1tbit", "40gbit", "20gbit", "8gbit", "100mbit")}
+    taken = [planning.advice(x, "scape", with_bits=True)[0].method for x in rows.values()]
+    assert taken == ["adamw", "adamw_2bit", "adamw_1bit", "onebit_d0.25", "gasloc_1peer_int8"]
+    assert planning.advice(rows["40gbit"], "muon", with_bits=True)[0].method == "muon_2bit"
+    short, reason = planning.advice(rows["40gbit"], "adamw", with_bits=False)
+    assert short.method == "onebit" and "--optimizer.whiten True, as --optimizer.bits would not fit" in reason
 
 
 def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
@@ -233,7 +234,10 @@ def test_a_file_that_holds_no_cells_is_named_in_a_line(text, message, tmp_path, 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("--workers 4", "--workers and --bandwidth must be given"),
+        ("--workers 4", "--bandwidth must be given"),
+        ("--config finetune", "finetune needs a model"),
+        ("--workers 3 --bandwidth 1gbit --data.global_batch 8", "data.global_batch must be divisible"),
+        ("--workers 4 --bandwidth 1gbit --device 0gb", "give the memory, as in 12gb"),
         ("--measured nothing.json", "must be a comm.json of scripts/bench/comm.py, got nothing.json"),
         ("--config lama1p8b --workers 4 --bandwidth 1gbit", "Did you mean 'llama1p8b'?"),
         ("--workers 4 --bandwidth 1gb", "a bandwidth must be"),
@@ -256,33 +260,79 @@ def test_what_does_not_fit_is_told_in_a_line(arguments, message, capsys):
     assert message in told and told.startswith("error: ") and told.count("\n") == 1
 
 
-def test_memory_of_a_device_and_what_makes_it_less():
-    columns, rows, told = _plan_memory.table(settings.preset("llama1p8b"), 64, "gh200")
-    # It recomputes already.
-    assert columns[1:] == ["as configured", "sharded", "and offloaded", "workers of 4 (mesh.fsdp)"]
-    totals = [float(cell.removesuffix(" GB")) for cell in rows[-1][1:]]
-    assert rows[-1][0] == "total" and totals == sorted(totals, reverse=True) and totals[0] > 1.3 * totals[2]
-    assert told.endswith("and gh200 has 96 GB, of which JAX takes 75% (XLA_CLIENT_MEM_FRACTION).")
-    in_rounds, _, _ = _plan_memory.table(settings.preset("gasloc551m"), 8, "gh200")
-    assert in_rounds[1:] == ["as configured", "recomputing"]
-    columns, rows, told = _plan_memory.table(settings.preset("llama1p8b"), 63, "gh200")
-    assert columns == rows == [] and "does not divide" in told
+@pytest.mark.parametrize(
+    ("arguments", "added"),
+    [
+        ("--workers 2 --data.global_batch 2", "--mesh.data 2 --data.accumulate 1"),
+        ("--workers 63", "--mesh.data 63 --data.global_batch 1071 --data.accumulate 17"),
+        ("--config gasloc134m --workers 4", "--mesh.worker 4"),
+        ("--config llama134m --device t4", "--model.dtype float32"),
+    ],
+)
+def test_train_takes_the_planned_run_with_the_flags_that_are_named(arguments, added):
+    options, config, flags = plan._parse(arguments.split())
+    assert plan.as_flags(flags) == added
+    of_train = re.sub(r"--(workers|device) \S+", "", f"--config llama1p8b {arguments} {added}")
+    kernels = {"optimizer.implementation": "xla" if options.device == "t4" else "auto"}
+    assert config == settings.update(pretrain.parse(of_train.split())[0], kernels)
 
 
-def test_what_to_change_where_memory_is_short(monkeypatch):
-    totals = {"as configured": 10**11, "sharded": 9 * 10**10, "recomputing": 5 * 10**10}
-    assert "With --model.remat True it fits (50 GB)" in _plan_memory.verdict(totals, "h100")
-    totals["as configured"] = 7 * 10**10  # an H100 has 80 GB, but JAX takes 60
-    assert "With --model.remat True it fits (50 GB)" in _plan_memory.verdict(totals, "h100")
+def test_a_device_by_its_name_or_its_memory():
+    assert device_of("RTX 4090") == device_of("24GB")
+    assert device_of("a100-80gb") == dataclasses.replace(device_of("a100"), memory_bytes=80e9)
+    model = models.preset("llama134m")
+    assert peak_share(model, 64, "NVIDIA L4", 1) > peak_share(model, 64, "NVIDIA A100-SXM4-40GB", 1)
+    assert peak_share(model, 64, "NVIDIA L40", 1) is None
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("--config llama500m --device 16gb --tokens-per-sec 9000", "--model.remat True"),
+        ("--config llama500m-compressed --device 20gb", "--optimizer.name onebit"),
+        ("--config llama1p8b --device 38gb", "--optimizer.offload on"),
+        ("--config llama1p8b --device 16gb", "--mesh.fsdp 4"),
+        ("--config gasloc134m --device 16gb --mesh.workers_per_device 2", "--mesh.worker 2 --"),
+        ("--config gasloc551m --device t4-24gb", "--model.dtype float32"),
+    ],
+)
+def test_a_run_that_does_not_fit_does_with_the_advice(arguments, advice, capsys):
+    arguments = [*arguments.split(), "--workers", "2", "--bandwidth", "1gbit"]
+    assert plan.main(arguments) == 0
+    (flags,) = re.findall(r"It does not fit on .* With (.*) it fits", capsys.readouterr().out)
+    assert advice in flags and plan.main([*arguments, *flags.split()]) == 0
+    assert lines(capsys)[-1].startswith("It fits on")
+
+
+def test_the_share_of_the_memory_that_jax_takes(capsys, monkeypatch):
+    arguments = "--config llama500m --bandwidth 1gbit --device 48gb".split()
+    assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in lines(capsys)[-1]
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
-    assert "Memory: 70 GB of a device as configured, and h100 has" in _plan_memory.verdict(totals, "h100")
-    assert "no column fits" in _plan_memory.verdict(totals, "a100")
-    assert _plan_memory.verdict(totals, None) == "Memory: 70 GB of a device as configured."
+    assert plan.main(arguments) == 0 and lines(capsys)[-1].startswith("It fits")
+
+
+QUICK = ("llama500m", "SmolLM2-135M, T4, so float32", "Qwen3-0.6B, bits, masked documents, 40 GB")
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        pytest.param(run, marks=() if compile_memory.name_of(run) in QUICK else pytest.mark.long)
+        for run in compile_memory.RUNS
+    ],
+    ids=compile_memory.name_of,
+)
+def test_the_estimate_is_just_above_what_xla_planned(run):
+    config = compile_memory.config_of(run[0], compile_memory.RUNS[run])
+    planned = compile_memory.stored()[compile_memory.name_of(run)]
+    assert planned["picked"] == compile_memory.picked(config), "run tests.gpu_compile.compile_memory again"
+    assert 0 <= compile_memory.excess(config, planned) <= 0.15
 
 
 @pytest.mark.long
 def test_memory_is_compiled_on_request(capsys, monkeypatch, tmp_path):
-    """Without the compiler one line says how to get it; with it every column has its figures."""
+    """Without the compiler one line says how to get it; with it XLA's figures are shown."""
     monkeypatch.setattr(gpu_compiler, "installed", lambda: False)
     arguments = "--config demo --workers 2 --bandwidth 1gbit --compile --data.global_batch 8".split()
     with monkeypatch.context() as without:
@@ -292,13 +342,4 @@ def test_memory_is_compiled_on_request(capsys, monkeypatch, tmp_path):
     if gpu_compiler.missing():
         pytest.skip("the GPU compiler is not here: make gpu-compile")
     assert plan.main([*arguments, "--model.remat", "True", "--optimizer.name", "adamw"]) == 0
-    assert any(line.startswith("compiled: total") for line in lines(capsys))
-
-
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_columns_of_memory_are_settings_that_every_optimizer_takes(name):
-    config = settings.update(
-        settings.preset("llama1p8b"), {"optimizer.name": name, "optimizer.density": 0.25}
-    )
-    columns = _plan_memory.variants(config, 8).values()
-    assert columns and all(settings.update(config, changes).optimizer.name == name for changes in columns)
+    assert any(line.startswith("Compiled: ") for line in lines(capsys))

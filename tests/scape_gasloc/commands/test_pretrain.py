@@ -95,11 +95,11 @@ def refused(capsys, *arguments):
 
 def test_large_model_says_what_is_missing_before_compiling(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(_memory, "available_bytes", lambda: 16 * 10**9)
+    monkeypatch.setattr(_memory, "available_bytes", lambda: 12 * 10**9)
     began = time.perf_counter()
     told = refused(capsys, "--config", "llama500m")
     assert time.perf_counter() - began < 20
-    assert re.search(r"memory: 8 workers on one CPU need about [\d.]+ [GT]B, 16 GB are available", told)
+    assert re.search(r"memory: 8 workers on one CPU need about [\d.]+ [GT]B, 12 GB are available", told)
     assert re.search(r"needs a machine with 8 GPUs of [\d.]+ GB or more.\n", told)
     assert "Here it cannot fit" in told
     assert "no train.tokens and no validation.tokens in data/slimpajama-6b-llama" in told
@@ -212,7 +212,7 @@ def test_memory_estimate_follows_the_settings():
         return _memory.estimate_memory(settings.update(settings.preset("llama500m"), values), on_gpu=True)
 
     base = total()
-    assert total(data__accumulate=64).activations_bytes == base.activations_bytes // 2
+    assert 0.5 < total(data__accumulate=64).activations_bytes / base.activations_bytes < 0.55
     assert total(model__remat=True).activations_bytes < base.activations_bytes / 2
     assert total(optimizer__name="adamw").optimizer_bytes > 1.8 * base.optimizer_bytes
     assert total(mesh__data=16, data__accumulate=16) == base
