@@ -112,7 +112,8 @@ test-oldest:
 	rm -rf .venv-oldest
 
 # The libraries beside a user's JAX: pip must leave all that is there as it is, and add three packages at most. The tests run
-# from a copy, so that they import what was installed; those that need Flax or the trainer are skipped.
+# from a copy, so that they import what was installed; those that need Flax or the trainer are skipped. Last, the newest
+# GPU compiler gets the kernels.
 JAX ?= jax
 LIBRARY_PIP = .venv-libraries/bin/python -m pip --disable-pip-version-check --no-input
 LIBRARY_TESTS ?= -m "not long" tests/scape_jax tests/gasloc_jax
@@ -128,6 +129,9 @@ test-libraries:
 	cd .venv-libraries && export ONLY_LIBRARIES=1 && bin/python tests/alone.py && \
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS) && \
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/pallas_kernels/test_mosaic.py
+	export GPU_COMPILE_DIR=.venv-libraries/gpu && \
+		$(MAKE) gpu-compile -o .venv-libraries/.installed-test VENV=.venv-libraries PIP_INSTALL="$(LIBRARY_PIP) install --quiet" && \
+		$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/gpu_compile/test_cards.py
 	rm -rf .venv-libraries
 
 lint: $(VENV)/.installed-dev

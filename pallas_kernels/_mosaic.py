@@ -33,7 +33,6 @@ def call(
     The interpreter raises an error at a race.
     """
     arrays = equally_varying([jnp.ravel(x) for x in (*operands, *(() if into is None else (into,)))])
-    kind = jax.typeof(arrays[0]).manual_axis_type
     run = functools.partial(
         plgpu.kernel,
         lambda *refs: kernel(lax.axis_index("program"), *refs),
@@ -45,7 +44,10 @@ def call(
         interpret=plgpu.InterpretGPUParams(detect_races=True) if interpret else None,
     )
     if into is None:
-        return run(out_type=jax.ShapeDtypeStruct(output[:1], output[1], manual_axis_type=kind))(*arrays)
+        # Its result comes back typed as equal on all devices.
+        return equally_varying(
+            [run(out_type=jax.ShapeDtypeStruct(output[:1], output[1]))(*arrays), arrays[0]]
+        )[0]
     target = jax.new_ref(arrays.pop())
     run()(*arrays, target)
     return jax.freeze(target)

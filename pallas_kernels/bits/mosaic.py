@@ -58,8 +58,8 @@ def _cut(shape: tuple[int, ...], of_tile: Callable, of_word: Callable) -> tuple[
     return kernel, math.prod(shape) // size * tiles
 
 
-def pack(mask: jax.Array, block: int, *, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
-    """`pallas.pack`; a tile has the same size whatever `block` is."""
+def pack(mask: jax.Array, *, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
+    """See `pallas.pack`."""
 
     def of_tile(first, word, mask_ref, words_ref):
         tile = plgpu.load(_tile(mask_ref, first, interpret), layout=_layout(), optimized=False)
@@ -81,9 +81,9 @@ def pack(mask: jax.Array, block: int, *, into: jax.Array | None = None, interpre
 
 
 def unpack(
-    words: jax.Array, size: int, block: int, *, into: jax.Array | None = None, interpret: bool = False
+    words: jax.Array, size: int, *, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
-    """`pallas.unpack`; a tile has the same size whatever `block` is."""
+    """See `pallas.unpack`."""
 
     def of_tile(first, word, words_ref, mask_ref):
         packed = plgpu.load(words_ref.at[pl.ds(word, WORDS)], layout=_layout().reduce(1), optimized=False)

@@ -107,12 +107,14 @@ def scatter_rows(
         raise ValueError(
             f"values must be {buffer.dtype} ({rows.kept},), one for each kept entry, got {values.dtype} {values.shape}."
         )
+    # Mosaic writes in place through a reference, which it refuses where check_vma tells that it varies.
+    varies = any(jax.typeof(x).manual_axis_type.varying for x in (buffer, values, words))
     out = _dispatch.run(
         "scatter_rows",
         buffer.reshape(-1),
         values,
         words,
-        **_forms("scatter", rows),
+        **_forms("scatter", rows) | ({"mosaic": None} if varies else {}),
         implementation=implementation,
         unsupported=_no_kernel(rows, buffer.dtype),
         interpret=interpret,

@@ -20,10 +20,7 @@ def split_tiles(
     x: jax.Array, left: jax.Array, right: jax.Array, sizes: jax.Array, **choice: Any
 ) -> tuple[jax.Array, ...]:
     """((x - left right^T) / sizes with its rows filled and rotated; bool, the rows and the columns of x that are not 0)."""
-    kernels = {"triton": _triton.twin("low_rank", "split")}
-    return _dispatch.run(
-        "split_tiles", x, left, right, sizes, reference=reference.split, kernels=kernels, **choice
-    )
+    return _run("split", (x, left, right, sizes), {}, **choice)
 
 
 def join_tiles(
@@ -34,8 +31,15 @@ def join_tiles(
     Returns:
       The matrices; (K,), the sum of the squares of each; (K, short), those of the rest alone in each column.
     """
-    plain = functools.partial(reference.join, bits=bits)
-    kernels = {"triton": functools.partial(_triton.twin("low_rank", "join"), bits=bits)}
-    return _dispatch.run(
-        "join_tiles", left, right, sizes, *arrays, reference=plain, kernels=kernels, **choice
-    )
+    return _run("join", (left, right, sizes, *arrays), {"bits": bits}, **choice)
+
+
+def _run(name: str, arrays: tuple[Any, ...], static: dict[str, int], **choice: Any) -> tuple[jax.Array, ...]:
+    def kernel(*arrays: Any, **options: Any) -> Any:
+        twin = functools.partial(_triton.twin("low_rank", name), **static, **options)
+        return jax.custom_batching.sequential_vmap(lambda *x: twin(*x))(
+            *arrays
+        )  # jax-triton has no rule for vmap
+
+    plain = functools.partial(getattr(reference, name), **static)
+    return _dispatch.run(f"{name}_tiles", *arrays, reference=plain, kernels={"triton": kernel}, **choice)

@@ -141,7 +141,7 @@ def _step(
 
 
 def _chosen(implementation: Implementation) -> Implementation:
-    if is_shared() and implementation == "triton":  # jax-triton has no rule for their vmap
+    if is_shared() and implementation == "triton":
         raise NotImplementedError(
             "compress has no kernels for workers that share a device. Use implementation=None."
         )

@@ -17,7 +17,18 @@ import numpy as np
 
 from pallas_kernels._arg_specs import Call
 from scripts.gpu._calls import OPS, Op
-from scripts.gpu._run import KERNELS, QUICK, REFERENCE, Limits, Row, absent, brief, compiled, form, key_like
+from scripts.gpu._run import (
+    KERNELS,
+    REFERENCE,
+    Limits,
+    Row,
+    absent,
+    brief,
+    compiled,
+    form,
+    key_like,
+    quick_shape,
+)
 
 # A call is large if its first array has this many entries; a mask has the fewest, in words.
 LARGE = 1 << 19
@@ -114,7 +125,7 @@ def bandwidth(name: str, limits: Limits) -> Iterator[Row]:
     """Measures an operation's kernels and its plain-JAX form on the large shapes, next to a copy."""
     op, copy = OPS[name], Copy(limits.quick)
     for spec, call in op.calls.items():
-        if spec != QUICK if limits.quick else call.arrays[0].size < LARGE:
+        if spec != quick_shape(op) if limits.quick else call.arrays[0].size < LARGE:
             continue
         for implementation in (REFERENCE,) if limits.quick else (*KERNELS, REFERENCE):
             row = {"op": name, "spec": spec, "implementation": implementation, "bytes": op.moved(call)}

@@ -9,13 +9,12 @@ from typing import Any
 
 import jax
 
+from pallas_kernels import _pallas
 from pallas_kernels._arg_specs import Call
 from scripts.gpu._calls import Op
 
 KERNELS = ("pallas", "triton")
 REFERENCE = "xla"
-# Name of the shape for quick runs: ten rows, of which the last one is shorter.
-QUICK = "odd_tail"
 
 Row = dict[str, Any]
 
@@ -39,6 +38,11 @@ class Limits:
     @property
     def over(self) -> bool:
         return time.time() > self.until
+
+
+def quick_shape(op: Op) -> str:
+    """Ten rows, of which the last is shorter; or 13 entries where Mosaic's interpreter would call Python for each."""
+    return "tiny" if "tiny" in op.calls and not _pallas.has_backend() else "odd_tail"
 
 
 def brief(error: BaseException) -> str:

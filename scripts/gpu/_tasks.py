@@ -12,7 +12,18 @@ import numpy as np
 
 from scripts.gpu._bandwidth import bandwidth
 from scripts.gpu._calls import OPS
-from scripts.gpu._run import KERNELS, QUICK, REFERENCE, Limits, Row, absent, brief, compiled, form, key_like
+from scripts.gpu._run import (
+    KERNELS,
+    REFERENCE,
+    Limits,
+    Row,
+    absent,
+    brief,
+    compiled,
+    form,
+    key_like,
+    quick_shape,
+)
 from scripts.gpu._update import time_updates
 
 # Relative to an entry's size plus the mean size: a few rounding errors of float32, or two of bfloat16.
@@ -77,7 +88,7 @@ def judge(got: Any, want: Any, inexact: tuple[int, ...]) -> Row:
 def check(name: str, limits: Limits) -> Iterator[Row]:
     """Compares each kernel of an operation with its reference on this device, on every named shape."""
     op = OPS[name]
-    chosen = {spec: call for spec, call in op.calls.items() if not limits.quick or spec == QUICK}
+    chosen = {spec: call for spec, call in op.calls.items() if not limits.quick or spec == quick_shape(op)}
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
         programs: dict[tuple[str, str], Future[Any]] = {}
         for spec, call in chosen.items():

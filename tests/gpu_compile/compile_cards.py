@@ -13,7 +13,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from pallas_kernels import _compat, _dispatch
-from scape_gasloc.simulate.gpu_compiler import H100
 from scripts.gpu._calls import OPS
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
@@ -32,7 +31,8 @@ SHAPES = ("long_rows", "mlp", "mlp_10")
 
 def target_of(capability: str) -> str:
     (kind, shared_bytes), (major, minor) = CARDS[capability], capability.split(".")
-    target = H100.replace("capability { major: 9 }", f"capability {{ major: {major} minor: {minor} }}")
+    target = deviceless.gpu_compiler.H100
+    target = target.replace("capability { major: 9 }", f"capability {{ major: {major} minor: {minor} }}")
     return target.replace("NVIDIA H100 80GB HBM3", kind).replace("optin: 232448", f"optin: {shared_bytes}")
 
 
@@ -46,17 +46,17 @@ def compiled(op: Any, mesh: Mesh, implementation: str | None) -> list[str]:
     ]
 
 
-def main(capability: str) -> None:
-    shared = deviceless.record_jax_triton()
+def main(capability: str, *names: str) -> None:
+    shared = deviceless.record_jax_triton() if deviceless.has_own_plugin() else {}
     mesh = Mesh(np.array(deviceless.devices(1, target_of(capability))), ("one",))
     # What would be found on that card.
     mock.patch.object(_dispatch, "capability", return_value=float(capability)).start()
     mock.patch.object(_compat, "assumed_capability", return_value=round(10 * float(capability))).start()
-    for name, op in OPS.items():
+    for name in names or OPS:
         for implementation in (None, "triton"):
             line: dict[str, Any] = {"op": name, "implementation": implementation}
             try:
-                line["operations"] = compiled(op, mesh, implementation)
+                line["operations"] = compiled(OPS[name], mesh, implementation)
             except Exception as error:
                 if "has no 'triton' kernel" in str(error):
                     continue

@@ -1,6 +1,6 @@
 """What one H100 holds for eight workers that share it, by XLA's plan and by the trainer's estimate.
 
-    python -m tests.gpu_compile.compile_shared --out docs/results/shared_memory.json
+    python -m tests.gpu_compile.compile_shared --out runs/shared_memory.json
 
 The model and the batches are those of llama134m, unless a way says otherwise; needs no GPU (make gpu-compile).
 """

@@ -6,6 +6,7 @@
 `run` starts the process that has all of it on its path.
 """
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -16,9 +17,15 @@ from typing import Any
 
 import jax
 
-from scape_gasloc.simulate import gpu_compiler
-from scape_gasloc.simulate.gpu_compiler import ROOT, compiled, devices, folder, triton_folder
 from tests.gpu_compile.races import races
+
+# By its path, since its package imports Flax, which the newest JAX may not have.
+ROOT = Path(__file__).resolve().parents[2]
+_spec = importlib.util.spec_from_file_location("gpu_compiler", ROOT / "scape_gasloc/simulate/gpu_compiler.py")
+gpu_compiler = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(gpu_compiler)
+compiled, devices = gpu_compiler.compiled, gpu_compiler.devices
+folder, triton_folder = gpu_compiler.folder, gpu_compiler.triton_folder
 
 __all__ = [
     "ROOT",
@@ -48,6 +55,11 @@ def missing() -> list[str]:
     """What is not there of the compiler and of Triton."""
     parts = [triton_folder() / part for part in ("triton", "jax_triton")]
     return gpu_compiler.missing() + [str(part) for part in parts if not part.exists()]
+
+
+def has_own_plugin() -> bool:
+    """Whether the compiler is that of this JAX. With an earlier one XLA and Mosaic GPU work, but not jax-triton."""
+    return any(folder().glob(f"jax_cuda13_plugin-{jax.__version__}.dist-info"))
 
 
 def run(module: str, *arguments: str) -> list[dict[str, Any]]:

@@ -13,10 +13,13 @@ IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_
 
 @pytest.mark.parametrize("capability", compile_cards.CARDS)
 def test_every_kernel(compiler, capability):
-    lines = deviceless.run("tests.gpu_compile.compile_cards", capability)
-    assert [line["op"] for line in lines if line["implementation"] is None] == list(OPS)
+    names = list(OPS if deviceless.has_own_plugin() else IN_MOSAIC)
+    lines = deviceless.run("tests.gpu_compile.compile_cards", capability, *names)
+    assert [line["op"] for line in lines if line["implementation"] is None] == names
     for line in lines:
         assert "error" not in line
         gives_way = line["op"] in IN_MOSAIC and not _pallas.has_backend() and capability != "9.0"
         assert (line["op"].replace("window", "rows") in line["operations"]) != gives_way, line
         assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
+    if len(names) < len(OPS):
+        pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")

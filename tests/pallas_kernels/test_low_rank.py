@@ -70,3 +70,12 @@ def test_join(name, form, bits):
     assert not np.asarray(x)[~is_used].any()
     assert_close(squares, np.square(want).sum((1, 2)))
     assert_close(power, np.square(rest).sum(1))
+
+
+@needs_triton
+def test_the_triton_kernel_under_vmap():
+    x, *others = random_arrays(arg_specs.SPLIT["narrow"])
+    got, want = (
+        jax.vmap(lambda x, f=f: split_tiles(x, *others, **f))(np.stack([x, -x])) for f in FORMS.values()
+    )
+    assert_close(got[0], np.asarray(want[0]))

@@ -1,6 +1,6 @@
 """`bits` and `compact` in Mosaic GPU, as a JAX without Pallas' Triton backend takes them: interpreted, against NumPy.
 
-The interpreter calls Python for each scalar, so the arrays are small. tests/gpu_compile compiles the kernels.
+The interpreter calls Python for each scalar, so the arrays are small. `make test-libraries` also compiles the kernels.
 """
 
 import functools
@@ -15,7 +15,7 @@ from pallas_kernels import _dispatch, _mosaic, _pallas, bits, compact
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import mosaic as bits_kernels
 from pallas_kernels.compact import mosaic as compact_kernels
-from tests.helpers import assert_bit_equal, long
+from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.pallas_kernels.reference_numpy import numpy_columns, numpy_compact, numpy_pack, numpy_scatter
 
 pytestmark = [long, pytest.mark.skipif(jax.__version_info__ < (0, 12, 2), reason="needs JAX 0.12.2 or later")]
@@ -95,8 +95,8 @@ def test_nothing_is_written_behind_the_result():
         (compact_kernels.compact, [np.ones(70, np.float32), full], {"rows": rows}, rows.kept, np.float32),
         (compact_kernels.indices, [full * 0], {"rows": rows}, rows.kept, np.uint16),
         (compact_kernels.mask, [np.uint16([0, 1, 2, 3, 4] * 3)], {"rows": rows}, 3, np.uint32),
-        (bits_kernels.pack, [np.ones(70, bool)], {"block": 32}, 3, np.uint32),
-        (bits_kernels.unpack, [full * 0], {"size": 70, "block": 32}, 70, bool),
+        (bits_kernels.pack, [np.ones(70, bool)], {}, 3, np.uint32),
+        (bits_kernels.unpack, [full * 0], {"size": 70}, 70, bool),
     ]:
         before = np.full(size + 40, 77).astype(dtype)
         after = np.asarray(kernel(*arrays, **static, into=before, interpret=True))
@@ -122,6 +122,22 @@ def test_other_cards_than_hopper_get_plain_jax(kind, capability, is_kernel, monk
         text = traced.lower(lowering_platforms=("cuda",)).as_text()
     assert ("mosaic_gpu" in text) == is_kernel
     assert ("compute capability 9.0 only" in caplog.text) != is_kernel
+
+
+def test_under_check_vma():
+    """A kernel and its plain form must have one type, on a CPU too. The one that writes in place gives way."""
+
+    def body(x, shared):
+        words = bits.pack_rows(x > 0)
+        again = compact.mask_rows(compact.index_rows(words, 40, 40), 40)
+        kept = compact.compact_rows(x, again, 40)
+        return compact.scatter_rows(x, kept + 1, again, 40), bits.unpack_rows(shared, 40)
+
+    specs = jax.P("data"), jax.P()
+    mapped = jax.jit(jax.shard_map(body, mesh=make_mesh(2), in_specs=specs, out_specs=specs))
+    x, shared = np.arange(80, dtype=np.float32) % 3, np.uint32([1, 0])
+    assert_bit_equal(np.asarray(mapped(x, shared)[0]), x + (x > 0))
+    assert mapped.trace(x, shared).lower(lowering_platforms=("cuda",)).as_text().count("@mosaic_gpu") == 5
 
 
 def test_a_cpu_runs_plain_jax():
