@@ -19,11 +19,11 @@ _SAME_RUN: tuple[Changes, ...] = ({}, {"model.loss_chunk": 256}, _OFFLOADED, _SH
 _ONEBIT = {"optimizer.name": "onebit", "optimizer.bits": 0, "optimizer.density": 1, "optimizer.whiten": True}
 
 
-def has_room_for_bits(config: Config, gpu: Device) -> bool:
-    """Whether the run could fit with `optimizer.bits`, by micro-batches and recomputation."""
-    bits = OptimizerConfig(name="muon" if config.optimizer.name == "muon" else "adamw", bits=2)
-    room = usable_share() * gpu.memory_bytes
-    return what_fits(dataclasses.replace(config, optimizer=bits), room, gpu) is not None
+def has_room(config: Config, gpu: Device, name: str, bits: int) -> bool:
+    """Whether the run could fit with this optimizer and these bits, by micro-batches and recomputation."""
+    optimizer: Any = {"name": name, "bits": bits}
+    other = dataclasses.replace(config, optimizer=OptimizerConfig(**optimizer))
+    return what_fits(other, usable_share() * gpu.memory_bytes, gpu) is not None
 
 
 def advice(
@@ -35,6 +35,7 @@ def advice(
     """
     # After the same run come the methods of docs/choosing.md that have less state, and then more devices.
     methods = [_ONEBIT if config.optimizer.bits else {"optimizer.name": "adams"}]
+    methods += [_ONEBIT | _OFFLOADED] * bool(config.optimizer.bits)
     divided = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
     for changes in (*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *divided):
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.

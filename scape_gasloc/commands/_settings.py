@@ -18,7 +18,7 @@ from scape_gasloc.config.presets import _UNTUNED
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
 _OF_A_RUN = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
 FINETUNE = "finetune"
-_ANY_WORKERS = 2**14 * math.lcm(*range(1, 33))  # a batch that passes the checks until one is picked
+_ANY_WORKERS = 2**14 * math.lcm(*range(1, 257))  # a batch that passes the checks until one is picked
 
 
 def base_of(name: str, arguments: Sequence[str], in_file: Mapping[str, Any]) -> settings.Config:
@@ -61,8 +61,11 @@ def finished(
 def given(base: settings.Config, arguments: Sequence[str], key: str) -> Any:
     """The word or whole number that a setting will have, before the flags are checked together."""
     value, first = settings.dotted(base)[key], argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument(*{f"--{key}", f"--{key.replace('_', '-')}"}, default=value, type=type(value), dest="x")
-    return first.parse_known_args(respelled(settings.Config, arguments))[0].x
+    first.add_argument(*{f"--{key}", f"--{key.replace('_', '-')}"}, default=value, nargs="?", dest="x")
+    try:
+        return type(value)(first.parse_known_args(respelled(settings.Config, arguments))[0].x)
+    except (TypeError, ValueError):  # That check says what is wrong.
+        return value
 
 
 def chosen_by(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[str]:

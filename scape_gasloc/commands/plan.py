@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import io
 import json
 import pathlib
@@ -37,7 +38,7 @@ from scape_gasloc._here import here
 from scape_gasloc._pipes import exit_if_closed
 from scape_gasloc.commands import _continuing, _settings, pretrain
 from scape_gasloc.commands._command import print_anywhere, program, with_paths
-from scape_gasloc.commands._plan_memory import Changes, advice, has_room_for_bits
+from scape_gasloc.commands._plan_memory import Changes, advice, has_room
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._words import idle_words
 from scape_gasloc.config.presets import PRESETS
@@ -51,7 +52,7 @@ from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate.compiled_memory import compiled_memory
-from scape_gasloc.train._hardware import DEVICES, UTILISATION, device_of, usable_share
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
 from scape_gasloc.train._memory import as_flags, estimate_memory
 
 
@@ -113,11 +114,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     for warning in idle_words(config):
         console.print(f"WARNING: {warning}", soft_wrap=True)
-    with_bits = has_room_for_bits(config, device_of(options.device))
-    chosen, reason = planning.advice(alternatives, config.optimizer.name, with_bits)
+    room_for = functools.partial(has_room, config, _card(options) or DEVICES["gh200"])
+    chosen, reason = planning.advice(alternatives, config.optimizer, room_for)
+    devices = f" on {config.mesh.devices} devices" * (config.mesh.devices != plan.workers)
     name = config.checkpoint.parameters_from or config.model.preset
     text = (
-        f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers, "
+        f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers{devices}, "
         f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
         f"{plan.local_steps} steps.",
         f"Assumed: {assumed}.",
@@ -148,10 +150,15 @@ def _memory(flags: list[str], options: Settings, config: settings.Config, added:
             _, run, more = _parse([*flags, *as_flags(changes).split()])
         return run, more | changes
 
-    gpu, estimate = device_of(options.device), estimate_memory(config, on_gpu=True)
+    gpu, estimate = _card(options), estimate_memory(config, on_gpu=True)
+    yield f"Memory as configured: {estimate}." + f" For this run, also give train {as_flags(added)}." * bool(
+        added
+    )
+    if gpu is None:
+        yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."
+        return
     room = usable_share() * gpu.memory_bytes
     has = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
-    yield f"Memory: {estimate}." + f" For this run, also give train {as_flags(added)}." * bool(added)
     if options.compile:
         compiled = compiled_memory(config)
         room -= max(0, compiled.total_bytes - estimate.total_bytes)
@@ -160,6 +167,16 @@ def _memory(flags: list[str], options: Settings, config: settings.Config, added:
         yield f"It fits {has}."
     else:
         yield f"It does not fit {has} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
+
+
+def _card(options: Settings) -> Device | None:
+    """None for one that is not known, which will do if its speed was measured."""
+    try:
+        return device_of(options.device)
+    except ValueError:
+        if options.tokens_per_sec is None and options.step_secs is None:
+            raise
+        return None
 
 
 def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
@@ -177,26 +194,33 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
         raise ValueError(f"--workers must be at least 1, got {options.workers}. One worker sends nothing.")
     if not any(word.startswith(("--config", "--resume")) for word in rest):
         rest = ["--config", "llama1p8b", *rest]
-    gpu, added = device_of(options.device), Changes()
+    gpu, added = _card(options) or DEVICES["gh200"], Changes()
 
     def for_workers(base: settings.Config, flags: list[str]) -> list[str]:
-        """A configuration's batch is fitted to the workers. One that the user gave is refused, as `train` does it."""
+        """The batch is fitted to the workers, unless `finetune` has yet to pick it."""
         now, chosen = lambda key: _settings.given(base, flags, key), _settings.chosen_by(flags, {})
         key, other = ("mesh.data", "mesh.worker")[:: 1 if now("outer.name") == "none" else -1]
         workers = options.workers or now(key)
-        parts = max(1, workers * now(other) * now("mesh.fsdp"))
-        rows = max(1, -(-now("data.global_batch") // parts))
         wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
-        if "data.global_batch" not in chosen:
+        # The workers of a configuration without rounds would each become an island of that size.
+        is_island = (
+            options.workers and key == "mesh.worker" and base.outer.name == "none" and other not in chosen
+        )
+        wanted[other] = 1 if is_island else now(other)
+        parts = max(1, workers * wanted[other] * now("mesh.fsdp"))
+        parts *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
+        rows = -(-now("data.global_batch") // parts)
+        if rows > 0 and now("data.global_batch") != _settings._ANY_WORKERS:
             wanted["data.global_batch"] = rows * parts
         if "data.accumulate" not in chosen:
-            wanted["data.accumulate"] = largest_divisor(rows, base.data.accumulate)
+            wanted["data.accumulate"] = largest_divisor(max(rows, 1), base.data.accumulate)
         added.update({name: value for name, value in wanted.items() if value != now(name)})
         return as_flags({key: workers} | added).split()  # or `finetune` would count the GPUs of this machine
 
     config, resumed, chosen = pretrain._parse(rest, for_workers)
     is_old = gpu.capability < MIN_CAPABILITY
-    if is_old and config.optimizer.implementation == "auto":  # No kernel runs there.
+    if is_old and config.optimizer.implementation != "xla":  # No kernel runs there.
+        added |= {} if config.optimizer.implementation == "auto" else {"optimizer.implementation": "xla"}
         config = settings.update(config, {"optimizer.implementation": "xla"})
     if not resumed:
         config = _continuing.with_devices(_continuing.before_devices(config, chosen, 1, gpu), chosen, gpu)

@@ -76,7 +76,11 @@ def main(arguments: list[str] | None = None) -> int:
         try:
             config, resumed, chosen = _parse(rest)
             if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
-                trained.hf_here(source)  # The weights are fetched before other processes wait for this one.
+                # The weights are fetched before other processes wait for this one.
+                if not any(trained.hf_here(source).glob("*.safetensors")):
+                    raise ValueError(
+                        f"there are no .safetensors files in {source}. Save the model in that format."
+                    )
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 
 import jax.numpy as jnp
 import numpy as np
 
 from scape_gasloc import models
-from scape_gasloc.config import Config
+from scape_gasloc.config import Config, OptimizerConfig
 from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
@@ -136,7 +136,7 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     names = ("diloco", "gasloc_2peer", "gasloc_1peer", "gasloc_1peer_int8", "gasloc_1peer_fragments4")
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
-    few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "muon"))
+    few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "adams", "muon"))
     dense = METHODS["adamw"], Method("muon", METHODS["adamw"].make), DENSE, METHODS["adams_bf16"]
     return [*dense, *few_bits, *signs, *sparse, *rounds]
 
@@ -164,24 +164,39 @@ def curve_methods() -> list[Method]:
     return [known[name] for name in CURVES]
 
 
-def advice(rows: Sequence[Prediction], optimizer: str, with_bits: bool) -> tuple[Prediction, str]:
-    """Chooses among the methods of docs/choosing.md, with `optimizer.bits` only if that fits; returns row and reason.
+def advice(
+    rows: Sequence[Prediction], own: OptimizerConfig, has_room: Callable[[str, int], bool]
+) -> tuple[Prediction, str]:
+    """Chooses among the methods of docs/choosing.md; returns row and reason. has_room: for an optimizer with its bits.
 
     This is the first in its order that spends a tenth of its step or less on exposed communication: later ones have little
     left to save, and differ more from dense training. If there is none, it is the fastest.
     """
-    dense = "muon" if optimizer == "muon" else "adamw"
-    how = {dense: "without compression"}
-    how |= {f"{dense}_{n}bit": f"which is {dense} with --optimizer.bits {n}" for n in (2, 1) if with_bits}
-    whitened = "with --optimizer.whiten True" + ", as --optimizer.bits would not fit" * (not with_bits)
-    how |= {"onebit": whitened, "onebit_d0.25": whitened}
-    how["gasloc_1peer_int8"] = "which is --outer.name gasloc --outer.payload_dtype int8"
+    dense = own.name if own.name in ("muon", "adams") else "adamw"
+    dense = "adams" if dense == "adamw" and not has_room(dense, 0) else dense
+    how = {dense: f"--optimizer.name {dense}" + " --optimizer.bits 0" * bool(own.bits)}
+    how |= {
+        f"{dense}_{n}bit": f"--optimizer.name {dense} --optimizer.bits {n}"
+        for n in (2, 1)
+        if has_room(dense, n)
+    }
+    whitened = "--optimizer.bits 0 " * bool(own.bits) + "--optimizer.whiten True"
+    whitened += ", as --optimizer.bits would not fit" * (len(how) == 1)
+    for name, density in (("onebit", 1), ("onebit_d0.25", 0.25)):
+        how[name] = f"--optimizer.name onebit --optimizer.density {density} {whitened}"
+    if own.sharded and any(
+        row.method == "scape_d0.1" for row in rows
+    ):  # No other method shards the parameters.
+        how = {"scape_d0.1": "--optimizer.density 0.1 --optimizer.whiten True"}
+    else:
+        how["gasloc_1peer_int8"] = "--outer.name gasloc --outer.payload_dtype int8"
     among = [row for name in how for row in rows if row.method == name]
     share = lambda row: row.exposed_secs / row.step_secs if row.step_secs else 0.0  # noqa: E731
     fastest = min(among, key=lambda row: row.step_secs)
     chosen = next((row for row in among if share(row) <= TOLERATED), fastest)
-    reason = f"{how[chosen.method]}. Communication is {share(among[0]):.0%} of the dense step"
-    return chosen, reason if chosen is among[0] else f"{reason} and {share(chosen):.0%} of this one's"
+    first = next(row for row in rows if row.method == dense)
+    reason = f"which is {how[chosen.method]}. Communication is {share(first):.0%} of the dense step"
+    return chosen, reason if chosen is first else f"{reason} and {share(chosen):.0%} of this one's"
 
 
 def as_dict(row: Prediction) -> dict[str, Any]:

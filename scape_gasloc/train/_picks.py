@@ -19,7 +19,7 @@ from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train import preflight
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, whitening_secs
-from scape_gasloc.train._memory import _on_cpu, as_flags, fits_with_checkpoint
+from scape_gasloc.train._memory import _on_cpu, as_flags, estimate_memory, fits_with_checkpoint
 from scape_gasloc.train._sharing import cores
 from scape_gasloc.train.mesh import left_out, prepare_devices
 from scape_jax._whiten.cost import cost_of
@@ -214,12 +214,17 @@ def _memory(config: Config, given: _Given) -> dict[str, Any]:
     """The fewest micro-batches that fit, with recomputation only if no number does."""
     rows = config.data.global_batch // config.mesh.batch_parts
     splits = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
-    for more in ({}, {"model.remat": True}):
-        for split in splits:
-            values = {key: value for key, value in (split | more).items() if key not in given.chosen}
-            if fits_with_checkpoint(update(config, values), given.gpu):
-                return values
-    return values  # The least may still fit, without room to spare.
+    ways = [
+        {key: value for key, value in (split | more).items() if key not in given.chosen}
+        for more in ({}, {"model.remat": True})
+        for split in splits
+    ]
+    for values in ways:
+        if fits_with_checkpoint(update(config, values), given.gpu):
+            return values
+    # The least may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
+    on_gpu = not _on_cpu(given.gpu)
+    return min(ways[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
 
 
 def _whitening(config: Config, given: _Given) -> dict[str, Any]:

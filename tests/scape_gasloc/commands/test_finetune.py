@@ -197,6 +197,23 @@ def test_plan_needs_neither_weights_nor_text(capsys):
     said = " ".join(capsys.readouterr().out.split())
     assert f"shape, {models.num_params(models.read_hf_config('model')) / 1e6:.1f} M parameters" in said
     assert "this assumes 20 M tokens of plain text" in said and "It fits on 8gb" in said
+    assert (
+        pretrain.main("--config finetune --checkpoint.parameters_from shape --data.source notes".split()) == 2
+    )
+    assert "no .safetensors files in shape" in capsys.readouterr().err
+
+
+def test_finetune_is_planned_for_any_number_of_workers():
+    config = plan.parse([*START, "--workers", "37"])[1]
+    assert config.data.global_batch % 37 == 0 and config.tokens_per_step < 10**6
+
+
+def test_where_nothing_has_room_to_spare_the_pick_needs_least():
+    """The sum of two micro-batches takes more than their activations save."""
+    short = [*START, "--data.global_batch", "2", "--data.length", "8", "--device", "1gb"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XLA_CLIENT_MEM_FRACTION", "0.001")
+        assert plan.parse(short)[1].data.accumulate == 1
 
 
 def test_few_chats_keep_their_questions_and_the_last_step_learns():

@@ -110,11 +110,26 @@ def test_a_device_sets_compute_and_update():
 def test_advice_goes_with_the_link():
     """Nothing to save on a fast link, more and more on slower ones."""
     rows = {x: rows_of(bandwidth=x)[1] for x in ("1tbit", "40gbit", "20gbit", "8gbit", "100mbit")}
-    taken = [planning.advice(x, "scape", with_bits=True)[0].method for x in rows.values()]
+
+    def advice(link, has_room=lambda name, bits: True, **optimizer):
+        row, reason = planning.advice(rows[link], settings.OptimizerConfig(**optimizer), has_room)
+        return f"{row.method}, {reason}"
+
+    taken = [advice(link, name="scape").partition(",")[0] for link in rows]
     assert taken == ["adamw", "adamw_2bit", "adamw_1bit", "onebit_d0.25", "gasloc_1peer_int8"]
-    assert planning.advice(rows["40gbit"], "muon", with_bits=True)[0].method == "muon_2bit"
-    short, reason = planning.advice(rows["40gbit"], "adamw", with_bits=False)
-    assert short.method == "onebit" and "--optimizer.whiten True, as --optimizer.bits would not fit" in reason
+    assert advice("40gbit", name="muon").startswith(
+        "muon_2bit, which is --optimizer.name muon --optimizer.bits 2."
+    )
+    assert advice("40gbit", name="adams").startswith("adams_2bit")
+    assert advice("1tbit", lambda name, bits: name != "adamw", name="adamw").startswith("adams,")
+    assert advice("8gbit", name="scape", sharded=True).startswith("scape_d0.1,")
+    short = advice("40gbit", lambda name, bits: not bits, name="adamw")
+    assert "onebit --optimizer.density 1 --optimizer.whiten True, as --optimizer.bits would not fit" in short
+
+
+def test_a_card_that_is_not_known_will_do_with_a_measured_speed(capsys):
+    assert plan.main("--config tiny --bandwidth 1gbit --device mi300 --tokens-per-sec 9000".split()) == 0
+    assert "give the memory of mi300" in lines(capsys)[-1]
 
 
 def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
@@ -236,7 +251,6 @@ def test_a_file_that_holds_no_cells_is_named_in_a_line(text, message, tmp_path, 
     [
         ("--workers 4", "--bandwidth must be given"),
         ("--config finetune", "finetune needs a model"),
-        ("--workers 3 --bandwidth 1gbit --data.global_batch 8", "data.global_batch must be divisible"),
         ("--workers 4 --bandwidth 1gbit --device 0gb", "give the memory, as in 12gb"),
         ("--measured nothing.json", "must be a comm.json of scripts/bench/comm.py, got nothing.json"),
         ("--config lama1p8b --workers 4 --bandwidth 1gbit", "Did you mean 'llama1p8b'?"),
@@ -265,7 +279,13 @@ def test_what_does_not_fit_is_told_in_a_line(arguments, message, capsys):
     [
         ("--workers 2 --data.global_batch 2", "--mesh.data 2 --data.accumulate 1"),
         ("--workers 63", "--mesh.data 63 --data.global_batch 1071 --data.accumulate 17"),
+        ("--workers 3 --data.global_batch 8", "--mesh.data 3 --data.global_batch 9 --data.accumulate 3"),
+        ("--workers 48 --data.accumulate 4", "--mesh.data 48 --data.global_batch 1152"),
         ("--config gasloc134m --workers 4", "--mesh.worker 4"),
+        (
+            "--config llama134m --workers 4 --outer.name gasloc --run.steps 300",
+            "--mesh.worker 4 --mesh.data 1",
+        ),
         ("--config llama134m --device t4", "--model.dtype float32"),
     ],
 )
