@@ -39,7 +39,7 @@ class Settings:
     parts: tuple[str, ...] = PARTS
     """tuning finds the settings, and the other parts do so where it has not. table compares the methods, and limits varies
     the workers, text and model."""
-    methods: tuple[str, ...] = tuple(plan.METHODS)
+    methods: tuple[str, ...] = plan.NAMES
     """Methods to train."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)
     """Millions of parameters."""
@@ -72,7 +72,7 @@ def fill(settings: Settings, study: Study[Run], unfinished: pathlib.Path) -> Non
 
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the tables."""
-    for name, known in (("parts", PARTS), ("methods", plan.METHODS), ("sizes", plan.SEEDS)):
+    for name, known in (("parts", PARTS), ("methods", plan.NAMES), ("sizes", plan.SEEDS)):
         if unknown := [x for x in getattr(settings, name) if x not in known]:
             raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
     if settings.cost:

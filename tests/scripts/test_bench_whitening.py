@@ -4,9 +4,12 @@ import json
 import math
 from dataclasses import replace
 
+import jax
 import numpy as np
+import optax
 import pytest
 
+import gasloc_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.train.outer import disagreement_growth
@@ -14,7 +17,7 @@ from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import whitening
 from scripts.bench._lib import english, folder, loop
 from scripts.bench._lib.study import Study, finished
-from scripts.bench._whitening import plan, tables
+from scripts.bench._whitening import budget, modulo, plan, tables
 from scripts.bench._whitening import run as runs
 from scripts.bench._whitening.point import NUMBERS, ROUND, Run
 from scripts.bench.update_docs import RESULTS
@@ -62,6 +65,61 @@ def test_tuning_finds_the_rates_and_tables_show_what_there_is(tmp_path, capsys):
         "0.3 M": "-0.100 ± 0.000", "1 M": "-0.100 ± 0.000"
     }  # fmt: skip
     assert found["settings"][1]["learning rate, by size"] == "0.006, 0.003, 0.0021"
+
+
+def test_the_search_finds_the_form_of_the_rounds_with_the_same_effort(tmp_path):
+    def made_up(run):
+        gain = run.outer_rate / (1 - run.outer_momentum)
+        off = math.log2(run.rate * gain / 0.016) ** 2 + (run.outer_momentum - 0.7) ** 2 + 0.01 * run.delay
+        return {
+            "loss": 3 + off - 0.1 * run.whiten - 0.1 * (run.graph == "exponential" or run.payload == "int4")
+        }
+
+    study = Study(tmp_path / "runs.jsonl", made_up)
+    gossip, diloco = (budget.best(study, method, 100).run() for method in ("GASLoC", "DiLoCo"))
+    assert (gossip.graph, gossip.local_steps, diloco.payload, diloco.local_steps) == (
+        "exponential",
+        15,
+        "int4",
+        13,
+    )
+    for run in (gossip, diloco):
+        assert (run.whiten, run.outer_momentum, run.rate, run.delay) == (True, 0.7, 0.0048, 0)
+    outers = [run.outer for run in finished(study.journal, Run)]
+    assert outers.count("gasloc") == pytest.approx(outers.count("diloco"), abs=3)
+
+
+@pytest.mark.parametrize("method", ["GASLoC", "DiLoCo"])
+def test_every_form_keeps_near_its_budget(method):
+    params = models.abstract_params(english.model_of(0.3))
+    dense = gasloc_jax.diloco().bytes_per_round(params, Run.workers)
+    for times in budget.BUDGETS:
+        for run in (budget.Choice(times, form).run() for form in budget.FORMS[method]):
+            outer = gasloc_jax.gasloc(None, getattr(gasloc_jax, run.graph)(), payload_dtype=run.payload)
+            assert dense * run.local_steps / outer.bytes_per_round(params, Run.workers) == pytest.approx(
+                times, rel=0.2
+            )
+            assert run.steps % run.local_steps == 0 == plan.lengthened(run).steps % run.local_steps
+
+
+def test_low_bits_mix_near_peers_and_notice_a_far_one():
+    """Two workers, whose local step adds their batch to the parameters."""
+    step = gasloc_jax.LocalStep(
+        lambda params: (), lambda params, state, batch: (params + batch[0], state, {})
+    )
+    outer = modulo.gasloc(optax.sgd(1.0), gasloc_jax.random_pairs(), "worker", bits=4)
+    round_ = gasloc_jax.make_round(step, outer, jax.sharding.Mesh(jax.devices()[:2], ("worker",)))
+    rng = np.random.default_rng(0)
+    state, repeats = round_.init(rng.normal(size=2560).astype(np.float32)), []
+    for distance in (0.1, 0.1, 0.1, 10.0):
+        drift = distance * rng.normal(size=(2, 1, 1, 2560)).astype(np.float32)
+        mean = (np.asarray(state.params) + drift[:, 0, 0]).mean(0)
+        state, _ = round_(state, drift, 1)
+        assert np.sqrt(np.mean((np.asarray(state.params) - mean) ** 2)) < 0.2 * distance
+        repeats.append(float(state.outer.residual[0].repeats.mean()))
+    # Nothing is known of the first distance, and the last is a hundred times as large as expected.
+    np.testing.assert_allclose(np.diff([0, *repeats]), [1, 0, 0, 1], atol=0.11)
+    assert modulo.share_of_int8(state, 4, 1) == pytest.approx(132 / 260 + 0.5, abs=0.06)
 
 
 def test_the_tables_follow_from_the_committed_runs():

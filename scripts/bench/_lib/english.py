@@ -64,6 +64,7 @@ class Trainer(NamedTuple):
     advance: loop.Advance
     params: Callable[[Any], Any]
     bytes_of_a_step: int
+    share_sent: Callable[[Any], float] = lambda state: 1.0  # of these bytes, where the run decides it
 
 
 def in_steps(model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int) -> Trainer:
@@ -74,10 +75,12 @@ def in_steps(model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int) 
     return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent_bytes))
 
 
-def in_rounds(model: models.LlamaConfig, tx: Any, workers: int, local_steps: int, **exchange: Any) -> Trainer:
+def in_rounds(
+    model: models.LlamaConfig, tx: Any, workers: int, local_steps: int, delay: int, gasloc: Callable[..., Any]
+) -> Trainer:
     """GASLoC around `tx`, with Nesterov's step by the numbers outer_rate and outer_momentum.
 
-    exchange: arguments of `gasloc_jax.gasloc`. The complete graph makes it DiLoCo bit for bit.
+    gasloc: `gasloc_jax.gasloc` with its graph and payload. The complete graph makes it DiLoCo bit for bit.
     """
 
     def nesterov(numbers: Numbers) -> Any:
@@ -86,8 +89,9 @@ def in_rounds(model: models.LlamaConfig, tx: Any, workers: int, local_steps: int
     outer = holding({"outer_rate": 0.0, "outer_momentum": 0.0}, nesterov)
     round_ = gasloc_jax.make_round(
         gasloc_jax.make_local_step(models.loss_fn(model), tx),
-        gasloc_jax.gasloc(outer, axis_name="worker", **exchange),
+        gasloc(outer, axis_name="worker"),
         mesh_for({"worker": workers}),
+        delay=delay,
     )
     sent_bytes = round_.wire_bytes(models.abstract_params(model)) // local_steps
     return Trainer(round_.init, loop.in_rounds(round_), round_.mean_params, sent_bytes)
@@ -114,7 +118,7 @@ def train(
     loss = _validation(text, model)(trainer.params(state))
     snapshot.unlink(missing_ok=True)
     curve = [round(float(part.mean()), 4) for part in np.array_split(losses, min(CURVE, len(losses)))]
-    return {"loss": loss, "curve": curve, "bytes": trainer.bytes_of_a_step}
+    return {"loss": loss, "curve": curve, "bytes": round(trainer.bytes_of_a_step * trainer.share_sent(state))}
 
 
 @functools.cache

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from scripts.bench._lib.english import SHAPES, on_grid
 from scripts.bench._lib.study import Study
-from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run
+from scripts.bench._whitening import budget
+from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run, in_whole_rounds
 
 SEEDS = {TUNED_SIZE: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
 
@@ -56,6 +57,9 @@ METHODS = {
     # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
     "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _ROUNDS),
 }
+# Name -> the arguments of `budget.best`, which finds the whole form of the rounds.
+FOR_A_BUDGET = {f"{x} for 1/{times}": (x, times) for times in budget.BUDGETS for x in budget.FORMS}
+NAMES = (*METHODS, *FOR_A_BUDGET)
 
 
 def tuned(study: Study[Run], name: str, size: float) -> Run:
@@ -66,9 +70,10 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     That leaves AdamW's rate far too high, so there the baseline alone climbs once more, from muP's.
     """
     small, middle, _ = SEEDS
-    method = METHODS[name]
+    if size == small and name in FOR_A_BUDGET:
+        return budget.best(study, *FOR_A_BUDGET[name]).run()
     if size == small:
-        return study.tuned(method.start, {setting: LADDERS[setting] for setting in method.ladders})
+        return study.tuned(METHODS[name].start, {x: LADDERS[x] for x in METHODS[name].ladders})
     first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}
     guess = replace(first, size=middle, rate=on_grid(first.rate * (widths[small] / widths[middle]) ** 0.5))
     second = study.tuned(guess, {"rate": LADDERS["rate"]})
@@ -86,7 +91,7 @@ def lengthened(run: Run) -> Run:
     """The run in `STEPS` steps. Rates fall as in the scaling study: as the steps' cube root, in rounds the sixth."""
     factor = (run.steps / STEPS) ** (1 / 6 if run.outer else 1 / 3)
     rate, embedding_rate = (float(f"{factor * x:.2g}") for x in (run.rate, run.embedding_rate))
-    return replace(run, steps=STEPS, rate=rate, embedding_rate=embedding_rate)
+    return in_whole_rounds(replace(run, rate=rate, embedding_rate=embedding_rate), STEPS)
 
 
 # Changes of Muon, onebit and whitened onebit alike.

@@ -3,10 +3,13 @@
 import dataclasses
 from typing import Literal
 
-ROUND = 30  # local steps between two exchanges; every run takes its steps in such groups
+ROUND = 30  # local steps between two exchanges, by default; every run takes its steps in such groups
 STEPS = 2460  # of 2048 tokens: 5.04 M
 SHORT = 1020  # steps of the runs that tune and look for limits
 TUNED_SIZE = 0.3
+PEERS = {"random_pairs": 1, "exponential": 1, "random_ring": 2}
+# With the scales of blocks. low4 and low3 are those of modulo.py, if a sixteenth of the blocks has to come again.
+PAYLOAD_BITS = {"bfloat16": 16.0, "low4": 4.6, "low3": 3.6} | {f"int{x}": x + 1 / 8 for x in (8, 4, 2, 1)}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -16,7 +19,8 @@ class Run:
     Attributes:
       optimizer: adamw, muon, onebit or scape; with `outer` the inner one.
       whiten: whether each worker whitens its gradients.
-      outer: "" for an exchange in every step, gasloc (two random peers) or diloco.
+      outer: "" for an exchange in every step, gasloc or diloco.
+      graph, payload, local_steps, delay: of the rounds. By default GASLoC has two random peers.
       density: of onebit or scape.
       nesterov: of Muon, and of the AdamW beside it.
       size: a key of `english.SHAPES`.
@@ -52,6 +56,15 @@ class Run:
     tied: bool = False
     dtype: Literal["float32", "bfloat16"] = "float32"
     seed: int = 0
+    graph: str = ""
+    payload: str = "float32"
+    local_steps: int = ROUND
+    delay: int = 0
+
+
+def in_whole_rounds(run: Run, steps: int) -> Run:
+    """The run in the number of rounds that comes nearest to `steps`."""
+    return dataclasses.replace(run, steps=run.local_steps * round(steps / run.local_steps))
 
 
 # Those that a run's state holds, so that runs which differ only in them share a program.

@@ -18,7 +18,8 @@ from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._lib import english, loop
 from scripts.bench._lib.english import LENGTH, Numbers, Trainer
-from scripts.bench._whitening.point import NUMBERS, ROUND, Run
+from scripts.bench._whitening import modulo
+from scripts.bench._whitening.point import NUMBERS, PEERS, Run
 
 DENSITY_WARMUP = 0.1
 _SCHEDULE = {"warmup": 0.2, "floor": 0.1}
@@ -48,16 +49,16 @@ def _mean_bytes(run: Run, model: models.LlamaConfig) -> int:
 
 
 def groups_of(tokens: TokenFile, run: Run, done: int) -> Iterator[np.ndarray]:
-    rows = run.batch // LENGTH
+    rows, size = run.batch // LENGTH, run.local_steps
     if not run.unlike:
         shape = {"global_batch": rows, "length": LENGTH, "seed": run.seed}
-        yield from loop.groups(tokens, run.steps, ROUND, **shape, start_step=ROUND * done)
+        yield from loop.groups(tokens, run.steps, size, **shape, start_step=size * done)
         return
     part = len(tokens) // run.workers
     firsts = np.repeat(np.arange(run.workers) * part, rows // run.workers)
-    for group in range(done, run.steps // ROUND):
-        starts = firsts + np.random.default_rng([run.seed, group]).integers(part - LENGTH, size=(ROUND, rows))
-        yield tokens.read_windows(starts.reshape(-1), LENGTH + 1).reshape(ROUND, rows, -1)
+    for group in range(done, run.steps // size):
+        starts = firsts + np.random.default_rng([run.seed, group]).integers(part - LENGTH, size=(size, rows))
+        yield tokens.read_windows(starts.reshape(-1), LENGTH + 1).reshape(size, rows, -1)
 
 
 def numbers_of(run: Run) -> dict[str, Any]:
@@ -105,10 +106,22 @@ def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
     axis_name = None if program.outer else "data"
     tx = english.holding(numbers_of(Run()), functools.partial(optimizer_of, program, axis_name))
     if program.outer:
-        topology = gasloc_jax.complete() if program.outer == "diloco" else gasloc_jax.random_ring()
-        return english.in_rounds(model, tx, program.workers, ROUND, topology=topology)
+        return _in_rounds(program, model, tx)
     # Dense methods take the same steps with any number of workers, and one is the quickest.
     is_dense = program.optimizer in ("adamw", "muon") and not program.whiten
     rule = _rule(program, "data", 1.0, numbers_of(Run()))
     sent = rule.wire(models.abstract_params(model), num_workers=program.workers)
     return english.in_steps(model, tx, 1 if is_dense else program.workers, sent.total_bytes)
+
+
+def _in_rounds(program: Run, model: models.LlamaConfig, tx: Any) -> Trainer:
+    graph = program.graph or ("complete" if program.outer == "diloco" else "random_ring")
+    rounds = functools.partial(
+        english.in_rounds, model, tx, program.workers, program.local_steps, program.delay
+    )
+    exchange: dict[str, Any] = {"topology": getattr(gasloc_jax, graph)()}
+    if not program.payload.startswith("low"):
+        return rounds(functools.partial(gasloc_jax.gasloc, **exchange, payload_dtype=program.payload))
+    bits = int(program.payload[-1])
+    trainer = rounds(functools.partial(modulo.gasloc, **exchange, bits=bits))
+    return trainer._replace(share_sent=functools.partial(modulo.share_of_int8, bits=bits, peers=PEERS[graph]))

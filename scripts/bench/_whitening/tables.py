@@ -10,8 +10,13 @@ import numpy as np
 
 from scripts.bench._lib.study import Missing, Row, Study, with_error
 from scripts.bench._whitening import plan
-from scripts.bench._whitening.plan import DENSE, METHODS, MUON, SEEDS, WHITENED
+from scripts.bench._whitening.plan import DENSE, METHODS, MUON, NAMES, SEEDS, WHITENED
 from scripts.bench._whitening.point import TUNED_SIZE, Run
+
+_OF_ROUNDS = (
+    "optimizer", "whiten", "graph", "payload", "local_steps", "delay", "embedding_rate", "b1", "outer_rate",
+    "outer_momentum",
+)  # fmt: skip
 
 
 class Task(NamedTuple):
@@ -48,12 +53,12 @@ def _short(name: str, change: Callable[[Run], Run], study: Study[Run]) -> np.nda
 
 def tasks() -> Iterator[Task]:
     """In the order in which they are wanted: the smallest size, then its limits, then the larger sizes."""
-    for name in METHODS:
+    for name in NAMES:
         yield Task(
             f"tuning {name}", "tuning", name, TUNED_SIZE, functools.partial(_short, name, lambda run: run)
         )
     for size in SEEDS:
-        for name in METHODS:
+        for name in NAMES:
             yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
         if size == TUNED_SIZE:
             for limit, change in plan.LIMITS.items():
@@ -78,7 +83,7 @@ def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
 
 def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
     """Each method that is tuned, with its runs of the sizes at which it is."""
-    for name in METHODS:
+    for name in NAMES:
         runs = {}
         with contextlib.suppress(Missing):
             for size in SEEDS:
@@ -111,7 +116,11 @@ def methods(study: Study[Run]) -> Iterator[Row]:
 def settings(study: Study[Run]) -> Iterator[Row]:
     for name, runs in _tuned(study):
         first = runs[TUNED_SIZE]
-        others = (f"{x} {getattr(first, x):g}" for x in METHODS[name].ladders if x != "rate")
+        moved = METHODS[name].ladders if name in METHODS else _OF_ROUNDS
+        values = {x: getattr(first, x) for x in moved if x != "rate"}
+        others = (
+            f"{x} {value:g}" if isinstance(value, float) else f"{x} {value}" for x, value in values.items()
+        )
         rates = ", ".join(f"{run.rate:g}" for run in runs.values())
         yield {"method": name, "learning rate, by size": rates, "other settings": ", ".join(others)}
 

@@ -1,0 +1,104 @@
+"""The best rounds for a budget of bytes: the same search for GASLoC, for DiLoCo, and for gossip in the low bits."""
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from scripts.bench._lib.english import on_grid
+from scripts.bench._lib.study import Study, rank
+from scripts.bench._whitening.point import PAYLOAD_BITS, PEERS, Run, in_whole_rounds
+
+BUDGETS = (25, 100)  # times fewer bytes than float32 gradients in every step
+LOW_BITS = "GASLoC in low bits"
+# Method -> the (graph, payload) that it tries. The budget then gives the length of a round.
+FORMS = {
+    "GASLoC": [*((graph, "int8") for graph in PEERS), ("random_pairs", "bfloat16")],
+    "DiLoCo": [("complete", payload) for payload in ("int2", "int1", "int4", "int8")],
+    # With two bits, rounding parts the workers more than mixing joins them.
+    LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
+}
+INNER = ("muon", "whitened adamw", "adamw")
+_LADDERS: dict[str, Sequence[float]] = {
+    "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
+    "rate": [on_grid(0.002 * 2 ** (i / 2)) for i in range(13)],
+    "momentum": (0.0, 0.5, 0.8, 0.9, 0.95, 0.975),
+    "embedding_rate": [on_grid(0.008 * 2**i) for i in range(7)],
+    "outer_rate": (0.5, 0.7, 1.0, 1.4, 2.0),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Choice:
+    """What the search moves.
+
+    Attributes:
+      inner: one of `INNER`; `momentum` is its own, for all parameters.
+      rate, embedding_rate: the inner ones times outer_rate / (1 - outer_momentum), by which the outer step lengthens a
+        steady drift. Their best values then hardly depend on the outer step, so one setting can be tuned after the other.
+      is_delayed: whether an exchange has half a round to arrive.
+    """
+
+    budget: int
+    form: tuple[str, str]
+    inner: str = INNER[0]
+    rate: float = 0.0226
+    embedding_rate: float = 0.064
+    momentum: float = 0.9
+    outer_rate: float = 1.0
+    outer_momentum: float = 0.5
+    is_delayed: bool = False
+
+    def run(self) -> Run:
+        (graph, payload), gain = self.form, self.outer_rate / (1 - self.outer_momentum)
+        optimizer, dense = self.inner.split()[-1], 2 * (Run.workers - 1) / Run.workers
+        bits = PAYLOAD_BITS[payload] * (dense if graph == "complete" else PEERS[graph])
+        local_steps = max(1, round(self.budget * bits / (32 * dense)))
+        run = Run(
+            optimizer,
+            whiten=self.inner.startswith("whitened"),
+            outer="diloco" if graph == "complete" else "gasloc",
+            graph=graph,
+            payload=payload,
+            local_steps=local_steps,
+            delay=self.is_delayed * (local_steps // 2),
+            rate=float(f"{self.rate / gain:.3g}"),
+            embedding_rate=float(f"{self.embedding_rate / gain:.3g}"),
+            b1=self.momentum,
+            momentum=self.momentum if optimizer == "muon" else 0.0,
+            outer_rate=self.outer_rate,
+            outer_momentum=self.outer_momentum,
+        )
+        return in_whole_rounds(run, run.steps)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Search(Study[Choice]):
+    runs: Any = None
+
+    def result(self, point: Choice) -> dict[str, Any]:
+        return self.runs.result(point.run())
+
+    def best(self, choices: Iterable[Choice], *settings: str) -> Choice:
+        found = (self.tuned(choice, {name: _LADDERS[name] for name in settings}) for choice in choices)
+        return min(found, key=lambda choice: rank(self.result(choice)))
+
+
+def best(study: Study[Run], method: str, budget: int) -> Choice:
+    """Tunes all numbers for the method's first form, then tries the other inner optimizers and forms, and tunes once more.
+
+    A tighter budget starts from the result of the wider one, and the low bits start from that of GASLoC in int8.
+    """
+    search, forms = _Search(study.journal, runs=study), FORMS[method]
+    if method == LOW_BITS:
+        choice = best(study, "GASLoC", budget)
+    elif budget == BUDGETS[0]:
+        choice = search.best([Choice(budget, forms[0])], *_LADDERS)
+        choice = search.best((replace(choice, inner=inner) for inner in INNER), "rate", "momentum")
+    else:
+        choice = replace(best(study, method, BUDGETS[0]), budget=budget)
+        choice = search.best([choice], "outer_momentum")
+        choice = search.best((replace(choice, inner=inner) for inner in INNER), "rate")
+    choice = search.best((replace(choice, form=form) for form in forms), "outer_momentum")
+    choice = search.best([choice], "rate", "momentum", "outer_rate")
+    return search.best(replace(choice, is_delayed=is_delayed) for is_delayed in (False, True))
