@@ -71,7 +71,9 @@ class ChatTemplate:
                 start = before + len(self._header)
             ended = self._end_of_turn.match(text, end)
             spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
-        return text, [(start, end) for start, end in itertools.compress(spans, counts) if start < end]
+        learned = itertools.compress(zip(turns, spans, strict=True), counts)
+        parts = (x for i, span in learned for x in _around(text, span, _results(render, messages, i)))
+        return text, [(start, end) for start, end in parts if start < end]
 
     def lost(
         self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
@@ -206,6 +208,25 @@ class ChatTemplate:
             except Unfit:
                 self._written[kind] = False
         return self._written[kind]
+
+
+def _results(render: Render, messages: Sequence[Message], turn: int) -> str:
+    """Returns the text of the results of a turn's tool calls, which some templates write into that turn."""
+    end = next((i for i in range(turn + 1, len(messages)) if messages[i]["role"] != "tool"), len(messages))
+    if end == turn + 1:
+        return ""
+    call = [_EXCHANGE[0], {**messages[turn], "content": ""}]
+    try:
+        text = render([*call, *messages[turn + 1 : end]])
+        return text[slice(*_difference(text, render(call)))]
+    except Unfit:
+        return ""
+
+
+def _around(text: str, span: Span, part: str) -> list[Span]:
+    """Returns what remains of a span of the text without `part`."""
+    start = text.find(part, *span) if part else -1
+    return [span] if start < 0 else [(span[0], start), (start + len(part), span[1])]
 
 
 def _unmarked(text: str) -> str:

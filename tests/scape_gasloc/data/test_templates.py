@@ -50,6 +50,26 @@ def test_calls_are_learned_under_strict_rules(rule):
     assert answers(rule + CALLS, [question, *turns, answer] * 3) == expected
 
 
+def test_results_that_a_template_writes_into_the_calling_turn_are_not_learned():
+    """As Gemma 4's does. A call without a result ends where the result would begin."""
+    source = (
+        "{% for m in messages %}{% if m.role != 'tool' %}<|im_start|>{{ m.role }}\n{% endif %}"
+        "{% if m.tool_calls %}{{ m.tool_calls[0].function.name }}()<s>"
+        "{% if not loop.last %}got {{ loop.nextitem.content }}</s>{% endif %}{{ m.content }}"
+        "{% elif m.role != 'tool' %}{{ m.content }}<|im_end|>\n{% endif %}{% endfor %}"
+        "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+    )
+    call = {
+        "role": "assistant",
+        "content": "",
+        "tool_calls": [{"function": {"name": "tide", "arguments": {}}}],
+    }
+    question, answer = chat("How high?", "Three.")
+    learned = answers(source, [question, call, {"role": "tool", "content": "3 m"}, answer] * 2)
+    assert learned[0] == "tide()<s>" and learned[-1] == "Three.<|im_end|>"
+    assert "".join(learned).count("tide()") == 2 and "3 m" not in "".join(learned)
+
+
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_the_renderings_do_not_grow_with_the_turns(name, monkeypatch):
     made, calls = template(TEMPLATES[name]), []
