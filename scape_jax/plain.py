@@ -198,11 +198,9 @@ def _mean_in_bits(x: Array, basis: Array, bits: int) -> tuple[Array, Array]:
 
     def rounded(x: Array) -> Array:
         step = abs(x).max(-1) / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * abs(x).mean(-1)
-        step, half = (
-            2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None],
-            2 ** (bits - 1),
-        )  # it travels in one byte
-        return step * (jnp.clip(jnp.floor(x / step), -half, half - 1) + 0.5)
+        step = 2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None]  # it travels in one byte
+        half = 2 ** (bits - 1)
+        return step * (jnp.clip(jnp.floor(x / (step + 1e-30)), -half, half - 1) + 0.5)  # a row may be 0
 
     x, (workers, rows, _) = x @ jnp.linalg.inv(basis), x.shape
     is_owner = jnp.repeat(jnp.eye(workers, dtype=bool), rows // workers, axis=1)[..., None]
