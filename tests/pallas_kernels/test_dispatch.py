@@ -169,7 +169,9 @@ def test_what_is_not_installed_is_named(op, module, monkeypatch):
         pytest.importorskip("triton", reason="make gpu-compile")
         _triton._jax_triton.cache_clear()
         monkeypatch.setattr(_triton, "_check_process", lambda *_: None)
-    with pytest.raises(NotImplementedError, match=rf"needs {module.replace('_', '-')}.*scape-gasloc\[cuda\]"):
+    with pytest.raises(
+        NotImplementedError, match=rf"needs {module.replace('_', '-')}.*pip install jax-triton"
+    ):
         jax.eval_shape(functools.partial(fn, implementation="triton"), *arrays)
 
 

@@ -141,6 +141,28 @@ def test_with_a_sharded_nnx_module():
 
 
 @long
+def test_lora_learns_as_before():
+    """One factor starts at 0, so the other has no gradient in the first step."""
+    rng = np.random.default_rng(0)
+    change = np.float32(rng.normal(size=(64, 4)) @ rng.normal(size=(4, 64)) / 16)
+    batches = np.float32(rng.normal(size=(2 * STEPS, 64, 64)))
+
+    def losses_of(tx, mesh):
+        model = nnx.LoRALinear(64, 64, lora_rank=16, rngs=nnx.Rngs(0))
+        wanted = np.asarray(model.kernel[...]) + change
+        step = scape_jax.make_train_step(
+            lambda model, x: jnp.mean((model(x) - x @ wanted) ** 2), tx, mesh, wrt=nnx.LoRAParam
+        )
+        model, state, losses = step.place(model), step.init(model), []
+        for batch in batches:
+            model, state, measured = step(model, state, batch)
+            losses.append(float(measured["loss"]))
+        return losses
+
+    assert_learns_alike(losses_of(compressed(), mesh_of()), losses_of(compressed(), mesh_of(data=1)))
+
+
+@long
 def test_with_bfloat16_parameters():
     narrow, tx = optax.tree.cast(tree(), jnp.bfloat16), optax.sgd(0.3, momentum=0.9)
     dense = dense_losses(tx, narrow)

@@ -11,7 +11,7 @@ import sys
 import numpy as np
 import pytest
 
-from scape_gasloc.config import update
+from scape_gasloc.config import OptimizerConfig, update
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.distributed import join
@@ -19,7 +19,7 @@ from scape_gasloc.report import metrics
 from scape_gasloc.train.mesh import prepare_devices
 from tests.helpers import long
 from tests.scape_gasloc.distributed.rounds_process import BOUNDS, PROCESSES, STEPS, settings_of
-from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny
+from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
 
 LENGTH, WINDOWS = 32, 11  # five batches of two sequences an epoch: it ends in every other round of three
 
@@ -147,6 +147,27 @@ def test_pretrain_over_two_processes(corpus, tmp_path):
     assert told.count("report: ") == 1 and told.count("Summary") == 1
     assert json.loads((folder / "summary.json").read_text())["local_steps"] == [fast, slow]
     assert sorted(path.name for path in (folder / "checkpoints").iterdir()) == ["12", "21"]
+
+
+@long
+def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path):
+    bits = {
+        "optimizer.name": "adamw",
+        "optimizer.bits": 2,
+        "optimizer.dense": OptimizerConfig.dense,
+        "mesh.data": 2,
+    }
+    config = tiny(write_corpus(tmp_path, vocab_size=257, tokenizer="byte"), **bits, model__vocab_size=257)
+    train = lambda name: ["scape_gasloc", "train", *options(config), "--run.folder", tmp_path / name]  # noqa: E731
+    ended = together(train("two"), train("two"), variables=group(), secs=300)
+    ended += together(train("one"), variables=[{}], secs=300)
+    ended += together(
+        ["scape_gasloc", "export", tmp_path / "two", "--out", tmp_path / "model"], variables=[{}]
+    )
+    assert [code for code, _, _ in ended] == [0] * 4, ended
+    two, one = (metrics.series(metrics.read(tmp_path / name), "loss")[1] for name in ("two", "one"))
+    assert two[-1] < two[0] and two == pytest.approx(one, rel=1e-3)
+    assert (tmp_path / "model" / "model.safetensors").exists()
 
 
 @pytest.mark.parametrize(

@@ -125,12 +125,13 @@ def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
         {"mesh__worker": 2},
         pytest.param({"mesh__data": 2, "optimizer__name": "scape", "outer__fragments": 2}, marks=long),
         pytest.param({"optimizer__embedding_factor": 4.0}, marks=long),
+        {"mesh__data": 2, "optimizer__bits": 2, "optimizer__dense": settings.OptimizerConfig.dense},
         pytest.param(
             {"mesh__fsdp": 2, "mesh__tensor": 2, "optimizer__name": "onebit", "optimizer__density": 1},
             marks=long,
         ),
     ],
-    ids=["workers", "scape", "embedding factor", "sharded"],
+    ids=["workers", "scape", "embedding factor", "bits", "sharded"],
 )
 def test_alone_it_is_an_ordinary_run_and_resumes_as_one(corpus, tmp_path, monkeypatch, inside):
     monkeypatch.setenv(PASSWORD_VARIABLE, PASSWORD)
