@@ -13,6 +13,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from pallas_kernels._dispatch import _divided
+from pallas_kernels._pallas import equally_varying
 from pallas_kernels.workers._mesh.shared_map import is_shared, on_own_device
 
 
@@ -23,7 +24,7 @@ def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any, is_pl
     devices, so plain JAX runs where it would have to, unless the call `is_placed`.
     """
     results = _either_p.bind(
-        *_of_one_type(args), kernel=_flat(kernel), plain=_flat(plain), is_placed=is_placed
+        *equally_varying(args), kernel=_flat(kernel), plain=_flat(plain), is_placed=is_placed
     )
     return results[0] if len(results) == 1 else tuple(results)
 
@@ -55,7 +56,7 @@ def with_gradient(
 
     differentiable: Any = jax.custom_jvp(lambda *values: forward(*values))
     differentiable.defjvp(derivative)
-    return differentiable(*_of_one_type(args))
+    return differentiable(*equally_varying(args))
 
 
 def run_with_gradient(
@@ -77,15 +78,6 @@ def _num_floats(args: Sequence[Any]) -> int:
 
 def _flat(fn: Callable) -> Callable:
     return lambda *args: jax.tree.leaves(fn(*args))
-
-
-def _of_one_type(args: Sequence[Any]) -> list[Any]:
-    """Under check_vma each result of a kernel varies as all its arguments do."""
-    varying = [jax.typeof(x).manual_axis_type.varying for x in args]
-    lacking = [tuple(frozenset().union(*varying) - own) for own in varying]
-    return [
-        jax.lax.pcast(x, axes, to="varying") if axes else x for x, axes in zip(args, lacking, strict=True)
-    ]
 
 
 def _derivative(plain: Callable, args: Any, tangents: Any) -> Any:

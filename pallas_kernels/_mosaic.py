@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels._pallas import Later, equally_varying
+from pallas_kernels._pallas import Later, as_varying_as, equally_varying
 
 WARPS = 4
 
@@ -45,9 +45,7 @@ def call(
     )
     if into is None:
         # Its result comes back typed as equal on all devices.
-        return equally_varying(
-            [run(out_type=jax.ShapeDtypeStruct(output[:1], output[1]))(*arrays), arrays[0]]
-        )[0]
+        return as_varying_as(run(out_type=jax.ShapeDtypeStruct(output[:1], output[1]))(*arrays), arrays[0])
     target = jax.new_ref(arrays.pop())
     run()(*arrays, target)
     return jax.freeze(target)

@@ -99,15 +99,16 @@ def warps(block: int, entries_a_thread: int) -> int:
     return max(block // (32 * entries_a_thread), 1)
 
 
-def equally_varying(arrays: list[jax.Array]) -> list[jax.Array]:
-    """For shard_map's check_vma: types all arrays as varying as the outputs, which depend on all of them."""
-    axes = frozenset().union(*(jax.typeof(x).manual_axis_type.varying for x in arrays))
+def as_varying_as(x: jax.Array, *others: Any) -> jax.Array:
+    """For shard_map's check_vma: `x`, typed as varying along every axis along which one of the others is."""
+    axes = frozenset().union(*(jax.typeof(other).manual_axis_type.varying for other in others))
+    missing = tuple(axes - jax.typeof(x).manual_axis_type.varying)
+    return lax.pcast(x, missing, to="varying") if missing else x
 
-    def cast(x: jax.Array) -> jax.Array:
-        missing = tuple(axes - jax.typeof(x).manual_axis_type.varying)
-        return lax.pcast(x, missing, to="varying") if missing else x
 
-    return [cast(x) for x in arrays]
+def equally_varying(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    """Types all arrays as varying as the outputs of a kernel, which depend on all of them."""
+    return [as_varying_as(x, *arrays) for x in arrays]
 
 
 def entries(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:

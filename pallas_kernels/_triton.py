@@ -16,6 +16,7 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels import _compat
+from pallas_kernels._pallas import as_varying_as
 from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
 # jax-triton 0.3.1 goes with JAX 0.10, 0.4.1 with JAX 0.12.
@@ -140,7 +141,8 @@ def call(
             first = [jnp.ravel(x) for x in after]
             options = {"grid": (programs,), "name": name, "num_warps": num_warps, "num_stages": 1}
             outs = _compile(kernel, first, flat, old, shapes, {**options, **constants}, registers)
-    return _as_varying_as([*flat, *old.values()], [jnp.ravel(x) for x in outs])
+    # For shard_map's check_vma: a kernel's outputs come back typed as equal on all devices.
+    return [as_varying_as(jnp.ravel(x), *flat, *old.values()) for x in outs]
 
 
 def _check_process(kernel: Any, name: str, interpret: bool) -> None:
@@ -149,17 +151,6 @@ def _check_process(kernel: Any, name: str, interpret: bool) -> None:
             f"{name}: interpret={interpret}, but Triton was imported {'without' if interpret else 'with'} "
             "TRITON_INTERPRET=1 in the environment, which decides for the whole process. Set or unset it before."
         )
-
-
-def _as_varying_as(inputs: Sequence[Any], outputs: Sequence[jax.Array]) -> list[jax.Array]:
-    """For shard_map's check_vma: a kernel's outputs come back typed as equal on all devices."""
-    axes = frozenset().union(*(jax.typeof(x).manual_axis_type.varying for x in inputs))
-
-    def cast(x: jax.Array) -> jax.Array:
-        missing = tuple(axes - jax.typeof(x).manual_axis_type.varying)
-        return lax.pcast(x, missing, to="varying") if missing else x
-
-    return [cast(x) for x in outputs]
 
 
 def _compile(

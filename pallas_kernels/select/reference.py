@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from pallas_kernels._pallas import as_varying_as
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import pack
 from pallas_kernels.compact import row_indices
@@ -40,12 +41,6 @@ class _Interval(NamedTuple):
         """bool (R,): the threshold is not known, and more than `few` entries could be it."""
         unknown = (self.reached != need) & (self.high - self.low > 1)
         return unknown & (self.reached - self.above > few)
-
-
-def _varying_like(x: jax.Array, like: jax.Array) -> jax.Array:
-    # Under shard_map's check_vma a loop carry must start with the type it ends with.
-    missing = tuple(jax.typeof(like).manual_axis_type.varying - jax.typeof(x).manual_axis_type.varying)
-    return lax.pcast(x, missing, to="varying") if missing else x
 
 
 def _fold(
@@ -97,12 +92,13 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
         excess = jnp.where(enough, ratio, jnp.where(was_enough, excess, excess / 2))
         return i + 1, new, excess, lack, enough
 
+    # Under shard_map's check_vma a loop carry must start with the type it ends with.
     start = (
-        _varying_like(jnp.int32(0), key),
+        as_varying_as(jnp.int32(0), key),
         interval,
         log_ratio(interval.reached),
         jnp.minimum(log_ratio(interval.above), -0.1),
-        _varying_like(jnp.zeros(need.shape, bool), key),
+        as_varying_as(jnp.zeros(need.shape, bool), key),
     )
     return lax.while_loop(lambda state: jnp.any(state[1].open(need, few)), step, start)[1]
 
@@ -125,11 +121,11 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
         key = jnp.where(valid, key, -1)
 
     def start(fill):
-        return _varying_like(jnp.full((num_rows,), fill, jnp.int32), key)
+        return as_varying_as(jnp.full((num_rows,), fill, jnp.int32), key)
 
     candidates = start(width) if valid is None else _count(width, lambda at: valid[:, at])
     need = jnp.minimum(
-        _varying_like(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (num_rows,)), key), candidates
+        as_varying_as(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (num_rows,)), key), candidates
     )
     high = jnp.max(_fold(width, lambda at: key[:, at], jnp.maximum), axis=1, initial=-1) + 1
     # Rows that keep nothing need no search; their threshold is set below.
