@@ -104,16 +104,8 @@ def adams(
     b1, b2 = usable_decay(b1), usable_decay(b2)
     moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    return _dense(
-        moments,
-        exchange,
-        payload_dtype or "float32",
-        (learning_rate, weight_decay, weight_decay_mask),
-        b1,
-        b2,
-        eps,
-        bias_correction,
-    )
+    rates = learning_rate, weight_decay, weight_decay_mask
+    return _dense(moments, exchange, payload_dtype, rates, b1, b2, eps, bias_correction)
 
 
 def adamw(
@@ -146,15 +138,8 @@ def adamw(
     b1, b2 = usable_decay(b1), usable_decay(b2)
     moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    return _dense(
-        moments,
-        exchange,
-        payload_dtype or "float32",
-        (learning_rate, weight_decay, weight_decay_mask),
-        b1,
-        b2,
-        eps,
-    )
+    rates = learning_rate, weight_decay, weight_decay_mask
+    return _dense(moments, exchange, payload_dtype, rates, b1, b2, eps)
 
 
 def _dense(
@@ -165,11 +150,10 @@ def _dense(
     *constants: Any,
 ) -> Optimizer:
     """rates: learning rate, weight decay and its mask. constants: those of `moments`."""
+    payload_dtype = payload_dtype or "float32"
     averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
-    rule, wire = (
-        widening_float16(optax.chain(averaged, moments)),
-        {"method": "all_reduce", "payload_dtype": payload_dtype},
-    )
+    rule = widening_float16(optax.chain(averaged, moments))
+    wire: dict[str, Any] = {"method": "all_reduce", "payload_dtype": payload_dtype}
     chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
     tx = DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
     return entering(tx, exchange.axis_name, rates[0], compresses=False)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from pallas_kernels import IMPLEMENTATIONS, divided_by_xla, one_bit, touched
+from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.one_bit import gpu, reference
 from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._core.exchange import Exchange
@@ -68,9 +69,7 @@ def _no_kernel(row: int, revision: int) -> str | None:
 
 
 def _fits_gpu(row: int, revision: int) -> bool:
-    # A shard_map knows its devices; outside of one it is JAX's default.
-    device = jax.sharding.get_abstract_mesh().abstract_device
-    if (jax.default_backend() if device is None else device.platform) not in ("gpu", "cuda"):
+    if not on_gpu():
         return False
     if reason := _no_kernel(row, revision) or (None if is_shared() else divided_by_xla()):
         _log_fallback(reason)
