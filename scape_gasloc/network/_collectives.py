@@ -6,7 +6,7 @@ everything. The links count the bytes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import numpy as np
 
@@ -83,13 +83,6 @@ def ppermute(
     if (source == destination).any():
         raise ValueError(f"a message must go to another worker, got {table.tolist()}. Leave that pair out.")
     return links.phase(ready, source, destination, message_bytes)
-
-
-def exchange(
-    links: Links, ready: np.ndarray, pairs: Sequence[tuple[int, int]], message_bytes: float
-) -> np.ndarray:
-    """Lets the two workers of each pair send to each other."""
-    return ppermute(links, ready, [*pairs, *((b, a) for a, b in pairs)], message_bytes)
 
 
 def all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:

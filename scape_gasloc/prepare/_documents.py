@@ -76,18 +76,11 @@ class Notes:
         return {key: {"count": self.counts[key], "first": self.places[key]} for key in sorted(self.counts)}
 
 
-def documents(
-    block: Block, column: str, separator: str, limit_bytes: int, notes: Notes
-) -> Iterator[str | Chat]:
+def documents(block: Block, column: str, separator: str, limit_bytes: int, notes: Notes) -> Iterator[Found]:
     """Yields the texts and chats of a block. Those that are empty or longer than `limit_bytes` are left out and noted.
 
     Raises ValueError if a record has no `column`.
     """
-    return (found.text for found in with_places(block, column, separator, limit_bytes, notes))
-
-
-def with_places(block: Block, column: str, separator: str, limit_bytes: int, notes: Notes) -> Iterator[Found]:
-    """Yields the `documents` with what is known of them."""
     for found in _raw(block, column, separator, limit_bytes, notes):
         place, text, broken, _ = found
         if isinstance(text, Chat):

@@ -20,7 +20,7 @@ from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
 from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
 from scape_gasloc.prepare import _documents
-from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, with_places
+from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, documents
 from scape_gasloc.text._chats import Chat
 from scape_gasloc.text._sources import Block
 
@@ -135,7 +135,7 @@ class Encoder:
 
     def _found(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
         """Yields the place of each document that is used, its part if a name decides that, and the document."""
-        for place, text, _, use in with_places(block, *self._format, notes):
+        for place, text, _, use in documents(block, *self._format, notes):
             if isinstance(text, Chat) and text.written and not getattr(self.tokenizer, "template", None):
                 text = text.written
             if self._by_names and use == "test":

@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 
 import gasloc_jax
 import scape_jax
@@ -104,8 +103,7 @@ def compressed_method(optimizer: str, bits: int) -> Method:
 
 
 def _gasloc(topology: Callable[[], gasloc_jax.Topology], payload_dtype: Any = None) -> Callable[[], Any]:
-    chain = lambda: optax.sgd(0.7, momentum=0.9, nesterov=True)  # noqa: E731
-    return lambda: gasloc_jax.gasloc(chain(), topology(), "worker", payload_dtype=payload_dtype)
+    return lambda: gasloc_jax.gasloc(None, topology(), "worker", payload_dtype=payload_dtype)
 
 
 def _make_methods() -> tuple[Method, ...]:

@@ -146,7 +146,7 @@ class Loop:
         with announced("evaluating", self._run.progress.note):
             result = validate(run.setup, self._state, batches, should_stop)
         if result is not None:
-            record_validation(run.setup, self._state, result, self._writer, run.progress)
+            record_validation(self._state, result, self._writer, run.progress)
             if self._report is not None and 0 < self._state.step < self._config.run.steps:
                 self._report.refresh()
         return result

@@ -75,7 +75,7 @@ def _held_out(setup: Setup, batches: int, process_index: int, process_count: int
 
 
 def record_validation(
-    setup: Setup, state: State, result: Evaluation, writer: MetricsWriter | NoWriter, progress: Progress
+    state: State, result: Evaluation, writer: MetricsWriter | NoWriter, progress: Progress
 ) -> None:
     """Writes the result to metrics.jsonl and prints it."""
     record = {"step": state.step, "validation_loss": result.loss, "validation_perplexity": result.perplexity}

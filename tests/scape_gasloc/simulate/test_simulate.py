@@ -82,7 +82,7 @@ def test_a_slow_link_slows_a_ring_by_its_factor_and_leaves_other_pairs_alone():
     slow = dataclasses.replace(GIGA, upload_bits=(8e9, 8e9, 8e9, 8e8))
     on = links(4, slow)
     close(secs(collectives.ring_all_reduce, on, 1e9)[3], 15.0)
-    end = secs(collectives.exchange, links(4, slow), [(0, 1), (2, 3)], 1e9)
+    end = secs(collectives.ppermute, links(4, slow), [(0, 1), (1, 0), (2, 3), (3, 2)], 1e9)
     close(end, [1.0, 1.0, 10.0, 10.0])
     # a slow download of worker 2 holds who sends to it, and nobody else
     slow_down = dataclasses.replace(GIGA, download_bits=(8e9, 8e9, 8e8, 8e9))

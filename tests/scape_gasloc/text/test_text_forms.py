@@ -37,7 +37,7 @@ def read(folder, name, data, **settings):
     asked, notes = Settings(source=str(path), out=folder / "out", **settings), Notes()
     how = asked.column, asked.unescaped_separator, asked.limit_bytes, notes
     blocks = prepare._open_source(asked, None).blocks()
-    return [text.rstrip("\n") for block in blocks for text in _documents.documents(block, *how)], notes.counts
+    return [x.text.rstrip("\n") for block in blocks for x in _documents.documents(block, *how)], notes.counts
 
 
 def compressed(kind, data):
