@@ -13,8 +13,8 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
-from scape_gasloc import _json
 from scape_gasloc.report import log_ticks
+from scripts.bench._lib.common import save
 
 BASE = "adams"
 
@@ -129,8 +129,6 @@ def write(
     )
     (out / "convergence.md").write_text("# Convergence\n\n" + text)
     plain = {k: str(v) if isinstance(v, pathlib.Path) else v for k, v in dataclasses.asdict(settings).items()}
-    (out / "convergence.json").write_text(
-        _json.dumps({"settings": plain, "methods": methods}, indent=1) + "\n"
-    )
+    save(out / "convergence.json", {"settings": plain, "methods": methods}, indent=1)
     picture(methods, settings.step_secs, bits_per_sec, tokens).savefig(out / "convergence.png", dpi=110)
     return text

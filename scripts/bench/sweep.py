@@ -27,6 +27,7 @@ from scape_gasloc.commands import _command
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
 from scripts.bench._lib import journal
+from scripts.bench._lib.study import rank
 from scripts.bench.gossip import Task, train_point
 
 TOPOLOGIES: dict[str, Callable[[int], gasloc_jax.Topology]] = {
@@ -117,15 +118,11 @@ def table(settings: Settings, results: dict[Point, dict[str, Any]]) -> str:
         f"| {' | '.join(name.replace('_', ' ') for name in columns)} |",
         "|---" * len(columns) + "|",
     ]
-    for point, r in sorted(results.items(), key=lambda item: _ranked(item[1]["loss"])):
+    for point, r in sorted(results.items(), key=lambda item: rank(item[1])):
         cells = [str(value) for value in dataclasses.astuple(point)]
         cells += [f"{r[name]:.4f}" for name in ("loss", "best_worker", "worst_worker")]
         lines.append(f"| {' | '.join(cells)} | {r['consensus_distance']:.3f} | {r['bytes_per_step']:,.0f} |")
     return "\n".join(lines) + "\n"
-
-
-def _ranked(loss: float) -> float:
-    return loss if math.isfinite(loss) else math.inf
 
 
 def heat(
@@ -136,7 +133,7 @@ def heat(
     lowest = np.full((len(down), len(across)), np.inf)
     for point, r in results.items():
         at = down.index(getattr(point, rows)), across.index(getattr(point, columns))
-        lowest[at] = min(lowest[at], _ranked(r["loss"]))
+        lowest[at] = min(lowest[at], rank(r))
     return down, across, np.where(np.isfinite(lowest), lowest, np.nan)
 
 

@@ -13,6 +13,7 @@ from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
+from scripts.gpu._run import Row
 
 BASE = "optax.adamw"
 DENSITIES = (0.1, 0.01)
@@ -24,8 +25,6 @@ IN_A_ROW = 5
 # reads and writes r, m, p.
 FLOOR_BYTES = {BASE: 28, "optax.clip + adamw": 32, "onebit": 32}
 SCAPE_FLOOR_BYTES = 20
-
-Row = dict[str, Any]
 
 
 def llama500m(parameters: int, few: bool = False) -> dict[str, tuple[int, ...]]:

@@ -53,12 +53,20 @@ class Host:
         (home / "boot_id").write_text(f"{uuid.uuid4()}\n")
         (home / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {home.name}\n")  # as Debian writes it
         own = {"HOME": str(home), "XDG_CACHE_HOME": str(home / ".cache"), "TMPDIR": str(home / "tmp")}
-        with log.open("w") as file:
-            return subprocess.Popen(
-                [*self.outside, *_UNSHARE, "sh", "-ec", _ENTER, home.name, *self.inside, *command],
-                cwd=self.shared or home,
-                env={**environment, **own, **self.variables},
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-            )
+        entered = [*self.outside, *_UNSHARE, "sh", "-ec", _ENTER, home.name, *self.inside, *command]
+        return logged(entered, self.shared or home, {**environment, **own, **self.variables}, log)
+
+
+def logged(
+    command: Sequence[str], folder: pathlib.Path, environment: Mapping[str, str], log: pathlib.Path
+) -> subprocess.Popen:
+    """Starts a process in a folder, without input and with all its output in `log`."""
+    with log.open("w") as file:
+        return subprocess.Popen(
+            command,
+            cwd=folder,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+        )

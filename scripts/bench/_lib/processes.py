@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from scape_gasloc._files import Place
 from scape_gasloc.launch._cluster import _free_port
 from scape_gasloc.report import metrics
-from scripts.bench._lib.hosts import Host
+from scripts.bench._lib.hosts import Host, logged
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
@@ -57,18 +57,8 @@ class Group:
             }
             if hosts:
                 self.processes.append(hosts[index].start(command, {**environment, **group}, path))
-                continue
-            with path.open("w") as file:
-                self.processes.append(
-                    subprocess.Popen(
-                        command,
-                        cwd=folder,
-                        env={**environment, **group},
-                        stdin=subprocess.DEVNULL,
-                        stdout=file,
-                        stderr=subprocess.STDOUT,
-                    )
-                )
+            else:
+                self.processes.append(logged(command, folder, {**environment, **group}, path))
 
     def told(self, index: int) -> str:
         """The output of a process so far."""

@@ -136,17 +136,7 @@ def _step(tx: Any, config: models.LlamaConfig, mesh: Mesh, batches: Batches) -> 
     alone = _Steps(silent, params, jax.tree.map(jnp.copy, whole.opt_state), batch)
     with without_messages(workers):
         alone()
-    gradients = jax.jit(
-        jax.shard_map(
-            lambda params, batch: jax.tree.map(
-                lambda g: g[None], scape_jax.loss_and_grads(loss_fn, params, batch, 1)
-            ),
-            mesh=mesh,
-            in_specs=(PartitionSpec(), PartitionSpec(AXIS_NAME)),
-            out_specs=PartitionSpec(AXIS_NAME),
-            check_vma=False,
-        )
-    )
+    gradients = _on_each(lambda params, batch: scape_jax.loss_and_grads(loss_fn, params, batch, 1), mesh)
     params = jax.tree.map(jnp.copy, whole.params)
     compute = lambda: jax.block_until_ready(gradients(params, batch))  # noqa: E731
     compute()
@@ -181,15 +171,7 @@ def _round(
     run, whole = make()
     with without_messages(int(mesh.size)):
         _, alone = make()
-    steps_alone = jax.jit(
-        jax.shard_map(
-            lambda params, tokens: _steps_alone(local, params, {"tokens": tokens[0]}),
-            mesh=mesh,
-            in_specs=(PartitionSpec(), PartitionSpec(WORKER_AXIS)),
-            out_specs=PartitionSpec(WORKER_AXIS),
-            check_vma=False,
-        )
-    )
+    steps_alone = _on_each(lambda params, tokens: _steps_alone(local, params, {"tokens": tokens[0]}), mesh)
     tokens = jax.make_array_from_process_local_data(run.batch_sharding, read)
     compute = lambda: jax.block_until_ready(steps_alone(params, tokens))  # noqa: E731
     compute()
@@ -197,7 +179,7 @@ def _round(
 
 
 def _steps_alone(local: gasloc_jax.LocalStep, params: Any, batches: Any) -> Any:
-    """The parameters after all local steps of a worker, with a first axis W."""
+    """The parameters after all local steps of a worker."""
 
     def step(carry: Any, batch: Any) -> tuple[Any, None]:
         params, state = carry
@@ -205,4 +187,16 @@ def _steps_alone(local: gasloc_jax.LocalStep, params: Any, batches: Any) -> Any:
         return (params, state), None
 
     (params, _), _ = lax.scan(step, (params, local.init(params)), batches)
-    return jax.tree.map(lambda x: x[None], params)
+    return params
+
+
+def _on_each(fn: Callable[[Any, Any], Any], mesh: Mesh) -> Callable[[Any, Any], Any]:
+    """Jits fn(parameters, a worker's part of the data) for all workers; the results get a first axis W."""
+
+    def stacked(params: Any, data: Any) -> Any:
+        return jax.tree.map(lambda x: x[None], fn(params, data))
+
+    own = PartitionSpec(*mesh.axis_names)
+    return jax.jit(
+        jax.shard_map(stacked, mesh=mesh, in_specs=(PartitionSpec(), own), out_specs=own, check_vma=False)
+    )
