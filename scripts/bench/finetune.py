@@ -94,30 +94,21 @@ def train(text: pathlib.Path, work: pathlib.Path, run: Run) -> dict[str, Any]:
     if (folder / "config.json").exists():
         _call("train", "--resume", folder)
     else:
-        _call(
-            *(
-                "train",
-                "--config",
-                "finetune",
-                "--checkpoint.parameters_from",
-                run.model,
-                "--data.source",
-                new,
-            ),
-            *("--schedule.end_learning_rate", 0),
-            *("--run.folder", folder, "--run.steps", run.steps, "--schedule.learning_rate", run.rate),
-            *(
-                "--data.global_batch",
-                _ROWS,
-                "--data.length",
-                _LENGTH,
-                "--checkpoint.keep",
-                1,
-                "--eval.every",
-                0,
-            ),
-            *("--eval.final_batches", _EVALUATED // (_ROWS * _LENGTH), *METHODS[run.method][0].split()),
-        )
+        settings = {
+            "checkpoint.parameters_from": run.model,
+            "data.source": new,
+            "schedule.end_learning_rate": 0,
+            "run.folder": folder,
+            "run.steps": run.steps,
+            "schedule.learning_rate": run.rate,
+            "data.global_batch": _ROWS,
+            "data.length": _LENGTH,
+            "checkpoint.keep": 1,
+            "eval.every": 0,
+            "eval.final_batches": _EVALUATED // (_ROWS * _LENGTH),
+        }
+        flags = [word for name, value in settings.items() for word in (f"--{name}", value)]
+        _call("train", "--config", "finetune", *flags, *METHODS[run.method][0].split())
     summary = _json.loads((folder / "summary.json").read_text())
     result = {
         "before": summary["validation_loss_before"],

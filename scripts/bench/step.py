@@ -10,6 +10,7 @@ runs, so it does not change when the speed of the machine drifts.
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import pathlib
 import platform
@@ -95,15 +96,26 @@ def one_worker_of(num_workers: int) -> Iterator[None]:
 def updater(
     tx: Any, params: Any, grads: list[Any], num_workers: int, warm: int, fused: bool = False, **extra: Any
 ) -> Callable[[], float]:
-    """Returns a function that runs one update with apply_updates and returns its seconds; state and params are donated."""
+    """Returns a function that runs one update with apply_updates and returns its seconds; state and params are donated.
+
+    fused: by the optimizer's own `apply`, not in optax' two steps.
+    """
+
+    def update(params: Any, state: Any, grads: Any, **extra: Any) -> tuple[Any, Any]:
+        if fused:
+            return tx.apply(grads, state, params, **extra)
+        updates, state = tx.update(grads, state, params, **extra)
+        return optax.apply_updates(params, updates), state
+
     with one_worker_of(num_workers):
         state = jax.jit(tx.init)(params)
-        run = jax.jit(lambda p, s, g: one_update(tx, p, s, g, fused, {}), donate_argnums=(0, 1))
-        params = jax.tree.map(jnp.array, _held(tx, params))
+        run = jax.jit(update, donate_argnums=(0, 1))
+        sharded = getattr(tx, "sharded", None)  # a step then holds a bfloat16 copy
+        params = jax.tree.map(jnp.array, params if sharded is None else sharded.copy(params))
         for i in range(warm):
             params, state = run(params, state, grads[i % len(grads)])
         if extra:
-            run = jax.jit(lambda p, s, g: one_update(tx, p, s, g, fused, extra), donate_argnums=(0, 1))
+            run = jax.jit(functools.partial(update, **extra), donate_argnums=(0, 1))
             params, state = run(params, state, grads[0])
     turns = itertools.cycle(grads)
 
@@ -114,22 +126,6 @@ def updater(
         return time.perf_counter() - start
 
     return once
-
-
-def _held(tx: Any, params: Any) -> Any:
-    """The parameters that a step holds: with sharded=True a bfloat16 copy."""
-    sharded = getattr(tx, "sharded", None)
-    return params if sharded is None else sharded.copy(params)
-
-
-def one_update(
-    tx: Any, params: Any, state: Any, grads: Any, fused: bool, extra: dict[str, Any]
-) -> tuple[Any, Any]:
-    """Returns new parameters and state, by the optimizer's own `apply` if `fused`, else in optax' two steps."""
-    if fused:
-        return tx.apply(grads, state, params, **extra)
-    updates, state = tx.update(grads, state, params, **extra)
-    return optax.apply_updates(params, updates), state
 
 
 def main(settings: Settings) -> dict[str, Any]:
@@ -155,16 +151,9 @@ def main(settings: Settings) -> dict[str, Any]:
         flush=True,
     )
     options: dict[str, Any] = {"weight_decay": 0.1, "clip_norm": 1.0}
-    methods: dict[str, Callable[[], float]] = {
-        "optax.adamw": updater(optax.adamw(1e-3, weight_decay=0.1), params, grads, 1, 1),
-        "optax.clip + adamw": updater(
-            optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3, weight_decay=0.1)),
-            params,
-            grads,
-            1,
-            1,
-        ),
-    }
+    adamw = optax.adamw(1e-3, weight_decay=0.1)
+    theirs = {"optax.adamw": adamw, "optax.clip + adamw": optax.chain(optax.clip_by_global_norm(1.0), adamw)}
+    methods = {name: updater(tx, params, grads, 1, 1) for name, tx in theirs.items()}
     ours = {"adamw": scape_jax.adamw(1e-3, **options), "adams": scape_jax.adams(1e-3, **options)}
     ours |= {f"onebit d={density}": scape_jax.onebit(1e-3, density, **options) for density in (1, 0.25)}
     ours |= {f"scape d={density}": scape_jax.scape(1e-3, density, **options) for density in (0.1, 0.01)}
