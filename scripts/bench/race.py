@@ -1,19 +1,20 @@
-"""Measures the time to dense AdamW's final loss over slow links, beside PyTorch's DDP, its hooks and torchft's DiLoCo.
+"""Measures the time to the final loss of dense AdamW and Muon over slow links, beside PyTorch's hooks and torchft's DiLoCo.
 
     python scripts/bench/race.py --text data/ladder --peer-python .venv-torchft/bin/python --out runs/race
     python scripts/bench/race.py --out runs/race
 
-Four processes train the same Llama from the same weights on the same batches, ours by `scape-gasloc train`. Every contestant
-is first tuned, and gets the shortest run that reaches the loss. These runs are then timed in turns, with each process behind
-a link of its own and 20 ms of round trip. Compilation and evaluation do not count. A run that takes too long is cut short,
-and its other steps are counted at the measured pace.
+Four processes train the same Llama from the same weights on the same batches, ours by `scape-gasloc train`. Every
+contestant is first tuned, and gets the shortest run that reaches the loss. These runs are then timed, with each process
+behind a link of 100 Mbit/s and 20 ms of round trip, and again with one link ten times slower. Compilation and evaluation do
+not count. Whoever needs more than twice the best time is cut short, and its other steps are counted at the measured pace.
 
 The second command only writes the tables and the picture. The first resumes where it was stopped, and needs Linux
 with iproute2.
 """
 
+import contextlib
 import dataclasses
-import functools
+import math
 import pathlib
 import subprocess
 
@@ -21,10 +22,12 @@ from scape_gasloc.commands import _command
 from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
 from scripts.bench._lib.english import SHAPES
-from scripts.bench._lib.study import Missing, Study, finished, write_table
+from scripts.bench._lib.folder import bind_to_text
+from scripts.bench._lib.study import Missing, Study, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
-from scripts.bench._race.task import ROUND, UNSHAPED, Run
+from scripts.bench._race.task import Run
+from scripts.bench._race.timings import Field, Timings
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,8 +42,10 @@ class Settings:
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     contestants: tuple[str, ...] = tuple(plan.CONTESTANTS)
     """Those to train and time, beside DDP."""
-    speeds: tuple[float, ...] = (100, 1000)
-    """Rates in Mbit/s at which a worker can send and receive."""
+    optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
+    """Those whose dense loss is the goal, and which the contestants use."""
+    speeds: tuple[float, ...] = (100,)
+    """Rates in Mbit/s at which a worker can send and receive. The picture and tables.json show the last."""
     size: float = Run.size
     """Millions of parameters."""
     rows: int = Run.rows
@@ -48,24 +53,28 @@ class Settings:
     steps: int = Run.steps
     """Steps of DDP, whose final loss is the goal."""
     turns: int = 3
-    """Timings of each contestant on each link. With 0 the contestants are only tuned, which needs no idle machine."""
-    most_secs: tuple[float, float] = (300.0, 30.0)
-    """When a run is cut short, in the first turn and in the others."""
+    """Timings of the fast contestants on each link. With 0 the contestants are only tuned, which needs no idle machine."""
+    most_secs: tuple[float, float] = (15.0, 15.0)
+    """When a run that need not end is cut short, in its first timing and in the others."""
     compiled: bool = True
     """Whether the peers use torch.compile, which needs a C++ compiler."""
 
 
 def _check(settings: Settings) -> None:
-    if unknown := [name for name in settings.contestants if name not in plan.CONTESTANTS]:
-        raise ValueError(
-            f"contestants must be among {', '.join(map(repr, plan.CONTESTANTS))}, got {unknown[0]!r}."
-        )
+    for name, known in (("contestants", plan.CONTESTANTS), ("optimizers", plan.OPTIMIZERS)):
+        if unknown := [x for x in getattr(settings, name) if x not in known]:
+            raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
     if settings.size not in SHAPES:
         raise ValueError(f"size must be among {', '.join(map(str, SHAPES))}, got {settings.size}.")
-    if settings.steps < 2 * ROUND or settings.steps % ROUND:
-        raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
+    unit = math.lcm(*(Run("", **x).log_every for c in plan.CONTESTANTS.values() for x in c.variants))
+    if settings.steps < 2 * unit or settings.steps % unit:
+        raise ValueError(f"steps must be a multiple of {unit} from {2 * unit} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
+    if any("optimizer" not in run["point"] for run in journal.read(settings.out / "runs.jsonl")):
+        raise ValueError(
+            f"{settings.out} holds a race whose contestants had unlike optimizers. Use another --out."
+        )
     # The import fails with some versions of torchft's dependencies.
     python, code = settings.peer_python, "import torchft"
     if settings.text and (not python or subprocess.run([python, "-c", code], capture_output=True).returncode):
@@ -75,42 +84,53 @@ def _check(settings: Settings) -> None:
         )
 
 
-def _time(settings: Settings, track: Track, runs: list[Run], timings: pathlib.Path) -> None:
-    for turn in range(settings.turns):
-        for mbit in (*settings.speeds, *([] if turn else [UNSHAPED])):
-            for run in runs:
-                key = {"run": dataclasses.asdict(run), "mbit": mbit, "turn": turn}
-                if not any(key.items() <= done.items() for done in journal.read(timings)):
-                    most_secs = settings.most_secs[turn > 0 or mbit == UNSHAPED]
-                    timed = journal.add(timings, key | track.time(run, mbit, most_secs))
-                    step, secs = timed["clock"][-1]
-                    print(f"{run.contestant} at {mbit:g} Mbit/s: {step} steps in {secs:.0f} s", flush=True)
+def _field(study: Study[Run], base: Run, names: tuple[str, ...]) -> Field:
+    """The contestants whose runs are there, or can be trained."""
+    field = {}
+    for name in (plan.BASELINE, *names):
+        with contextlib.suppress(Missing):
+            field[name] = plan.entries(study, base, name)
+    return field
+
+
+def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings, base: Run) -> None:
+    field = _field(study, base, settings.contestants)
+    if not settings.turns:
+        return
+    for run, link, is_whole in timings.wanted(field, settings.turns):
+        most_secs = math.inf if is_whole else settings.most_secs[bool(timings.clocks(run, link))]
+        timings.add(run, link, track.time(run, [timings.mbit * x for x in plan.LINKS[link]], most_secs))
+        print(
+            f"{run.contestant}, {link}: {timings.secs(run, link)[-1]:.0f} s for {run.steps} steps", flush=True
+        )
+    for entry in (*field[plan.BASELINE], *timings.fastest(field, plan.EVEN).values()):
+        for seed in plan.SEEDS:
+            study.result(dataclasses.replace(entry.tuned, seed=seed))
+
+
+def _at_speed(settings: Settings, timings: Timings) -> None:
+    study = Study[Run](settings.out / "runs.jsonl")
+    bases = {x: Run(plan.BASELINE, x, settings.size, settings.rows, settings.steps) for x in plan.OPTIMIZERS}
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
+        for optimizer in settings.optimizers:
+            _race(settings, track, Study(study.journal, track.train), timings, bases[optimizer])
+    found = {optimizer: _field(study, base, tuple(plan.CONTESTANTS)) for optimizer, base in bases.items()}
+    if not (fields := {x: field for x, field in found.items() if plan.BASELINE in field}):
+        raise ValueError(f"{settings.out} lacks runs of {plan.BASELINE}. Give --text to train them.")
+    for name, table in (("race", report.table), ("ratios", report.ratios)):
+        if rows := list(table(fields, study, timings)):
+            write_table(settings.out, name, rows)
+    if timings.path.exists():
+        report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
 
 
 def main(settings: Settings) -> None:
     """Trains and times what the folder lacks, and writes the tables and the picture."""
     _check(settings)
-    runs, timings = settings.out / "runs.jsonl", settings.out / "timings.jsonl"
-    base = Run(plan.BASELINE, settings.size, settings.rows, settings.steps)
-    if settings.text:
-        track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
-        shortest = functools.partial(plan.shortest, Study(runs, track.train), base)
-        chosen = map(shortest, dict.fromkeys((plan.BASELINE, *settings.contestants)))
-        _time(settings, track, [run for run in chosen if run], timings)
-    finishers = {}
-    for name in plan.CONTESTANTS:
-        try:
-            finishers[name] = plan.shortest(Study(runs), base, name)
-        except Missing:
-            if name == plan.BASELINE:
-                raise ValueError(f"{settings.out} lacks runs of {name}. Give --text to train them.") from None
-    timed = journal.read(timings)
-    write_table(settings.out, "race", list(report.table(finishers, timed, settings.speeds)))
-    if steps := list(report.steps(finishers, timed, settings.speeds)):
-        write_table(settings.out, "steps", steps)
-    if timed:
-        drawing = report.picture(finishers, finished(runs, Run), timed, settings.speeds)
-        drawing.savefig(settings.out / "race.png", dpi=110)
+    for mbit in settings.speeds:
+        _at_speed(settings, Timings(settings.out / "timings.jsonl", mbit))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""scripts/bench/race.py: the search for the shortest run, the clocks, and both sides on real links."""
+"""scripts/bench/race.py: the search for the shortest run, the clocks, what is timed, and both sides on real links."""
 
-import dataclasses
 import importlib.util
 import json
 import math
 import pathlib
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -14,100 +14,150 @@ from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
 from scripts.bench._race import plan, report
+from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, EVEN, FREE, UNEVEN
 from scripts.bench._race.run import Track, clock_of
 from scripts.bench._race.task import Run
+from scripts.bench._race.timings import Timings, secs_at
 from tests.scape_gasloc.launch.test_links import namespaces_or_skip
 
-BASE = Run(plan.BASELINE)
+BASE = Run(BASELINE)
+DILOCO, GASLOC, ONEBIT = "torchft's DiLoCo", "GASLoC", "onebit"
+SENT = {BASELINE: 2e6, BFLOAT16: 1e6, COMPRESS: 2e5, DILOCO: 1e6, GASLOC: 3e5, ONEBIT: 7e4}
 
 
 def needing(times):
-    """Losses by a power law, for contestants that need so many times the baseline's steps."""
+    """Losses by a power law, for contestants that need `times(run)` the baseline's steps."""
 
     def train(run):
-        steps = run.steps / (1 if run.contestant == plan.BASELINE else times)
-        loss = 2 + 10 * steps**-0.3
-        return {"loss": loss, "curve": [(run.steps // 2, loss + 1), (run.steps, loss)]}
+        loss = 2 + 10 * (run.steps / (1 if run.contestant == BASELINE else times(run))) ** -0.3 + run.seed
+        curve = [(run.steps // 2, loss + 1), (run.steps, loss)]
+        return {"loss": loss, "curve": curve, "bytes": SENT[run.contestant] / (run.local_steps or 1)}
 
     return train
 
 
 @pytest.mark.parametrize("times", [0.3, 0.8, 1.0, 1.03, 2.5])
 def test_the_shortest_run_reaches_the_loss(tmp_path, times):
-    run = plan.shortest(Study(tmp_path / "runs.jsonl", needing(times)), BASE, "onebit")
+    ((_, run),) = plan.entries(Study(tmp_path / "runs.jsonl", needing(lambda run: times)), BASE, ONEBIT)
     assert times * BASE.steps <= run.steps <= max(times * BASE.steps + 30, 1.06 * times * BASE.steps)
     assert len({x["point"]["steps"] for x in journal.read(tmp_path / "runs.jsonl")}) <= 5, "runs take minutes"
 
 
-def test_too_long_a_run_does_not_finish(tmp_path):
-    assert plan.shortest(Study(tmp_path / "runs.jsonl", needing(5)), BASE, "onebit") is None
+def test_only_variants_that_finish_are_entered_and_they_take_whole_rounds(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", needing(lambda run: 5 if run.local_steps == 10 else 1.33))
+    runs = [entry.shortest for entry in plan.entries(study, BASE, DILOCO)]
+    assert [(run.local_steps, run.steps % run.local_steps) for run in runs] == [(30, 0), (60, 0)]
+
+
+def test_the_methods_with_rounds_are_tuned_with_the_same_effort(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))
+    for name in (DILOCO, GASLOC):
+        plan.tuned(study, BASE, name)
+    names = [x["point"]["contestant"] for x in journal.read(study.journal)]
+    assert names.count(DILOCO) == names.count(GASLOC) > 10
 
 
 def test_the_clock_leaves_out_compilation_and_goes_on_at_the_steady_pace():
     run = Run("SCAPE", steps=600)
     paces = {1: 99.0, 30: 2.0, 60: 1.5, 90: 1.2, 120: 1.0, 150: 0.5, 180: 0.5}
-    clock = clock_of(run, [{"step": step, "tokens_per_sec": 1024 / secs} for step, secs in paces.items()])
+    clock = clock_of(run, [{"step": step, "tokens_per_sec": 2048 / secs} for step, secs in paces.items()])
     assert clock[:2] == [(1, 2.0), (30, 60.0)]
-    assert report.secs_at([45, 600], run, clock).tolist() == [82.5, 171 + 480 * 0.5]
+    assert secs_at([45, 600], run, clock).tolist() == [82.5, 171 + 480 * 0.5]
 
 
-def test_the_table_is_made_from_the_journals(tmp_path):
-    study = Study(tmp_path / "runs.jsonl", needing(2))
-    for name, paces in ((plan.BASELINE, (1.0, 2.0, 1.0)), ("onebit", (0.1,))):
-        run = plan.shortest(study, BASE, name)
-        for turn, pace in enumerate(paces):
-            steps = (30, 60) if name == plan.BASELINE else (30, run.steps)
-            timed = {"clock": [(x, pace * x) for x in steps], "loss": None if name == plan.BASELINE else 3.0}
-            journal.add(
-                tmp_path / "timings.jsonl",
-                {"run": dataclasses.asdict(run), "mbit": 100, "turn": turn} | timed,
-            )
-    race.main(race.Settings(tmp_path, speeds=(100,)))
-    dense, ours = (list(row.values()) for row in json.loads((tmp_path / "tables.json").read_text())["race"])
-    assert dense == ["DDP", "1,020", "1,020* (1,020 to 2,040)", "1.00", ""]
-    assert ours == ["onebit", f"{run.steps:,}", f"{run.steps / 10:.0f}", f"{run.steps / 10200:.2f}", ""]
-    assert (tmp_path / "race.png").exists()
+class Ideal:
+    """A track on which a step takes 50 ms and the time of its bytes on the slowest link."""
+
+    def __init__(self):
+        self.timed = []
+
+    def time(self, run, mbits, most_secs):
+        link = {100: EVEN, 10: UNEVEN, math.inf: FREE}[slowest := min(mbits, default=math.inf)]
+        self.timed.append((run, link, most_secs == math.inf))
+        sent = SENT[run.contestant] / (run.local_steps or 1)
+        pace = 0.05 + 8e-6 * sent / slowest
+        return {"clock": [(x, pace * x) for x in (60, run.steps if most_secs == math.inf else 180)]}
 
 
-def test_the_legend_says_what_only_ours_do_and_which_times_are_counted():
-    runs = {name: Run(name) for name in (plan.BASELINE, "GASLoC")}
-    timings = [
-        {"run": dataclasses.asdict(run), "mbit": 100, "clock": [(30, 3.0), (60, 6.0)], "loss": loss}
-        for run, loss in zip(runs.values(), (None, 3.0), strict=True)
+@pytest.fixture(scope="module")
+def raced(tmp_path_factory):
+    out, track = tmp_path_factory.mktemp("race"), Ideal()
+    train = needing(lambda run: 0.5 if run.contestant == ONEBIT else 0.99 + run.local_steps / 100)
+    arguments = track, Study(out / "runs.jsonl", train), Timings(out / "timings.jsonl", 100), BASE
+    race._race(settings := race.Settings(out, contestants=tuple(SENT)), *arguments)
+    timed = list(track.timed)
+    race._race(settings, *arguments)
+    assert track.timed == timed, "a second command has nothing left to time"
+    race.main(settings)
+    return out, timed, json.loads((out / "tables.json").read_text())
+
+
+def test_whoever_is_within_twice_the_best_time_runs_to_the_end_once(raced):
+    _, timed, _ = raced
+    for link, close in (
+        (EVEN, [COMPRESS, DILOCO, GASLOC, ONEBIT]),
+        (UNEVEN, [DILOCO, GASLOC, ONEBIT]),
+        (FREE, []),
+    ):
+        assert sorted(run.contestant for run, on, is_whole in timed if is_whole and on == link) == sorted(
+            close
+        )
+    assert [link for run, link, _ in timed if run.contestant == ONEBIT] == 3 * [EVEN] + 3 * [UNEVEN] + [FREE]
+
+
+def test_the_table_has_the_fastest_variant_for_each_link(raced):
+    rows = {row["method"]: list(row.values())[2:] for row in raced[2]["race"]}
+    assert rows["DDP in bfloat16"] == ["1/2", "-0.004 ± 0.000", "1,020", "133*", "867*", "51*"]
+    assert rows[f"{DILOCO} in bfloat16, rounds of 10"][-2].endswith(", rounds of 30")
+
+
+def test_the_ratios_compare_equal_optimizers(raced):
+    out, _, tables = raced
+    (row,) = tables["ratios"]
+    assert 0.8 < float(row[f"our best over the best peer, {EVEN}"]) < 1, (
+        "onebit is far faster, but does not count"
+    )
+    assert (row["`compress` over DDP in bfloat16"], row["exchange over computation"]) == ("0.51", "1.6")
+    assert (out / "race.png").exists()
+
+
+def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
+    study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
+    axes, _ = report.picture({"adamw": race._field(study, BASE, (BFLOAT16, ONEBIT))}, study, timings).axes
+    assert [text.get_text() for text in axes.get_legend().get_texts()] == [
+        "DDP in bfloat16*",
+        "whitened onebit",
     ]
-    (axes,) = report.picture(runs, {run: needing(1)(run) for run in runs.values()}, timings, (100,)).axes
-    labels = [text.get_text() for text in axes.get_legend().get_texts()]
-    assert labels == ["DDP (plain AdamW)*", "GASLoC (ours, whitened, int8)"]
-
-
-def test_what_a_link_adds_to_a_step():
-    timings = [
-        {"run": dataclasses.asdict(BASE), "mbit": mbit, "clock": [(x, pace * x) for x in (30, 60)]}
-        for mbit, pace in ((0, 0.1), (100, 0.5), (100, 0.6), (100, 0.9))
-    ]
-    (row,) = report.steps({plan.BASELINE: BASE, "onebit": None}, timings, (100,))
-    assert list(row.values()) == ["DDP", "100", "500"]
 
 
 @pytest.mark.parametrize(
     ("settings", "said"),
-    [({"contestants": ("x",)}, "must be among"), ({"steps": 100}, "multiple of 30"), ({}, "Give --text")],
+    [
+        ({"contestants": ("x",)}, "must be among"),
+        ({"optimizers": ("sgd",)}, "must be among"),
+        ({"steps": 150}, "multiple of 60"),
+        ({}, "Give --text"),
+    ],
 )
 def test_what_is_refused(tmp_path, settings, said):
     with pytest.raises(ValueError, match=said):
         race.main(race.Settings(tmp_path, **settings))
 
 
+def test_the_folder_of_a_race_on_uneven_terms_is_refused(tmp_path):
+    journal.add(tmp_path / "runs.jsonl", {"point": {"contestant": "DDP", "b2": 0.99}, "loss": 3.4})
+    with pytest.raises(ValueError, match="Use another --out"):
+        race.main(race.Settings(tmp_path))
+
+
 @pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs make ecosystem")
-def test_both_sides_train_the_same_model_on_the_same_batches(monkeypatch):
+@pytest.mark.parametrize("optimizer", plan.OPTIMIZERS)
+def test_both_sides_train_the_same_model_with_the_same_optimizer(monkeypatch, optimizer):
     namespaces_or_skip().close()
-    ours = plan.Contestant(True, "--mesh.data 4 --optimizer.name adamw --optimizer.whiten False", {})
-    monkeypatch.setitem(plan.CONTESTANTS, "AdamW", ours)
+    monkeypatch.setitem(plan.CONTESTANTS, "dense", plan.Contestant("", "--mesh.data 4"))
     track = Track(prepare_stdlib().train.path.parent, pathlib.Path(sys.executable), compiled=False)
-    run = Run(plan.BASELINE, size=0.1, rows=1, steps=60, rate=0.002, embedding_factor=4.0)
-    theirs = track.time(run, 100, math.inf)
-    assert track.train(dataclasses.replace(run, contestant="AdamW"))["loss"] == pytest.approx(
-        theirs["loss"], abs=2e-3
-    )
+    run = Run(BASELINE, optimizer, size=0.1, rows=1, steps=60, rate=0.002)
+    theirs = track.time(run, 4 * [100], math.inf)
+    assert track.train(replace(run, contestant="dense"))["loss"] == pytest.approx(theirs["loss"], abs=2e-3)
     assert theirs["clock"][-1][1] > run.steps * track.round_trip_secs

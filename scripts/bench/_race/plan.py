@@ -1,88 +1,120 @@
 """The contestants of the race, how each is tuned, and how long each has to train."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from scripts.bench._lib.english import on_grid
 from scripts.bench._lib.study import Study, rank
-from scripts.bench._race.task import DENSITY_WARMUP, ROUND, Run
+from scripts.bench._race.task import DENSITY_WARMUP, Run
 
+OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
+# Name -> the share of the speed that each worker's link has. Links with a limit have a round trip of 20 ms.
+EVEN, UNEVEN, FREE = "even links", "one slow link", "no limit"
+LINKS: dict[str, tuple[float, ...]] = {EVEN: (1, 1, 1, 1), UNEVEN: (1, 1, 1, 0.1), FREE: ()}
+SEEDS = (0, 1, 2)
 LONGEST = 4  # times the baseline's steps; whoever needs more does not finish
 _SLOPE = 0.35  # about what the loss falls by when the logarithm of the steps grows by 1
 _CLOSE = _SLOPE / 20
 LADDERS: dict[str, Sequence[float]] = {
-    "rate": [on_grid(0.00025 * 2 ** (i / 2)) for i in range(15)],
+    "rate": [on_grid(0.001 * 2 ** (i / 2)) for i in range(15)],
     "embedding_factor": (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0),
-    "b1": (0.8, 0.9, 0.95, 0.975),
+    "b1": (0.5, 0.8, 0.9, 0.95, 0.975),
     "outer_rate": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0),
-    "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
+    "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
 }
 
 
 class Contestant(NamedTuple):
-    """`form` is what torch_worker.py takes, or else flags of our trainer. Tuning moves `ladders` in turn, from `start`."""
+    """A way to train.
 
-    is_ours: bool
+    Attributes:
+      label: its name in tables and legends.
+      form: flags of our trainer, or else the name of an exchange of torch_worker.py.
+      ladders: the settings that tuning moves in turn. Variants after the first start from it, and move only two.
+      start: where tuning starts, as changes of the baseline's best run.
+      variants: settings that trade bytes for steps, so that only a timing can choose.
+    """
+
+    label: str
     form: str
-    start: dict[str, Any]
-    ladders: tuple[str, ...] = ("rate",)
+    ladders: tuple[str, ...] = ()
+    start: Mapping[str, Any] = MappingProxyType({})
+    variants: tuple[dict[str, Any], ...] = ({},)
+
+    @property
+    def is_torch(self) -> bool:
+        return not self.form.startswith("--")
 
 
-_STEPS = "--mesh.data 4 --optimizer.name"
-_ROUNDS = f"--mesh.data 1 --mesh.worker 4 --outer.name gasloc --outer.local_steps {ROUND} --outer.evaluate_workers False"
-_OUTER = {"outer_rate": 1.0, "outer_momentum": 0.7, "b1": 0.8}
-BASELINE = "DDP"
-# Peers start from what the baseline has found. We start from docs/choosing.md, and tune the rate alone.
+def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
+    ladders, start = ("outer_momentum", "rate", "b1", "outer_rate"), {"outer_momentum": 0.7, "b1": 0.8}
+    return Contestant(label, form, ladders, start, tuple({"local_steps": x} for x in lengths))
+
+
+_STEPS, _ROUNDS = "--mesh.data 4", "--mesh.data 1 --mesh.worker 4 --outer.evaluate_workers False"
+BASELINE, BFLOAT16, COMPRESS = "DDP", "DDP, bfloat16", "compress"
+PEERS = {
+    BFLOAT16: Contestant("DDP in bfloat16", "bfloat16"),
+    "DDP, PowerSGD": Contestant(
+        "DDP with PowerSGD", "PowerSGD", ("rate",), variants=({"rank": 8}, {"rank": 4}, {"rank": 16})
+    ),
+    # Its delay is left out: torchft drops the steps that are taken meanwhile.
+    "torchft's DiLoCo": _in_rounds("torchft's DiLoCo in bfloat16", "DiLoCo", 30, 10, 60),
+}
 CONTESTANTS = {
-    BASELINE: Contestant(False, "", {}, ("rate", "embedding_factor", "b1")),
-    "DDP, bfloat16": Contestant(False, "bfloat16", {}),
-    # It waits for round trips, not for bytes, so a lower rank would only need more steps.
-    "DDP, PowerSGD of rank 16": Contestant(False, "PowerSGD 16", {}),
-    "torchft's DiLoCo": Contestant(False, "DiLoCo", _OUTER, ("rate", "outer_rate", "outer_momentum")),
+    BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1")),
+    **PEERS,
+    "DDP, compress": Contestant("DDP with our hook", "compress"),
+    COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),
+    "GASLoC": _in_rounds(
+        "GASLoC in `int8`", f"{_ROUNDS} --outer.name gasloc --outer.payload_dtype int8", 10, 5, 30
+    ),
+    # torchft can send fewer than 16 bits only from GPUs.
+    "DiLoCo": _in_rounds(
+        "our DiLoCo in `int2`", f"{_ROUNDS} --outer.name diloco --outer.payload_dtype int2", 10, 5, 30
+    ),
+    # These two are optimizers themselves. They start from docs/choosing.md, and run for both goals.
     "onebit": Contestant(
-        True, f"{_STEPS} onebit --optimizer.linger 3", {"rate": 0.00283, "b1": 0.95, "b2": 0.95}
+        "whitened `onebit`",
+        f"{_STEPS} --optimizer.whiten True --optimizer.linger 3",
+        ("rate",),
+        {"optimizer": "onebit", "rate": 0.00566, "embedding_factor": 8.0, "b1": 0.95},
     ),
     "SCAPE": Contestant(
-        True,
-        f"{_STEPS} scape --optimizer.density 0.1 --optimizer.density_warmup_fraction {DENSITY_WARMUP}",
-        {"rate": 0.00566, "embedding_factor": 8.0, "b2": 0.95},
-    ),
-    "GASLoC": Contestant(
-        True,
-        f"{_ROUNDS} --outer.topology random_ring --outer.payload_dtype int8 --optimizer.name adamw",
-        _OUTER,
+        "whitened SCAPE",
+        f"{_STEPS} --optimizer.whiten True --optimizer.density 0.1 --optimizer.density_warmup_fraction {DENSITY_WARMUP}",
+        ("rate",),
+        {"optimizer": "scape", "rate": 0.0113, "embedding_factor": 8.0, "b1": 0.9},
     ),
 }
 
 
-def tuned(study: Study[Run], base: Run, name: str) -> Run:
-    """The contestant's best run of as many steps as `base`."""
-    contestant = CONTESTANTS[name]
-    start = base if contestant.is_ours or name == BASELINE else tuned(study, base, BASELINE)
-    ladders = {setting: LADDERS[setting] for setting in contestant.ladders}
-    return study.tuned(replace(start, contestant=name, **contestant.start), ladders)
+def tuned(study: Study[Run], base: Run, name: str) -> list[Run]:
+    """The best run of each of the contestant's variants, with the optimizer and the steps of `base`."""
+    *_, ladders, changes, (first, *others) = CONTESTANTS[name]
+    start = base if name == BASELINE else tuned(study, base, BASELINE)[0]
+    best = study.tuned(replace(start, contestant=name, **changes, **first), {x: LADDERS[x] for x in ladders})
+    return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:2]}) for x in others)]
 
 
 def of_length(run: Run, steps: float) -> Run:
-    """The run in whole rounds of at least `steps`. Its rate follows the rule of docs/choosing.md, in rounds less steeply."""
-    steps = ROUND * math.ceil(steps / ROUND)
+    """The run in at least `steps`. Its rate follows the rule of docs/choosing.md, in rounds less steeply."""
+    steps = run.log_every * math.ceil(steps / run.log_every)
     if steps == run.steps:
         return run
-    factor = (run.steps / steps) ** (1 / 6 if run.outer_rate else 1 / 3)
+    factor = (run.steps / steps) ** (1 / 6 if run.local_steps else 1 / 3)
     return replace(run, steps=steps, rate=float(f"{factor * run.rate:.3g}"))
 
 
-def shortest(study: Study[Run], base: Run, name: str) -> Run | None:
-    """The contestant's shortest run that ends at the baseline's loss or below, to within a twentieth; None if too long.
+def shortest(study: Study[Run], first: Run, goal: float) -> Run | None:
+    """The shortest form of a tuned run that ends at the goal or below, to within a twentieth; None if too long.
 
     Each length has a schedule of its own: in the middle of a longer run, the loss is higher by the rate that is left.
     """
-    first = tuned(study, base, name)
-    if name == BASELINE:
-        return first
-    goal, most = study.result(tuned(study, base, BASELINE))["loss"], LONGEST * base.steps
+    most, unit = LONGEST * first.steps, first.log_every
 
     def excess(run: Run) -> float:
         return rank(study.result(run)) - goal
@@ -90,8 +122,8 @@ def shortest(study: Study[Run], base: Run, name: str) -> Run | None:
     run, short, long = first, None, None  # the longest that misses the loss, and the shortest that reaches it
     while True:
         short, long = (short, run) if excess(run) <= 0 else (run, long)
-        fewest = short.steps + ROUND if short else ROUND
-        if long and (excess(long) >= -_CLOSE or long.steps <= max(fewest, 1.05 * (fewest - ROUND))):
+        fewest = short.steps + unit if short else unit
+        if long and (excess(long) >= -_CLOSE or long.steps <= max(fewest, 1.05 * (fewest - unit))):
             return long
         if fewest > most:
             return None
@@ -99,4 +131,17 @@ def shortest(study: Study[Run], base: Run, name: str) -> Run | None:
         if short and long and math.isfinite(excess(short)):
             slope = (excess(short) - excess(long)) / math.log(long.steps / short.steps)
         guess = run.steps * math.exp(min(max((excess(run) + _CLOSE / 2) / slope, -1), 1))
-        run = of_length(first, min(max(guess, fewest), long.steps - ROUND if long else most))
+        run = of_length(first, min(max(guess, fewest), long.steps - unit if long else most))
+
+
+class Entry(NamedTuple):
+    """A variant of a contestant: its tuned run of the baseline's length, and the shortest that reaches the goal."""
+
+    tuned: Run
+    shortest: Run
+
+
+def entries(study: Study[Run], base: Run, name: str) -> list[Entry]:
+    """The contestant's variants that finish."""
+    goal = study.result(tuned(study, base, BASELINE)[0])["loss"]
+    return [Entry(x, run) for x in tuned(study, base, name) if (run := shortest(study, x, goal))]

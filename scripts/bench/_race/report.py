@@ -1,102 +1,134 @@
 """The tables and the picture of race.py."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+import contextlib
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 from matplotlib.figure import Figure
 
-from scripts.bench._lib.study import Row
-from scripts.bench._race.plan import BASELINE, CONTESTANTS, LONGEST
-from scripts.bench._race.run import steady_from
-from scripts.bench._race.task import UNSHAPED, Run
+from scape_gasloc import models
+from scape_gasloc.config import preset
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, flops_per_token
+from scripts.bench._lib.study import Missing, Row, Study, with_error
+from scripts.bench._race.plan import (
+    BASELINE,
+    BFLOAT16,
+    COMPRESS,
+    CONTESTANTS,
+    EVEN,
+    FREE,
+    LINKS,
+    LONGEST,
+    OPTIMIZERS,
+    PEERS,
+    SEEDS,
+    UNEVEN,
+)
+from scripts.bench._race.task import WORKERS, Run
+from scripts.bench._race.timings import Field, Timings, secs_at
 
-Finishers = Mapping[str, Run | None]  # the shortest run of each contestant
-
-
-def secs_at(steps: Any, run: Run, clock: Sequence[Sequence[float]]) -> np.ndarray:
-    """When a run has taken `steps`. Beyond its clock, it goes on at the mean pace of its steady steps."""
-    logged, secs = np.array([(0, 0.0), *clock]).T
-    start = min(steady_from(run), logged[-2])
-    pace = (secs[-1] - np.interp(start, logged, secs)) / (logged[-1] - start)
-    return np.interp(steps, logged, secs) + pace * np.maximum(np.subtract(steps, logged[-1]), 0)
-
-
-def _turns(timings: Sequence[Row], run: Run | None, mbit: float) -> list[Row]:
-    return [x for x in timings if Run(**x["run"]) == run and x["mbit"] == mbit]
-
-
-def _secs(timings: Sequence[Row], run: Run | None, mbit: float) -> list[float]:
-    return [float(secs_at(run.steps, run, x["clock"])) for x in _turns(timings, run, mbit) if run]
-
-
-def _star(timings: Sequence[Row], run: Run | None, mbit: float) -> str:
-    """Marks a time of which no turn ran to the end."""
-    return "" if any(x["loss"] is not None for x in _turns(timings, run, mbit)) else "*"
+Fields = Mapping[str, Field]  # by optimizer
 
 
-def _label(name: str) -> str:
-    """Says what only our contestants do, since a part of their lead comes from it."""
-    contestant = CONTESTANTS[name]
-    if not contestant.is_ours:
-        return f"{name} (plain AdamW)"
-    return f"{name} (ours, whitened{', int8' * ('int8' in contestant.form)})"
+def _variant(run: Run) -> str:
+    return f", rank {run.rank}" if run.rank else f", rounds of {run.local_steps}" if run.local_steps else ""
 
 
-def _link(mbit: float) -> str:
-    return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
+def _secs(timings: Timings, run: Run, link: str) -> str:
+    """The median and the range, with a star if no turn ran to the end."""
+    secs, star = timings.secs(run, link), "" if timings.has_ended(run, link) else "*"
+    spread = f" ({min(secs):,.0f} to {max(secs):,.0f})" if len(secs) > 1 else ""
+    return f"{np.median(secs):,.0f}{star}{spread}" if secs else ""
 
 
-def table(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float]) -> Iterator[Row]:
-    """Seconds to the baseline's loss: the median and the range of the turns, with a star if no turn ran to the end."""
-
-    baseline = finishers[BASELINE]
-    assert baseline is not None
-    for name, run in finishers.items():
-        row = {"method": name, "steps": f"{run.steps:,}" if run else f"over {LONGEST * baseline.steps:,}"}
-        for mbit in speeds:
-            own, base = _secs(timings, run, mbit), _secs(timings, baseline, mbit)
-            star = _star(timings, run, mbit)
-            spread = f" ({min(own):,.0f} to {max(own):,.0f})" if len(own) > 1 else ""
-            row[f"seconds at {_link(mbit)}"] = f"{np.median(own):,.0f}{star}{spread}" if own else ""
-            row[f"of {BASELINE}'s at {_link(mbit)}"] = (
-                f"{np.median(own) / np.median(base):.2f}" if own and base else ""
-            )
-        yield row | {
-            "seconds without a slow link": "".join(f"{x:,.0f}*" for x in _secs(timings, run, UNSHAPED))
-        }
+def _loss(study: Study[Run], run: Run, dense: Run) -> str:
+    """At the baseline's length, minus its loss on the same batches."""
+    gaps = []
+    with contextlib.suppress(Missing):
+        for seed in SEEDS:
+            own, other = (study.result(replace(x, seed=seed))["loss"] for x in (run, dense))
+            gaps.append(own - other)
+    return with_error(np.array(gaps), "+")
 
 
-def steps(finishers: Finishers, timings: Sequence[Row], speeds: Sequence[float]) -> Iterator[Row]:
-    """The mean time of a step without a slow link, and what each link adds to it."""
-    for name, run in finishers.items():
-        secs = {mbit: _secs(timings, run, mbit) for mbit in (UNSHAPED, *speeds)}
-        if run and all(secs.values()):
-            ms = {mbit: 1e3 * np.median(x) / run.steps for mbit, x in secs.items()}
-            added = {f"ms more at {_link(mbit)}": f"{ms[mbit] - ms[UNSHAPED]:.0f}" for mbit in speeds}
-            yield {"method": name, "ms per step without a slow link": f"{ms[UNSHAPED]:.0f}"} | added
-
-
-def picture(
-    finishers: Finishers, results: Mapping[Run, Row], timings: Sequence[Row], speeds: Sequence[float]
-) -> Figure:
-    """The validation loss over the time of training, for each link."""
-    drawing = Figure(figsize=(5.5 * len(speeds), 4), layout="constrained")
-    panels = drawing.subplots(1, len(speeds), sharey=True, squeeze=False)[0]
-    for axes, mbit in zip(panels, speeds, strict=True):
-        for name, run in finishers.items():
-            if run is None or not (turns := _turns(timings, run, mbit)):
+def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
+    """Each contestant's fastest variant on even links, and its seconds to the baseline's loss."""
+    for optimizer, field in fields.items():
+        dense = field[BASELINE][0].tuned
+        even, uneven = (timings.fastest(field, link) for link in (EVEN, UNEVEN))
+        for name in (x for x in field if x != BASELINE):
+            row = {"optimizer": OPTIMIZERS[optimizer], "method": CONTESTANTS[name].label}
+            if name not in even:
+                steps = f"over {LONGEST * dense.steps:,}"
+                yield row | {"bytes": "", "loss": "", "steps": steps} | dict.fromkeys(LINKS, "")
                 continue
-            steps, losses = np.array(results[run]["curve"]).T
-            secs = np.median([secs_at(steps, run, x["clock"]) for x in turns], 0)
-            style = "-" if CONTESTANTS[name].is_ours else "--"
-            label = _label(name) + _star(timings, run, mbit)
-            color = f"C{list(reversed(CONTESTANTS)).index(name)}"
-            axes.plot(secs, losses, style, color=color, marker="o", markevery=[-1], label=label)
-            if name == BASELINE:
-                axes.axhline(losses[-1], color="grey", linewidth=0.8)
-        axes.set(title=_link(mbit), xlabel="seconds of training", xlim=(0, None))
-        axes.grid(alpha=0.3)
-        axes.legend(fontsize=8, title="* timed in part; the rest is counted, not run", title_fontsize=8)
-    panels[0].set_ylabel("validation loss, nats per token")
+            (tuned, run), slow = even[name], uneven[name].shortest
+            yield row | {
+                "method": row["method"] + _variant(run),
+                "bytes": f"1/{study.result(dense)['bytes'] / study.result(tuned)['bytes']:.0f}",
+                "loss": _loss(study, tuned, dense),
+                "steps": f"{run.steps:,}",
+                EVEN: _secs(timings, run, EVEN),
+                UNEVEN: _secs(timings, slow, UNEVEN) + _variant(slow) * (slow != run),
+                FREE: _secs(timings, run, FREE),
+            }
+
+
+def ratios(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
+    """Our times over those of the peers with the same optimizer, and what the even links stand for."""
+    for optimizer, field in fields.items():
+        row = {"optimizer": OPTIMIZERS[optimizer]}
+        for link in (UNEVEN, EVEN):
+            runs = {name: x.shortest for name, x in timings.fastest(field, link).items()}
+            secs = {name: timings.median(x, link) for name, x in runs.items() if x.optimizer == optimizer}
+            ours, peers = ([secs[x] for x in secs if (x in PEERS) == is_peer] for is_peer in (False, True))
+            row[f"our best over the best peer, {link}"] = _ratio(ours, peers)
+        if {COMPRESS, BFLOAT16} <= runs.keys() and timings.clocks(dense := runs[BFLOAT16], FREE):
+            row["`compress` over DDP in bfloat16"] = _ratio([secs[COMPRESS]], [secs[BFLOAT16]])
+            share = 8 * study.result(dense)["bytes"] / (1e6 * timings.mbit)
+            share /= timings.median(dense, FREE) / dense.steps
+            yield row | {"exchange over computation": f"{share:.1f}", "Gbit/s for H100s": _h100_link(share)}
+
+
+def _ratio(ours: list[float], theirs: list[float]) -> str:
+    own, other = (min(secs, default=math.inf) for secs in (ours, theirs))
+    return f"{own / other:.2f}" if math.isfinite(own + other) else ""
+
+
+def _h100_link(share: float) -> str:
+    """The link on which the gradients of llama500m in bfloat16 take `share` of the time that an H100 needs for them."""
+    config = preset("llama500m")
+    model, tokens = config.model.build(), config.tokens_per_step / config.mesh.data
+    secs = tokens * flops_per_token(model, config.data.length) / (UTILISATION * DEVICES["h100"].flops)
+    return f"{16 * models.num_params(model) * 2 * (WORKERS - 1) / WORKERS / (share * secs) / 1e9:.1f}"
+
+
+def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
+    """The validation loss over the time of training, for each optimizer and link, up to four times the best time."""
+    drawing = Figure(figsize=(13, 3.6 * len(fields)), layout="constrained")
+    rows = drawing.subplots(len(fields), 2, sharey="row", squeeze=False)
+    for panels, (optimizer, field) in zip(rows, fields.items(), strict=True):
+        goal = study.result(field[BASELINE][0].tuned)["loss"]
+        for axes, link in zip(panels, (EVEN, UNEVEN), strict=True):
+            ends = []
+            for name, (_, run) in timings.fastest(field, link).items():
+                if not (clocks := timings.clocks(run, link)):
+                    continue
+                steps, losses = np.array(study.result(run)["curve"]).T
+                ends.append((secs := np.median([secs_at(steps, run, x) for x in clocks], 0))[-1])
+                style = f"C{list(CONTESTANTS).index(name)}{'--' if name in PEERS else '-'}o"
+                label = (
+                    CONTESTANTS[name].label.replace("`", "")
+                    + _variant(run)
+                    + "*" * (not timings.has_ended(run, link))
+                )
+                axes.plot(secs, losses, style, markevery=[-1], label=label)
+            axes.axhline(goal, color="grey", linewidth=0.8)
+            axes.set(title=f"{OPTIMIZERS[optimizer]}, {link}", xlabel="seconds of training")
+            axes.set(xlim=(0, 4 * min(ends, default=1)), ylim=(goal - 0.05, goal + 1.2))
+            if ends:
+                axes.legend(fontsize=7, title="* timed in part", title_fontsize=7, loc="upper right")
+        panels[0].set_ylabel("validation loss, nats per token")
     return drawing

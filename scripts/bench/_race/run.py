@@ -7,6 +7,7 @@ import json
 import pathlib
 import sys
 import tempfile
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -23,15 +24,7 @@ from scripts.bench._lib import english
 from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._race.plan import CONTESTANTS
-from scripts.bench._race.task import (
-    DENSITY_WARMUP,
-    LENGTH,
-    ROUND,
-    WEIGHT_DECAY,
-    WORKERS,
-    Run,
-    threads,
-)
+from scripts.bench._race.task import B2, DENSITY_WARMUP, LENGTH, WEIGHT_DECAY, WORKERS, Run, threads
 
 _HELD_OUT_ROWS = 512
 
@@ -53,23 +46,28 @@ class Track:
     round_trip_secs: float = 0.02
 
     def train(self, run: Run) -> dict[str, Any]:
-        """Over links without limits: the final validation loss, and its curve as (step, loss)."""
-        curve = _series(self._records(run, None, np.inf), "validation_loss")
-        is_whole = bool(curve) and curve[-1][0] == run.steps
-        return {"loss": curve[-1][1] if is_whole else np.nan, "curve": curve}
+        """Over links without limits: the final validation loss, its curve as (step, loss), and a step's mean bytes."""
+        records = self._records(run, (), np.inf, evaluates=True)
+        curve, sent = _series(records, "validation_loss"), _series(records, "bytes_sent_total")
+        if not curve or curve[-1][0] != run.steps:
+            return {"loss": np.nan, "curve": curve}
+        return {"loss": curve[-1][1], "curve": curve, "bytes": round(sent[-1][1] / sent[-1][0])}
 
-    def time(self, run: Run, mbit: float, most_secs: float) -> dict[str, Any]:
-        """Over slow links, for up to about `most_secs`: the `clock` as (step, seconds), and the loss if the run ended."""
-        records = self._records(run, mbit, most_secs)
+    def time(self, run: Run, mbits: Sequence[float], most_secs: float) -> dict[str, Any]:
+        """Over these links, for up to about `most_secs`: the `clock` as (step, seconds), and the loss if the run ended."""
+        records = self._records(run, mbits, most_secs, evaluates=False)
         final = _series(records, "validation_loss")
         return {"clock": clock_of(run, records), "loss": final[-1][1] if final else None}
 
-    def _records(self, run: Run, mbit: float | None, most_secs: float) -> list[dict[str, Any]]:
-        links: dict[str, Any] = {"bandwidth": mbit * 1e6, "latency": self.round_trip_secs / 2} if mbit else {}
+    def _records(
+        self, run: Run, mbits: Sequence[float], most_secs: float, evaluates: bool
+    ) -> list[dict[str, Any]]:
+        links = {worker: mbit * 1e6 for worker, mbit in enumerate(mbits)}
+        latency = self.round_trip_secs / 2 if links else None
         said: collections.deque[str] = collections.deque(maxlen=40)
-        with tempfile.TemporaryDirectory() as name, shaped(WORKERS, **links) as cluster:
-            folder, is_ours = pathlib.Path(name), CONTESTANTS[run.contestant].is_ours
-            command, environment = (self._ours if is_ours else self._peer)(run, folder, mbit is None)
+        with tempfile.TemporaryDirectory() as name, shaped(WORKERS, links=links, latency=latency) as cluster:
+            folder, is_torch = pathlib.Path(name), CONTESTANTS[run.contestant].is_torch
+            command, environment = (self._peer if is_torch else self._ours)(run, folder, evaluates)
             cluster.start(
                 command, environment=environment, on_line=lambda n, text: said.append(f"[{n}] {text}")
             )
@@ -81,25 +79,24 @@ class Track:
                     return records
             records = metrics.read(folder)
         # A run of ours that diverges ends with an error, and that is a result of tuning.
-        if code and (mbit is not None or not any(record.get("skipped") for record in records)):
+        if code and not (evaluates and any(record.get("skipped") for record in records)):
             raise RuntimeError("\n".join([f"{run} failed: {cluster.failure}", *said]))
         return records
 
     def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
         batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
+        outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
         settings: dict[str, dict[str, Any]] = {
             "run": {"folder": folder, "steps": run.steps, "seed": run.seed},
             "model": self._shape(run),
             "data": {"source": self.text, "global_batch": WORKERS * run.rows, "length": LENGTH},
             "schedule": _schedule(run),
-            "optimizer": {name: getattr(run, name) for name in ("embedding_factor", "b1", "b2")}
-            | {"whiten": True, "weight_decay": WEIGHT_DECAY, "no_decay": "[norm, embed]"},
-            "outer": {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
-            if run.outer_rate
-            else {},
+            "optimizer": {name: getattr(run, name) for name in ("embedding_factor", "b1")}
+            | {"name": run.optimizer, "b2": B2, "weight_decay": WEIGHT_DECAY, "no_decay": "[norm, embed]"},
+            "outer": {"local_steps": run.local_steps, **outer} if run.local_steps else {},
             "eval": {"every": evaluates * run.evaluate_every, "batches": batches, "final_batches": batches},
             "checkpoint": {"every": 0},
-            "log": {"every": ROUND, "tensorboard": False},
+            "log": {"every": run.log_every, "tensorboard": False},
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
@@ -139,8 +136,8 @@ class Track:
 
 def _schedule(run: Run) -> dict[str, Any]:
     """The warm-up of docs/choosing.md, and a cosine down to a tenth."""
-    warmup = min(0.2, 200 / run.steps)
-    return {"learning_rate": run.rate, "end_learning_rate": run.rate / 10, "warmup_fraction": warmup}
+    warmup, rate = min(0.2, 200 / run.steps), run.inner_rate
+    return {"learning_rate": rate, "end_learning_rate": rate / 10, "warmup_fraction": warmup}
 
 
 def _series(records: list[dict[str, Any]], name: str) -> list[tuple[int, float]]:
@@ -159,7 +156,7 @@ def clock_of(run: Run, records: list[dict[str, Any]]) -> list[tuple[int, float]]
 def steady_from(run: Run) -> int:
     """The first logged step after which all take equally long. What a line reports is compiled after the first one."""
     warms_up = "density_warmup" in CONTESTANTS[run.contestant].form
-    return ROUND * (2 + warms_up * int(DENSITY_WARMUP * run.steps) // ROUND)
+    return run.log_every * (2 + warms_up * int(DENSITY_WARMUP * run.steps) // run.log_every)
 
 
 def _has_enough(run: Run, records: list[dict[str, Any]], most_secs: float) -> bool:

@@ -1,14 +1,14 @@
 """What all contestants of race.py share, and what tells their runs apart. No JAX, no torch."""
 
 import dataclasses
+import math
 import os
 
 WORKERS = 4
 LENGTH = 64
-ROUND = 30  # local steps between two exchanges; every run is a whole number of them, and logs after each
-UNSHAPED = 0.0  # in place of a speed: links without limit or delay
+LINE = 30  # fewest steps between two lines of the log
 CURVE = 6  # evaluations of a run
-WEIGHT_DECAY = 0.1
+B2, MUON_MOMENTUM, WEIGHT_DECAY = 0.99, 0.95, 0.1
 DENSITY_WARMUP = 0.1  # of a run
 
 
@@ -23,25 +23,39 @@ class Run:
 
     Attributes:
       contestant: a key of `plan.CONTESTANTS`.
+      optimizer: adamw, muon, or the contestant's own.
       size: millions of parameters, a key of `english.SHAPES`.
       rows: sequences in a worker's step.
-      rate: the peak for the layers and the head.
-      embedding_factor: the embedding's rate over that.
-      b1, b2: of AdamW or what takes its place.
+      rate: the peak for the layers and the head, times what the outer step makes of a steady drift. Its best value then
+        hardly depends on that step, so one can be tuned after the other.
+      embedding_factor: the embedding's rate over that of the layers.
+      b1: with Muon, of the parameters that take Adam.
+      rank: of PowerSGD.
     """
 
     contestant: str
-    size: float = 1.0
-    rows: int = 4
+    optimizer: str = "adamw"
+    size: float = 0.3
+    rows: int = 8
     steps: int = 1020
-    rate: float = 0.004
-    embedding_factor: float = 16.0
-    b1: float = 0.9
-    b2: float = 0.99
-    outer_rate: float = 0.0
+    rate: float = 0.0113
+    embedding_factor: float = 4.0
+    b1: float = 0.95
+    rank: int = 0
+    local_steps: int = 0
+    outer_rate: float = 1.0
     outer_momentum: float = 0.0
     seed: int = 0
 
     @property
+    def inner_rate(self) -> float:
+        return float(f"{self.rate * (1 - self.outer_momentum) / self.outer_rate:.3g}")
+
+    @property
+    def log_every(self) -> int:
+        """Whole rounds. Every run is a multiple of it."""
+        return math.lcm(LINE, self.local_steps or 1)
+
+    @property
     def evaluate_every(self) -> int:
-        return ROUND * -(-self.steps // (ROUND * CURVE))
+        return self.log_every * -(-self.steps // (self.log_every * CURVE))

@@ -20,25 +20,46 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
-from scripts.bench._race.task import ROUND, WEIGHT_DECAY, WORKERS, Run, threads
+from examples.torch_hook import CompressState, compress_hook
+from scripts.bench._race.task import B2, MUON_MOMENTUM, WEIGHT_DECAY, WORKERS, Run, threads
 from scripts.bench._race.torch_llama import Llama
 
 _LIGHTHOUSE_PORT = 29510
 _TIMEOUT = datetime.timedelta(minutes=10)  # The first worker evaluates while the others wait.
 
 
-def adamw(model: Llama, run: Run) -> torch.optim.AdamW:
+def optimizers(model: Llama, run: Run) -> list[torch.optim.Optimizer]:
     """As in our trainer, norms have no weight decay, and nor has the embedding, which has a rate of its own."""
-    groups: dict[tuple[float, float], list[Any]] = {}
+    matrices, groups = [], dict[tuple[float, float], list[Any]]()
     for name, x in model.named_parameters():
         is_embedding = name.startswith("embed")
         decay = 0.0 if is_embedding or x.ndim == 1 else WEIGHT_DECAY
-        groups.setdefault((run.embedding_factor if is_embedding else 1.0, decay), []).append(x)
-    return torch.optim.AdamW(
-        [{"params": x, "factor": factor, "weight_decay": decay} for (factor, decay), x in groups.items()],
-        betas=(run.b1, run.b2),
-        fused=True,
-    )
+        if run.optimizer == "muon" and name.startswith("layers") and x.ndim == 2:
+            matrices.append(x)
+        else:
+            groups.setdefault((run.embedding_factor if is_embedding else 1.0, decay), []).append(x)
+    rest = [{"params": x, "factor": factor, "weight_decay": decay} for (factor, decay), x in groups.items()]
+    if not matrices:
+        return [torch.optim.AdamW(rest, betas=(run.b1, B2), fused=True)]
+    same: dict[str, Any] = {"weight_decay": WEIGHT_DECAY, "adjust_lr_fn": "match_rms_adamw"}
+    return [
+        _Muon([{"params": matrices, "factor": 1.0}], momentum=MUON_MOMENTUM, **same),
+        # optax's Muon gives the rest Nesterov's momentum, too, and has no schedule for it.
+        torch.optim.NAdam(rest, betas=(run.b1, B2), momentum_decay=1e6, decoupled_weight_decay=True),
+    ]
+
+
+class _InFloat32(torch.overrides.TorchFunctionMode):
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0].clone() if function is torch.Tensor.bfloat16 else function(*args, **kwargs or {})
+
+
+class _Muon(torch.optim.Muon):
+    """torch's orthogonalises in bfloat16, which takes many CPUs eight times as long as our float32."""
+
+    def step(self, closure: Any = None) -> Any:
+        with _InFloat32():
+            return super().step(closure)
 
 
 def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -46,35 +67,47 @@ def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[tor
     return default_hooks.bf16_compress_hook(group, bucket)
 
 
-def ddp(model: Llama, hook: str) -> Any:
-    """hook: "", "bfloat16", or "PowerSGD" and a rank."""
-    # PowerSGD takes three all-reduces for each bucket, so one bucket has the fewest round trips.
-    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if hook.startswith("PowerSGD") else {}
+def ddp(model: Llama, exchange: str, rank: int) -> Any:
+    """exchange: float32, bfloat16, compress, or PowerSGD, which takes the `rank`."""
+    # The last two take several collectives for each bucket, so one bucket has the fewest round trips.
+    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if exchange in ("compress", "PowerSGD") else {}
     wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, **buckets)
-    if hook == "bfloat16":
+    if exchange == "bfloat16":
         wrapped.register_comm_hook(None, in_bfloat16)
-    elif hook:
-        rank = int(hook.split()[1])
-        state = powerSGD_hook.PowerSGDState(
-            None, rank, start_powerSGD_iter=10, orthogonalization_epsilon=1e-8
-        )
+    elif exchange == "compress":
+        wrapped.register_comm_hook(CompressState(), compress_hook)
+    elif exchange == "PowerSGD":
+        state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8)
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return wrapped
 
 
+def sent_bytes() -> int:
+    """What this worker's link has sent, without the 66 bytes of each packet's headers."""
+    lines = pathlib.Path("/proc/net/dev").read_text().splitlines()
+    counts = next(x for x in lines if f"{os.environ['GLOO_SOCKET_IFNAME']}:" in x).split(":")[1].split()
+    return int(counts[8]) - 66 * int(counts[9])
+
+
 @contextlib.contextmanager
 def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str) -> Iterator[None]:
-    """While it lasts, the steps of `inner` exchange after each round, in one all-reduce."""
+    """While it lasts, the steps of `inner` exchange after each round, in one all-reduce of bfloat16."""
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
+
+    class Narrow(ProcessGroupGloo):
+        def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:
+            (work := super().allreduce([narrow := tensors[0].bfloat16()], opts)).wait()
+            tensors[0].copy_(narrow)
+            return work
 
     address, own = f"{first_host}:{_LIGHTHOUSE_PORT}", socket.gethostname()
     lighthouse = LighthouseServer(address, WORKERS, quorum_tick_ms=10) if dist.get_rank() == 0 else None
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
     dist.barrier()
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=_TIMEOUT),
+        pg=Narrow(timeout=_TIMEOUT),
         use_async_quorum=False,
         min_replica_size=WORKERS,
         load_state_dict=model.load_state_dict,
@@ -89,8 +122,10 @@ def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str
         lighthouse_addr=urlunsplit(("http", address, "", "", "")),
         init_sync=False,  # all start from the same weights
     )
-    outer = torch.optim.SGD(model.parameters(), run.outer_rate, run.outer_momentum, nesterov=True)
-    with DiLoCo(manager, [model], inner, outer, sync_every=ROUND, pin_memory=False, use_bucketization=True):
+    outer = torch.optim.SGD(
+        model.parameters(), run.outer_rate, run.outer_momentum, nesterov=run.outer_momentum > 0
+    )
+    with DiLoCo(manager, [model], inner, outer, run.local_steps, pin_memory=False, use_bucketization=True):
         yield
     dist.barrier()
     manager.shutdown()
@@ -109,8 +144,8 @@ def main(folder: pathlib.Path) -> None:
         np.load(folder / "text.npz"),
     )
     batches, rates = torch.tensor(text["train"]).long().chunk(WORKERS, 1)[rank], text["rates"].tolist()
-    optimizer, in_rounds = adamw(model, run), task["form"] == "DiLoCo"
-    loss_of = model if in_rounds else ddp(model, task["form"])
+    inner, in_rounds = optimizers(model, run), task["form"] == "DiLoCo"
+    loss_of = model if in_rounds else ddp(model, task["form"], run.rank)
     loss_of = torch.compile(loss_of) if task["compiled"] else loss_of
 
     def write(**record: Any) -> None:
@@ -118,20 +153,26 @@ def main(folder: pathlib.Path) -> None:
             with (folder / "metrics.jsonl").open("a") as file:
                 file.write(json.dumps(record) + "\n")
 
-    with diloco(model, optimizer, run, address.split(":")[0]) if in_rounds else contextlib.nullcontext():
-        logged, began = 0, time.perf_counter()
+    with diloco(model, inner[-1], run, address.split(":")[0]) if in_rounds else contextlib.nullcontext():
+        logged, began, before = 0, time.perf_counter(), sent_bytes()
         for step, (tokens, rate) in enumerate(zip(batches, rates, strict=True), 1):
-            for group in optimizer.param_groups:
-                group["lr"] = group["factor"] * rate
-            optimizer.zero_grad()
+            model.zero_grad()
             (loss := loss_of(tokens)).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
+            for optimizer in inner:
+                for group in optimizer.param_groups:
+                    group["lr"] = group["factor"] * rate
+                optimizer.step()
             # DDP compiles once more after it has ordered its buckets.
-            if step % ROUND and (in_rounds or step != 2):
+            if step % run.log_every and (in_rounds or step != 2):
                 continue
             tokens_per_sec = (step - logged) * WORKERS * tokens[:, 1:].numel() / (time.perf_counter() - began)
-            write(step=step, loss=loss.item(), tokens_per_sec=tokens_per_sec)
+            write(
+                step=step,
+                loss=loss.item(),
+                tokens_per_sec=tokens_per_sec,
+                bytes_sent_total=sent_bytes() - before,
+            )
             if rank == 0 and (step == run.steps or (task["evaluates"] and step % run.evaluate_every == 0)):
                 with torch.no_grad():
                     losses = [model(rows).item() for rows in torch.tensor(text["held_out"]).long()]
