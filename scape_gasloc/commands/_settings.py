@@ -12,6 +12,7 @@ import tyro
 from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
+from scape_gasloc.config._outer_step import outer_step
 from scape_gasloc.config._tuned import tuned
 from scape_gasloc.config.presets import _UNTUNED
 
@@ -47,15 +48,19 @@ def with_flags(base: settings.Config, arguments: Sequence[str], **for_help: Any)
 def finished(
     name: str, config: settings.Config, arguments: Sequence[str], in_file: Mapping[str, Any]
 ) -> settings.Config:
-    """`config`, which began as `base_of(name)`, tuned for its optimizer and size wherever the user chose nothing."""
+    """`config`, which began as `base_of(name)`, tuned for its optimizer, size and rounds wherever the user chose nothing."""
+    chosen = chosen_by(arguments, in_file)
     if config.data.global_batch == _ANY_WORKERS:
         batch = math.lcm(
             settings.preset(name).data.global_batch, config.mesh.batch_parts * config.data.accumulate
         )
         return settings.update(config, {"data.global_batch": batch})
-    if name not in _UNTUNED or in_file.keys() >= _OF_A_RUN:
+    if name == FINETUNE or in_file.keys() >= _OF_A_RUN:
         return config
-    return tuned(config, chosen_by(arguments, in_file))
+    # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
+    if config.outer.momentum is None and chosen.isdisjoint(step := outer_step(config)):
+        config = settings.update(config, step)
+    return tuned(config, chosen) if name in _UNTUNED else config
 
 
 def given(base: settings.Config, arguments: Sequence[str], key: str) -> Any:

@@ -16,9 +16,7 @@ FEW_BITS = ("int4", "int2", "int1")
 _RATE = 0.7
 PUBLISHED_STEP = (0.8, 0.7)  # rate and momentum of GASLoC's paper at H = 30
 _MOMENTUM = {"gasloc": 0.9, "diloco": 0.9, "noloco": 0.5}
-_RATIO_OF_ONE_STEP = (
-    2.0  # the largest rate / (1 - momentum) at H = 1; 1.3 costs little, 2.7 much (docs/gossip.md)
-)
+_RATIO_OF_ONE_STEP = 2.0  # the largest rate / (1 - momentum) at H = 1; 1.3 costs little, 2.7 much
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,10 +39,10 @@ class OuterConfig(Settings):
     local_steps: int | tuple[int, ...] = 10
     """Inner steps in a round (H), or a list with one number for each worker."""
     learning_rate: float = _RATE
-    """Outer learning rate of gasloc, diloco, noloco and local_dadam. docs/gossip.md says which one suits the length of a
-    round."""
+    """Outer learning rate of gasloc, diloco, noloco and local_dadam. If neither it nor the momentum is given, the command
+    line picks both for gasloc and diloco, from the length and number of the rounds."""
     momentum: float | None = None
-    """Outer momentum. The default is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
+    """Outer momentum. Unless one is picked, it is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"
     """Type in which values are sent. All but float32 use error feedback. int4, int2 and int1 need the complete topology."""
     fragments: int = 1

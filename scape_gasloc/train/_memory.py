@@ -238,7 +238,8 @@ def _part(config: Config) -> Any:
 def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
     """The same for outer momentum, residual and anchors (the parameters before the round), which XLA hardly offloads."""
     outer = config.outer
-    size = 0 if outer.name == "none" else 4 * (1 + bool(outer.momentum_in_use) + outer.has_residual)
+    has_trace = outer.momentum_in_use > 0 or outer.momentum == 0  # optax keeps one for a momentum of 0, too
+    size = 0 if outer.name == "none" else 4 * (1 + has_trace + outer.has_residual)
     stays = size if config.optimizer.offload == "off" or not on_gpu else min(size, 4)
     return stays, size - stays
 

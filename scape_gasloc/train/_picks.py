@@ -14,6 +14,7 @@ from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.config._outer_step import outer_step
 from scape_gasloc.data._marks import Marks, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.distributed import gpu_models
@@ -195,19 +196,7 @@ def _last_rate(config: Config, given: _Given) -> dict[str, Any]:
 
 
 def _outer_step(config: Config, given: _Given) -> dict[str, Any]:
-    """A momentum that lasts an eighth of the run. A longer one goes on pushing when the inner rate has fallen."""
-    outer = config.outer
-    if outer.name not in ("gasloc", "diloco"):
-        return {}
-    rounds = config.run.steps / (outer.steps_per_round * outer.fragments)
-    momentum = min(max(1 - 8 / rounds, 0.0), 0.9 if outer.steps_per_round > 1 else 0.2)
-    if "outer.momentum" in given.chosen:
-        momentum = outer.momentum_in_use
-    # The pairs of docs/gossip.md lie on this line.
-    return {
-        "outer.momentum": round(momentum, 2),
-        "outer.learning_rate": round(min(1.0, 1.15 - momentum / 2), 2),
-    }
+    return outer_step(config, config.outer.momentum_in_use if "outer.momentum" in given.chosen else None)
 
 
 def _memory(config: Config, given: _Given) -> dict[str, Any]:

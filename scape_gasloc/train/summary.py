@@ -12,6 +12,7 @@ from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
+from scape_gasloc.config._outer_step import outer_step
 from scape_gasloc.config._words import idle_words
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
@@ -97,6 +98,10 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
         ("inner", f"{optimizer}, {sent} inside an island"),
         ("outer", f"{outer.name}, {length}{adapted}{graph}"),
     ]
+    if picked := outer_step(config):
+        rate, momentum, rounds = outer.learning_rate, outer.momentum_in_use, -(-config.run.steps // steps)
+        why = f", as picked for {rounds:,} rounds" if [rate, momentum] == [*picked.values()] else ""
+        rows.append(("outer step", f"learning rate {rate:g}, momentum {momentum:g}{why}"))
     rows += [("WARNING", warning) for warning in (growth_warning(config), outer.step_warning()) if warning]
     if data == 1 and config.optimizer.has_density:
         rows.append(

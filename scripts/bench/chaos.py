@@ -252,6 +252,7 @@ def arguments_of(settings: Settings, steps: int) -> tuple[str, ...]:
         changes |= {
             "outer.name": "gasloc",
             "outer.local_steps": "2",
+            "outer.momentum": "0.9",  # a picked one would follow run.steps, which the runs do not start with alike
             "mesh.worker": str(settings.processes),
             "mesh.data": "1",
             "optimizer.name": "adams",

@@ -178,6 +178,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening": _of("whitening/tables.json", "methods"),
     "whitening_settings": _of("whitening/tables.json", "settings"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
+    "outer_step": _of("whitening/tables.json", "outer_step"),
     "finetune": _of("finetune/tables.json", "methods"),
     "whitening_cost": _of("whitening/cost.json", "cost"),
     "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),

@@ -21,11 +21,11 @@ from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import bind_to_text, claim
 from scripts.bench._lib.study import Row, Study, markdown
-from scripts.bench._whitening import cost, plan, tables
+from scripts.bench._whitening import cost, outer, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
-PARTS = ("tuning", "table", "limits")
+PARTS = ("tuning", "table", "limits", "outer")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,8 +37,8 @@ class Settings:
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
-    """tuning finds the settings, and the other parts do so where it has not. table compares the methods, and limits varies
-    the workers, text and model."""
+    """tuning finds the settings, and the other parts do so where it has not. table compares the methods, limits varies
+    the workers, text and model, and outer judges the outer step that the trainer picks, whatever the methods and sizes."""
     methods: tuple[str, ...] = plan.NAMES
     """Methods to train."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)
@@ -68,6 +68,8 @@ def fill(settings: Settings, study: Study[Run], unfinished: pathlib.Path) -> Non
             with claim(unfinished / f"{key_of(task.name)}.lock") as is_ours:
                 if is_ours:
                     task.losses(study)
+    if "outer" in settings.parts:
+        list(outer.outer_step(study))
 
 
 def main(settings: Settings) -> None:

@@ -50,7 +50,8 @@ def options(config):
     """The command line that gives `config` from the tiny preset."""
     base, arguments = settings.dotted(settings.preset("tiny")), ["--config", "tiny"]
     for key, value in settings.dotted(config).items():
-        if value != base[key]:
+        # The command line would pick an outer step.
+        if value != base[key] or (key == "outer.learning_rate" and config.outer.name != "none"):
             arguments += [f"--{key}", *(map(str, value) if isinstance(value, tuple) else [str(value)])]
     return arguments
 

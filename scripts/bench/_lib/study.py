@@ -51,18 +51,19 @@ class Study(Generic[Point]):
 
     def tuned(self, point: Point, ladders: Mapping[str, Sequence[float]]) -> Point:
         """Moves one setting after the other along its ladder, until neither neighbour has a lower loss."""
-
-        def loss(point: Point) -> float:
-            return rank(self.result(point))
-
         for name, ladder in ladders.items():
-            for direction in (1, -1):
-                while 0 <= (place := ladder.index(getattr(point, name)) + direction) < len(ladder):
-                    neighbour = dataclasses.replace(point, **{name: ladder[place]})
-                    if loss(point) <= loss(neighbour):
-                        break
-                    point = neighbour
+            points = [dataclasses.replace(point, **{name: value}) for value in ladder]
+            point = climbed(point, points, lambda point: rank(self.result(point)))
         return point
+
+
+def climbed(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:
+    """The first rung from `start` whose neighbours have no lower loss."""
+    at = ladder.index(start)
+    for direction in (1, -1):
+        while 0 <= at + direction < len(ladder) and loss(ladder[at]) > loss(ladder[at + direction]):
+            at += direction
+    return ladder[at]
 
 
 def rank(result: Row) -> float:

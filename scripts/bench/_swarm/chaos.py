@@ -63,7 +63,7 @@ def arguments(steps: int, seed: int, workers: int = 1) -> list[str]:
         "mesh": {"worker": workers, "data": 1},
         "data": {"global_batch": ROWS * workers},
         "optimizer": {"name": "adamw"},
-        "outer": {"name": "gasloc", "local_steps": LOCAL_STEPS, "evaluate_workers": False},
+        "outer": {"name": "gasloc", "local_steps": LOCAL_STEPS, "momentum": 0.9, "evaluate_workers": False},
         "schedule": {"learning_rate": 1e-3, "end_learning_rate": 1e-4},
         "eval": {"every": 0, "final_batches": 256 // workers},
         "log": {"telemetry": False, "tensorboard": False},

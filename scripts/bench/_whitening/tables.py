@@ -10,6 +10,7 @@ import numpy as np
 
 from scripts.bench._lib.study import Missing, Row, Study, with_error
 from scripts.bench._whitening import plan
+from scripts.bench._whitening.outer import outer_step
 from scripts.bench._whitening.plan import DENSE, METHODS, MUON, NAMES, SEEDS, WHITENED
 from scripts.bench._whitening.point import TUNED_SIZE, Run
 
@@ -133,4 +134,4 @@ def limits(study: Study[Run]) -> Iterator[Row]:
             yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
 
 
-TABLES = {table.__name__: table for table in (methods, settings, limits)}
+TABLES = {table.__name__: table for table in (methods, settings, limits, outer_step)}

@@ -263,9 +263,9 @@ def test_the_outer_step_suits_the_number_of_rounds():
         outer = picked("--mesh.worker", "2", "--outer.name", *flags.split()).outer
         return outer.learning_rate, outer.momentum
 
-    assert step("gasloc --run.steps 100") == (1.0, 0.2)
+    assert step("gasloc --run.steps 100") == (1.0, 0.3)
     assert step("diloco --run.steps 9000") == (0.7, 0.9)
-    assert step("gasloc --run.steps 9000 --outer.local_steps 1") == (1.0, 0.2)
+    assert step("gasloc --run.steps 9000 --outer.local_steps 1") == (1.0, 0.3)
     assert step("gasloc --run.steps 100 --outer.momentum 0.7") == (0.8, 0.7)
     assert step("local_sgd") == (0.7, None)
 

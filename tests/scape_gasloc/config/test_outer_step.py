@@ -1,0 +1,80 @@
+"""The outer step that the command line picks for a new run in rounds."""
+
+import json
+
+import pytest
+
+from scape_gasloc import config as settings
+from scape_gasloc.commands import plan, pretrain
+from scape_gasloc.config._outer_step import MOMENTA, momentum_for, rate_for
+from scape_gasloc.report import CONFIG_FILE
+from scape_gasloc.train._memory import estimate_memory
+from scape_gasloc.train.outer import growth_warning
+
+DEMO = "--config gasloc-demo"
+
+
+def parsed(line):
+    return pretrain.parse(line.split())[0]
+
+
+def step(line):
+    outer = parsed(line).outer
+    return outer.learning_rate, outer.momentum
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (f"{DEMO} --run.steps 30", (1.0, 0.0)),
+        (f"{DEMO} --run.steps 200", (1.0, 0.3)),
+        (f"{DEMO} --outer.local_steps 1", (1.0, 0.3)),
+        (f"{DEMO} --outer.local_steps 6", (0.8, 0.7)),
+        (f"{DEMO} --outer.local_steps 30", (0.8, 0.7)),
+        (f"{DEMO} --outer.local_steps 15 --outer.fragments 2", (0.8, 0.7)),
+        (f"{DEMO} --outer.local_steps 30 30 30 30 30 30 30 5", (0.8, 0.7)),
+        ("--config scape-demo --outer.name diloco --mesh.worker 2 --mesh.data 4 --run.steps 200", (1.0, 0.3)),
+    ],
+)
+def test_the_step_follows_the_length_and_number_of_rounds(line, expected):
+    assert step(line) == expected
+    assert plan.parse(line.split())[1].outer == parsed(line).outer
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (f"{DEMO} --outer.learning_rate 0.7", (0.7, None)),
+        (f"{DEMO} --outer.momentum=0.5", (0.7, 0.5)),
+        (f"{DEMO} --outer.name noloco", (0.7, None)),
+        (f"{DEMO} --outer.name local_sgd", (0.7, None)),
+        ("--config gasloc134m --run.steps 60", (0.8, 0.7)),
+    ],
+)
+def test_the_users_step_the_papers_and_other_methods_stay(line, expected):
+    assert step(line) == expected
+
+
+def test_a_stored_run_keeps_its_step(tmp_path):
+    stored = settings.to_dict(settings.preset("gasloc-demo"))
+    (tmp_path / CONFIG_FILE).write_text(json.dumps(stored))
+    assert step(f"--resume {tmp_path}") == step(f"--config-file {tmp_path / CONFIG_FILE}") == (0.7, None)
+
+
+def test_a_longer_run_never_gets_less_momentum():
+    for local_steps in (1, 2, 5, 10, 30, 500):
+        picked = [momentum_for(local_steps, steps) for steps in (1, 10, 100, 300, 1000, 10**4, 10**6)]
+        assert picked == sorted(picked) and picked[0] == 0 < picked[-1]
+
+
+def test_no_pick_is_warned_of():
+    assert parsed(f"{DEMO} --outer.local_steps 1 --run.steps 100000").outer.step_warning() is None
+    many = parsed(f"{DEMO} --mesh.worker 32 --data.global_batch 32")
+    for momentum in MOMENTA:
+        picked = {"outer.learning_rate": rate_for(momentum), "outer.momentum": momentum}
+        assert growth_warning(settings.update(many, picked)) is None
+
+
+def test_a_momentum_of_0_takes_the_memory_of_any_other():
+    without, usual = (estimate_memory(parsed(f"{DEMO} --outer.momentum {x}")) for x in (0, 0.5))
+    assert without == usual
