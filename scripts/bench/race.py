@@ -52,10 +52,10 @@ class Settings:
     """Sequences of 64 tokens in a worker's step."""
     steps: int = Run.steps
     """Steps of DDP, whose final loss is the goal."""
-    turns: int = 3
-    """Timings of the fast contestants on each link. With 0 the contestants are only tuned, which needs no idle machine."""
+    turns: int = 2
+    """Whole runs of the fast contestants on each link. With 0 all are only tuned, which needs no idle machine."""
     most_secs: tuple[float, float] = (15.0, 15.0)
-    """When a run that need not end is cut short, in its first timing and in the others."""
+    """When a run that need not end is cut short, on slow links and on those without a limit."""
     compiled: bool = True
     """Whether the peers use torch.compile, which needs a C++ compiler."""
 
@@ -98,7 +98,7 @@ def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings,
     if not settings.turns:
         return
     for run, link, is_whole in timings.wanted(field, settings.turns):
-        most_secs = math.inf if is_whole else settings.most_secs[bool(timings.clocks(run, link))]
+        most_secs = math.inf if is_whole else settings.most_secs[link == plan.FREE]
         timings.add(run, link, track.time(run, [timings.mbit * x for x in plan.LINKS[link]], most_secs))
         print(
             f"{run.contestant}, {link}: {timings.secs(run, link)[-1]:.0f} s for {run.steps} steps", flush=True
@@ -119,8 +119,11 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
     found = {optimizer: _field(study, base, tuple(plan.CONTESTANTS)) for optimizer, base in bases.items()}
     if not (fields := {x: field for x, field in found.items() if plan.BASELINE in field}):
         raise ValueError(f"{settings.out} lacks runs of {plan.BASELINE}. Give --text to train them.")
-    for name, table in (("race", report.table), ("ratios", report.ratios)):
-        if rows := list(table(fields, study, timings)):
+    for name, table in (
+        ("race", report.table(fields, study, timings)),
+        ("ratios", report.ratios(fields, timings)),
+    ):
+        if rows := list(table):
             write_table(settings.out, name, rows)
     if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)

@@ -92,7 +92,7 @@ def raced(tmp_path_factory):
     return out, timed, json.loads((out / "tables.json").read_text())
 
 
-def test_whoever_is_within_twice_the_best_time_runs_to_the_end_once(raced):
+def test_whoever_is_within_twice_the_best_time_runs_to_the_end_in_each_turn(raced):
     _, timed, _ = raced
     for link, close in (
         (EVEN, [COMPRESS, DILOCO, GASLOC, ONEBIT]),
@@ -100,7 +100,7 @@ def test_whoever_is_within_twice_the_best_time_runs_to_the_end_once(raced):
         (FREE, []),
     ):
         assert sorted(run.contestant for run, on, is_whole in timed if is_whole and on == link) == sorted(
-            close
+            2 * close
         )
     assert [link for run, link, _ in timed if run.contestant == ONEBIT] == 3 * [EVEN] + 3 * [UNEVEN] + [FREE]
 
@@ -113,12 +113,17 @@ def test_the_table_has_the_fastest_variant_for_each_link(raced):
 
 def test_the_ratios_compare_equal_optimizers(raced):
     out, _, tables = raced
-    (row,) = tables["ratios"]
-    assert 0.8 < float(row[f"our best over the best peer, {EVEN}"]) < 1, (
-        "onebit is far faster, but does not count"
-    )
-    assert (row["`compress` over DDP in bfloat16"], row["exchange over computation"]) == ("0.51", "1.6")
+    even, uneven = (list(row.values())[2:] for row in tables["ratios"])
+    # onebit is far faster, but has an optimizer of its own.
+    assert even == [DILOCO, GASLOC, "0.90", "0.90", "0.51", "1.6", "1.7"]
+    assert uneven[:4] == [DILOCO, GASLOC, "0.76", "0.76"]
     assert (out / "race.png").exists()
+
+
+def test_a_missing_contestant_leaves_only_its_own_ratio_empty(raced):
+    study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
+    even, _ = report.ratios({"adamw": race._field(study, BASE, (DILOCO, GASLOC))}, timings)
+    assert list(even.values())[4:] == ["0.90", "0.90", "", "", ""]
 
 
 def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):

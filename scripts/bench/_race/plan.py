@@ -68,6 +68,8 @@ CONTESTANTS = {
     BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1")),
     **PEERS,
     "DDP, compress": Contestant("DDP with our hook", "compress"),
+    # It shows what our trainer gains without compression, by fewer round trips than gloo's ring.
+    "bfloat16": Contestant("our all-reduce in bfloat16", f"{_STEPS} --optimizer.payload_dtype bfloat16"),
     COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),
     "GASLoC": _in_rounds(
         "GASLoC in `int8`", f"{_ROUNDS} --outer.name gasloc --outer.payload_dtype int8", 10, 5, 30

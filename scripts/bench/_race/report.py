@@ -1,6 +1,7 @@
 """The tables and the picture of race.py."""
 
 import contextlib
+import itertools
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -37,8 +38,8 @@ def _variant(run: Run) -> str:
 
 
 def _secs(timings: Timings, run: Run, link: str) -> str:
-    """The median and the range, with a star if no turn ran to the end."""
-    secs, star = timings.secs(run, link), "" if timings.has_ended(run, link) else "*"
+    """The median and the range of the runs that ended, or else a counted time with a star."""
+    secs, star = timings.secs(run, link), "" if timings.endings(run, link) else "*"
     spread = f" ({min(secs):,.0f} to {max(secs):,.0f})" if len(secs) > 1 else ""
     return f"{np.median(secs):,.0f}{star}{spread}" if secs else ""
 
@@ -67,7 +68,7 @@ def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
             (tuned, run), slow = even[name], uneven[name].shortest
             yield row | {
                 "method": row["method"] + _variant(run),
-                "bytes": f"1/{study.result(dense)['bytes'] / study.result(tuned)['bytes']:.0f}",
+                "bytes": f"1/{study.result(dense)['bytes'] / study.result(run)['bytes']:.0f}",
                 "loss": _loss(study, tuned, dense),
                 "steps": f"{run.steps:,}",
                 EVEN: _secs(timings, run, EVEN),
@@ -76,25 +77,27 @@ def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
             }
 
 
-def ratios(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
-    """Our times over those of the peers with the same optimizer, and what the even links stand for."""
-    for optimizer, field in fields.items():
-        row = {"optimizer": OPTIMIZERS[optimizer]}
-        for link in (UNEVEN, EVEN):
-            runs = {name: x.shortest for name, x in timings.fastest(field, link).items()}
-            secs = {name: timings.median(x, link) for name, x in runs.items() if x.optimizer == optimizer}
-            ours, peers = ([secs[x] for x in secs if (x in PEERS) == is_peer] for is_peer in (False, True))
-            row[f"our best over the best peer, {link}"] = _ratio(ours, peers)
-        if {COMPRESS, BFLOAT16} <= runs.keys() and timings.clocks(dense := runs[BFLOAT16], FREE):
-            row["`compress` over DDP in bfloat16"] = _ratio([secs[COMPRESS]], [secs[BFLOAT16]])
-            share = 8 * study.result(dense)["bytes"] / (1e6 * timings.mbit)
-            share /= timings.median(dense, FREE) / dense.steps
-            yield row | {"exchange over computation": f"{share:.1f}", "Gbit/s for H100s": _h100_link(share)}
-
-
-def _ratio(ours: list[float], theirs: list[float]) -> str:
-    own, other = (min(secs, default=math.inf) for secs in (ours, theirs))
-    return f"{own / other:.2f}" if math.isfinite(own + other) else ""
+def ratios(fields: Fields, timings: Timings) -> Iterator[Row]:
+    """Our times over the best peer's with the same optimizer, and what the links stand for."""
+    for (optimizer, field), link in itertools.product(fields.items(), (EVEN, UNEVEN)):
+        runs = {name: x.shortest for name, x in timings.fastest(field, link).items()}
+        secs = {name: timings.median(x, link) for name, x in runs.items() if x.optimizer == optimizer}
+        peer, ours = (
+            min((x for x in secs if (x in PEERS) == is_peer), key=secs.__getitem__, default="")
+            for is_peer in (True, False)
+        )
+        pairs = {
+            "our best": (ours, peer),
+            "GASLoC": ("GASLoC", peer),
+            "`compress` over bfloat16": (COMPRESS, BFLOAT16),
+        }
+        row = {"optimizer": OPTIMIZERS[optimizer], "links": link, "best peer": peer, "best of ours": ours}
+        for name, pair in pairs.items():
+            own, other = (secs.get(x, math.inf) for x in pair)
+            row[name] = f"{own / other:.2f}" if math.isfinite(own + other) else ""
+        share = secs[BFLOAT16] / timings.median(runs[BFLOAT16], FREE) - 1 if BFLOAT16 in secs else math.nan
+        cells = (f"{share:.1f}", _h100_link(share)) if 0 < share < math.inf else ("", "")
+        yield row | dict(zip(("exchange over computation", "Gbit/s for H100s"), cells, strict=True))
 
 
 def _h100_link(share: float) -> str:
@@ -122,7 +125,7 @@ def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
                 label = (
                     CONTESTANTS[name].label.replace("`", "")
                     + _variant(run)
-                    + "*" * (not timings.has_ended(run, link))
+                    + "*" * (not timings.endings(run, link))
                 )
                 axes.plot(secs, losses, style, markevery=[-1], label=label)
             axes.axhline(goal, color="grey", linewidth=0.8)

@@ -85,9 +85,10 @@ class Track:
 
     def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
         batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
-        outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum}
+        outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum, "measure": False}
+        # What the peers do not report is off, since it would compile while the clock runs.
         settings: dict[str, dict[str, Any]] = {
-            "run": {"folder": folder, "steps": run.steps, "seed": run.seed},
+            "run": {"folder": folder, "steps": run.steps, "seed": run.seed, "compare_every": 0},
             "model": self._shape(run),
             "data": {"source": self.text, "global_batch": WORKERS * run.rows, "length": LENGTH},
             "schedule": _schedule(run),
@@ -96,7 +97,7 @@ class Track:
             "outer": {"local_steps": run.local_steps, **outer} if run.local_steps else {},
             "eval": {"every": evaluates * run.evaluate_every, "batches": batches, "final_batches": batches},
             "checkpoint": {"every": 0},
-            "log": {"every": run.log_every, "tensorboard": False},
+            "log": {"every": run.log_every, "tensorboard": False, "telemetry": False},
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]

@@ -42,8 +42,10 @@ class Timings:
         journal.add(self.path, {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link} | timed)
 
     def clocks(self, run: Run, link: str) -> list[Any]:
+        """Those of the runs that ended, or if there are none, of those that were cut short."""
         key = {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link}
-        return [x["clock"] for x in journal.read(self.path) if key.items() <= x.items()]
+        clocks = [x["clock"] for x in journal.read(self.path) if key.items() <= x.items()]
+        return [clock for clock in clocks if clock[-1][0] == run.steps] or clocks
 
     def secs(self, run: Run, link: str) -> list[float]:
         return [float(secs_at(run.steps, run, clock)) for clock in self.clocks(run, link)]
@@ -51,8 +53,8 @@ class Timings:
     def median(self, run: Run, link: str) -> float:
         return float(np.median(self.secs(run, link) or [math.inf]))
 
-    def has_ended(self, run: Run, link: str) -> bool:
-        return any(clock[-1][0] == run.steps for clock in self.clocks(run, link))
+    def endings(self, run: Run, link: str) -> int:
+        return sum(clock[-1][0] == run.steps for clock in self.clocks(run, link))
 
     def fastest(self, field: Field, link: str) -> dict[str, Entry]:
         """The best variant of each contestant, or its first if none is timed."""
@@ -80,6 +82,5 @@ class Timings:
             (self.median(x, link) for x in runs if x.optimizer in OPTIMIZERS), default=math.inf
         )
         close = [run for run in runs if self.median(run, link) <= limit]
-        lacking = [x for x in close if len(self.clocks(x, link)) < turns or not self.has_ended(x, link)]
-        run = min(lacking, key=lambda run: len(self.clocks(run, link)), default=None)
-        return Wanted(run, link, not self.has_ended(run, link)) if run else None
+        run = min(close, key=lambda run: self.endings(run, link), default=None)
+        return Wanted(run, link, True) if run and self.endings(run, link) < turns else None

@@ -42,24 +42,20 @@ def optimizers(model: Llama, run: Run) -> list[torch.optim.Optimizer]:
     if not matrices:
         return [torch.optim.AdamW(rest, betas=(run.b1, B2), fused=True)]
     same: dict[str, Any] = {"weight_decay": WEIGHT_DECAY, "adjust_lr_fn": "match_rms_adamw"}
+    muon = torch.optim.Muon([{"params": matrices, "factor": 1.0}], momentum=MUON_MOMENTUM, **same)
+    muon.state.update({x: {"momentum_buffer": torch.zeros_like(x).as_subclass(_Wide)} for x in matrices})
+    # optax's Muon gives the rest Nesterov's momentum, too, and has no schedule for it.
     return [
-        _Muon([{"params": matrices, "factor": 1.0}], momentum=MUON_MOMENTUM, **same),
-        # optax's Muon gives the rest Nesterov's momentum, too, and has no schedule for it.
+        muon,
         torch.optim.NAdam(rest, betas=(run.b1, B2), momentum_decay=1e6, decoupled_weight_decay=True),
     ]
 
 
-class _InFloat32(torch.overrides.TorchFunctionMode):
-    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0].clone() if function is torch.Tensor.bfloat16 else function(*args, **kwargs or {})
+class _Wide(torch.Tensor):
+    """Keeps Muon in float32, as ours is. It orthogonalises in bfloat16, which takes many CPUs eight times as long."""
 
-
-class _Muon(torch.optim.Muon):
-    """torch's orthogonalises in bfloat16, which takes many CPUs eight times as long as our float32."""
-
-    def step(self, closure: Any = None) -> Any:
-        with _InFloat32():
-            return super().step(closure)
+    def bfloat16(self, **unused: Any) -> torch.Tensor:
+        return self.as_subclass(torch.Tensor)
 
 
 def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
