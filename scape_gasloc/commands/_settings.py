@@ -12,8 +12,7 @@ import tyro
 from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
-from scape_gasloc.config._outer_step import outer_step
-from scape_gasloc.config._tuned import tuned
+from scape_gasloc.config._tuned import outer_step, tuned
 from scape_gasloc.config.presets import _UNTUNED
 
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.

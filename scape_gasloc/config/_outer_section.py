@@ -7,6 +7,7 @@ from typing import ClassVar, Literal
 
 import gasloc_jax
 from scape_gasloc.config._fields import Settings
+from scape_gasloc.config._outer_step import MOMENTA, rate_for
 from scape_gasloc.config._problems import require
 
 OuterName = Literal["none", "gasloc", "diloco", "local_sgd", "local_gossip", "dadam", "local_dadam", "noloco"]
@@ -96,8 +97,9 @@ class OuterConfig(Settings):
 
     @property
     def _step_is_preset(self) -> bool:
-        """Whether rate and momentum are those of a named configuration, whose method a single flag may change."""
-        return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP)
+        """Whether rate and momentum may be a configuration's or a pick, so that a single flag can change the method."""
+        picked = ((rate_for(momentum), momentum) for momentum in MOMENTA)
+        return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP, *picked)
 
     def check(self) -> None:
         steps = self.steps_of_each(1)

@@ -1,7 +1,5 @@
 """The outer step of a new run of GASLoC or DiLoCo, by the length and number of its rounds (docs/benchmarks/gossip.md)."""
 
-from scape_gasloc.config._config import Config
-
 MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9)
 # Fewest local steps -> the highest momentum. In short rounds it only stacks on that of the inner optimizer.
 _HIGHEST = {1: 0.3, 2: 0.5, 4: 0.7, 10: 0.8, 30: 0.9}
@@ -21,13 +19,3 @@ def momentum_for(local_steps: int, steps: int) -> float:
 def rate_for(momentum: float) -> float:
     """The outer learning rate that goes with a momentum. A higher one would drive random pairs of workers apart."""
     return round(min(1.0, 1.15 - momentum / 2), 2)
-
-
-def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:
-    """The settings by their dotted names, with the user's `momentum` if there is one; none for the other methods."""
-    outer = config.outer
-    if outer.name not in ("gasloc", "diloco"):
-        return {}
-    if momentum is None:
-        momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
-    return {"outer.learning_rate": rate_for(momentum), "outer.momentum": momentum}

@@ -1,4 +1,4 @@
-"""The settings that won in the study of whitening (docs/benchmarks/loss.md), for a run of any width, length and batch."""
+"""The settings that won in the benchmarks (docs/benchmarks), for a run of any width, length, batch and rounds."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import update
+from scape_gasloc.config._outer_step import momentum_for, rate_for
 
 _STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of their steps
 _SHORTEST = 500  # steps; nothing shorter was measured
@@ -32,6 +33,16 @@ def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
     if config.outer.name == "none" and not config.checkpoint.parameters_from:
         values |= _rates(config, chosen)
     return update(config, {key: value for key, value in values.items() if key not in chosen})
+
+
+def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:
+    """The outer step's settings, with the user's `momentum` if there is one; none for the other methods."""
+    outer = config.outer
+    if outer.name not in ("gasloc", "diloco"):
+        return {}
+    if momentum is None:
+        momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
+    return {"outer.learning_rate": rate_for(momentum), "outer.momentum": momentum}
 
 
 def _is_tied(config: Config) -> bool:

@@ -14,7 +14,7 @@ from scape_gasloc import models
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._optimizers import OPTIMIZERS
-from scape_gasloc.config._outer_step import outer_step
+from scape_gasloc.config._tuned import outer_step
 from scape_gasloc.data._marks import Marks, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.distributed import gpu_models

@@ -12,7 +12,7 @@ from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._here import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
-from scape_gasloc.config._outer_step import outer_step
+from scape_gasloc.config._tuned import outer_step
 from scape_gasloc.config._words import idle_words
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE

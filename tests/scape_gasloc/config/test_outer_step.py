@@ -61,13 +61,18 @@ def test_a_stored_run_keeps_its_step(tmp_path):
     assert step(f"--resume {tmp_path}") == step(f"--config-file {tmp_path / CONFIG_FILE}") == (0.7, None)
 
 
+def test_one_flag_changes_the_method_of_a_run_that_picked(tmp_path):
+    (tmp_path / CONFIG_FILE).write_text(json.dumps(settings.to_dict(parsed(DEMO))))
+    assert parsed(f"--config-file {tmp_path / CONFIG_FILE} --outer.name local_sgd").outer.momentum_in_use == 0
+
+
 def test_a_longer_run_never_gets_less_momentum():
     for local_steps in (1, 2, 5, 10, 30, 500):
         picked = [momentum_for(local_steps, steps) for steps in (1, 10, 100, 300, 1000, 10**4, 10**6)]
         assert picked == sorted(picked) and picked[0] == 0 < picked[-1]
 
 
-def test_no_pick_is_warned_of():
+def test_no_pick_for_random_pairs_is_warned_of():
     assert parsed(f"{DEMO} --outer.local_steps 1 --run.steps 100000").outer.step_warning() is None
     many = parsed(f"{DEMO} --mesh.worker 32 --data.global_batch 32")
     for momentum in MOMENTA:
