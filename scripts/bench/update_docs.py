@@ -89,8 +89,9 @@ def _pictured() -> list[Row]:
 
 
 def headline() -> Iterator[Row]:
-    """`compress` and its rivals, for the README."""
-    return (row for row in read("compress/tables.json")["sizes"] if not row["exchange"].startswith("float32"))
+    """`compress`, and its rivals at the bytes of two bits, for the README."""
+    left_out = re.compile("float32|3 levels|lower rank")
+    return (row for row in read("compress/tables.json")["sizes"] if not left_out.search(row["exchange"]))
 
 
 def loss_for_bytes() -> Iterator[Row]:
