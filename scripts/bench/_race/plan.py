@@ -96,9 +96,11 @@ CONTESTANTS = {
 
 def tuned(study: Study[Run], base: Run, name: str) -> list[Run]:
     """The best run of each of the contestant's variants, with the optimizer and the steps of `base`."""
-    *_, ladders, changes, (first, *others) = CONTESTANTS[name]
+    contestant = CONTESTANTS[name]
+    ladders, (first, *others) = contestant.ladders, contestant.variants
     start = base if name == BASELINE else tuned(study, base, BASELINE)[0]
-    best = study.tuned(replace(start, contestant=name, **changes, **first), {x: LADDERS[x] for x in ladders})
+    start = replace(start, contestant=name, **contestant.start, **first)
+    best = study.tuned(start, {x: LADDERS[x] for x in ladders})
     return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:2]}) for x in others)]
 
 
