@@ -12,7 +12,8 @@ import tyro
 from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
-from scape_gasloc.config._tuned import outer_step, tuned
+from scape_gasloc.config._outer_section import PUBLISHED_STEP
+from scape_gasloc.config._tuned import PICKED_FOR, outer_step, tuned
 from scape_gasloc.config.presets import _UNTUNED
 
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
@@ -29,6 +30,17 @@ def base_of(name: str, arguments: Sequence[str], in_file: Mapping[str, Any]) -> 
         of_bits = {"optimizer.name": "adamw"} if "optimizer.bits" in chosen and allows_bits(chosen) else {}
         return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS} | of_bits)
     return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
+
+
+def with_file(base: settings.Config, in_file: Mapping[str, Any], arguments: Sequence[str]) -> settings.Config:
+    """`base` changed by a file. The outer step that was picked for a run does not pass on to a method that gets none."""
+    config = settings.update(base, in_file)
+    if not in_file.keys() >= _OF_A_RUN or given(config, arguments, "outer.name") in PICKED_FOR:
+        return config
+    picked, step = outer_step(config), (config.outer.learning_rate, config.outer.momentum)
+    if step != tuple(picked.values()) or step == PUBLISHED_STEP:
+        return config
+    return settings.update(config, {key: settings.dotted(settings.Config())[key] for key in picked})
 
 
 def with_flags(base: settings.Config, arguments: Sequence[str], **for_help: Any) -> settings.Config:

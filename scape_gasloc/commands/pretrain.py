@@ -159,7 +159,7 @@ def _parse(
         base = runs.load_config(folder)
     else:
         base = _settings.base_of(name, rest, in_file)
-    base = settings.update(base, in_file)
+    base = _settings.with_file(base, in_file, rest)
     rest += more(base, rest)
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())

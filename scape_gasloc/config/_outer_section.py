@@ -7,7 +7,6 @@ from typing import ClassVar, Literal
 
 import gasloc_jax
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._outer_step import MOMENTA, rate_for
 from scape_gasloc.config._problems import require
 
 OuterName = Literal["none", "gasloc", "diloco", "local_sgd", "local_gossip", "dadam", "local_dadam", "noloco"]
@@ -97,9 +96,8 @@ class OuterConfig(Settings):
 
     @property
     def _step_is_preset(self) -> bool:
-        """Whether rate and momentum may be a configuration's or a pick, so that a single flag can change the method."""
-        picked = ((rate_for(momentum), momentum) for momentum in MOMENTA)
-        return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP, *picked)
+        """Whether rate and momentum may be a configuration's, so that a single flag can change the method."""
+        return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP)
 
     def check(self) -> None:
         steps = self.steps_of_each(1)

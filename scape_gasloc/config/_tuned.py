@@ -14,6 +14,7 @@ _SHORTEST = 500  # steps; nothing shorter was measured
 _WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
 _EMBEDDING_RATE = 0.064
 _RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
+PICKED_FOR = ("gasloc", "diloco")
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 
 
@@ -38,7 +39,7 @@ def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
 def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:
     """The outer step's settings, with the user's `momentum` if there is one; none for the other methods."""
     outer = config.outer
-    if outer.name not in ("gasloc", "diloco"):
+    if outer.name not in PICKED_FOR:
         return {}
     if momentum is None:
         momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)

@@ -63,7 +63,15 @@ def test_a_stored_run_keeps_its_step(tmp_path):
 
 def test_one_flag_changes_the_method_of_a_run_that_picked(tmp_path):
     (tmp_path / CONFIG_FILE).write_text(json.dumps(settings.to_dict(parsed(DEMO))))
-    assert parsed(f"--config-file {tmp_path / CONFIG_FILE} --outer.name local_sgd").outer.momentum_in_use == 0
+    again = f"--config-file {tmp_path / CONFIG_FILE} --outer.name"
+    assert step(f"{again} local_sgd") == step(f"{again} noloco") == (0.7, None)
+    assert step(f"{again} diloco") == step(DEMO) != (0.7, None)
+
+
+@pytest.mark.parametrize("method", [f"{DEMO} --outer.name local_sgd", "--config demo"])
+def test_a_step_that_could_be_a_pick_is_not_ignored(method):
+    with pytest.raises(ValueError, match=r"outer\.momentum"):
+        parsed(f"{method} --outer.momentum 0.9")
 
 
 def test_a_longer_run_never_gets_less_momentum():
