@@ -1,12 +1,11 @@
 """The best rounds for a budget of bytes: the same search for GASLoC, for DiLoCo, and for gossip in the low bits."""
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from scripts.bench._lib.english import on_grid
-from scripts.bench._lib.study import Study, rank
+from scripts.bench._lib.study import Study, climbed, rank
 from scripts.bench._whitening.point import PAYLOAD_BITS, PEERS, Run, in_whole_rounds
 
 BUDGETS = (25, 100)  # times fewer bytes than float32 gradients in every step
@@ -18,12 +17,14 @@ FORMS = {
     # With two bits, rounding parts the workers more than mixing joins them.
     LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
 }
-INNER = ("muon", "whitened adamw", "adamw")
+INNER = ("whitened adamw", "muon", "adamw")
 _LADDERS: dict[str, Sequence[float]] = {
     "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
     "rate": [on_grid(0.002 * 2 ** (i / 2)) for i in range(13)],
     "momentum": (0.0, 0.5, 0.8, 0.9, 0.95, 0.975),
     "embedding_rate": [on_grid(0.008 * 2**i) for i in range(7)],
+    "b2": (0.99, 0.999),
+    "weight_decay": (0.00625, 0.025, 0.1),
     "outer_rate": (0.5, 0.7, 1.0, 1.4, 2.0),
 }
 
@@ -42,9 +43,11 @@ class Choice:
     budget: int
     form: tuple[str, str]
     inner: str = INNER[0]
-    rate: float = 0.0226
-    embedding_rate: float = 0.064
+    rate: float = 0.016
+    embedding_rate: float = 0.128
     momentum: float = 0.9
+    b2: float = 0.999
+    weight_decay: float = 0.025
     outer_rate: float = 1.0
     outer_momentum: float = 0.5
     is_delayed: bool = False
@@ -65,6 +68,8 @@ class Choice:
             rate=float(f"{self.rate / gain:.3g}"),
             embedding_rate=float(f"{self.embedding_rate / gain:.3g}"),
             b1=self.momentum,
+            b2=self.b2,
+            weight_decay=self.weight_decay,
             momentum=self.momentum if optimizer == "muon" else 0.0,
             outer_rate=self.outer_rate,
             outer_momentum=self.outer_momentum,
@@ -72,33 +77,33 @@ class Choice:
         return in_whole_rounds(run, run.steps)
 
 
-@dataclasses.dataclass(frozen=True)
-class _Search(Study[Choice]):
-    runs: Any = None
-
-    def result(self, point: Choice) -> dict[str, Any]:
-        return self.runs.result(point.run())
-
-    def best(self, choices: Iterable[Choice], *settings: str) -> Choice:
-        found = (self.tuned(choice, {name: _LADDERS[name] for name in settings}) for choice in choices)
-        return min(found, key=lambda choice: rank(self.result(choice)))
-
-
 def best(study: Study[Run], method: str, budget: int) -> Choice:
-    """Tunes all numbers for the method's first form, then tries the other inner optimizers and forms, and tunes once more.
+    """Finds the form of the exchange, the inner optimizer and the numbers in turn, and then checks the form and a delay.
 
     A tighter budget starts from the result of the wider one, and the low bits start from that of GASLoC in int8.
     """
-    search, forms = _Search(study.journal, runs=study), FORMS[method]
+
+    def loss(choice: Choice) -> float:
+        return rank(study.result(choice.run()))
+
+    def tuned(choice: Choice, *names: str) -> Choice:
+        for name in names:
+            choice = climbed(choice, [replace(choice, **{name: x}) for x in _LADDERS[name]], loss)
+        return choice
+
+    def best_form(choice: Choice) -> Choice:
+        return min((replace(choice, form=form) for form in FORMS[method]), key=loss)
+
     if method == LOW_BITS:
-        choice = best(study, "GASLoC", budget)
+        choice = tuned(best_form(best(study, "GASLoC", budget)), "outer_momentum", "momentum")
     elif budget == BUDGETS[0]:
-        choice = search.best([Choice(budget, forms[0])], *_LADDERS)
-        choice = search.best((replace(choice, inner=inner) for inner in INNER), "rate", "momentum")
+        choice = best_form(Choice(budget, FORMS[method][0]))
+        choice = min((tuned(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)
+        # In gossip the outer step also overshoots the peer, so only a lower outer rate bears more momentum.
+        choice = best_form(tuned(choice, *_LADDERS, "outer_momentum", "outer_rate"))
     else:
-        choice = replace(best(study, method, BUDGETS[0]), budget=budget)
-        choice = search.best([choice], "outer_momentum")
-        choice = search.best((replace(choice, inner=inner) for inner in INNER), "rate")
-    choice = search.best((replace(choice, form=form) for form in forms), "outer_momentum")
-    choice = search.best([choice], "rate", "momentum", "outer_rate")
-    return search.best(replace(choice, is_delayed=is_delayed) for is_delayed in (False, True))
+        choice = best_form(tuned(replace(best(study, method, BUDGETS[0]), budget=budget), "outer_momentum"))
+        choice = min((tuned(replace(choice, inner=x), "rate") for x in INNER), key=loss)
+        choice = tuned(choice, "momentum", "outer_momentum")
+    choice = tuned(choice, "rate")
+    return min(choice, replace(choice, is_delayed=True), key=loss)

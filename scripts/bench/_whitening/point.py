@@ -30,6 +30,7 @@ class Run:
       head_factor: the head's rate over that of the layers.
       weight_decay: of the matrices, except for the embedding.
       b1: with Muon, of the parameters that take Adam.
+      b2: of Adam, also beside Muon.
       momentum: Muon's, or that of onebit.
       unlike: each worker reads its own part of the text, in which the sources follow each other.
       tied, dtype: of the model.
@@ -60,6 +61,7 @@ class Run:
     payload: str = "float32"
     local_steps: int = ROUND
     delay: int = 0
+    b2: float = 0.99
 
 
 def in_whole_rounds(run: Run, steps: int) -> Run:
@@ -75,6 +77,7 @@ NUMBERS = (
     "head_factor",
     "weight_decay",
     "b1",
+    "b2",
     "momentum",
     "outer_rate",
     "outer_momentum",

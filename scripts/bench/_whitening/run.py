@@ -74,9 +74,9 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
         axis_name=axis_name,
     )
     if program.optimizer == "adamw":
-        return scape_jax.adamw(rate, b2=0.99, **common)
+        return scape_jax.adamw(rate, b2=numbers["b2"], **common)
     if program.optimizer == "muon":
-        return muon_with(numbers["momentum"], program.nesterov, rate, b2=0.99, **common)
+        return muon_with(numbers["momentum"], program.nesterov, rate, b2=numbers["b2"], **common)
     common |= dict(
         block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
         dense=path_predicate(defaults.dense),
