@@ -16,6 +16,9 @@ def momentum_for(local_steps: int, steps: int) -> float:
     return max((momentum for momentum in MOMENTA if momentum <= round(limit, 6)), default=0.0)
 
 
-def rate_for(momentum: float) -> float:
-    """The outer learning rate that goes with a momentum. A higher one would drive random pairs of workers apart."""
-    return round(min(1.0, 1.15 - momentum / 2), 2)
+def rate_for(momentum: float, topology: str | None = None) -> float:
+    """The outer learning rate that goes with a momentum. A higher one would drive pairs of workers apart.
+
+    Nesterov's step takes a worker rate x (1 + momentum) of the way to the mix. The exponential graph gains from hitting it.
+    """
+    return round(min(1.0, 1.05 / (1 + momentum) if topology == "exponential" else 1.15 - momentum / 2), 2)

@@ -43,7 +43,7 @@ def outer_step(config: Config, momentum: float | None = None) -> dict[str, float
         return {}
     if momentum is None:
         momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
-    return {"outer.learning_rate": rate_for(momentum), "outer.momentum": momentum}
+    return {"outer.learning_rate": rate_for(momentum, outer.topology), "outer.momentum": momentum}
 
 
 def _is_tied(config: Config) -> bool:

@@ -80,11 +80,12 @@ def test_a_longer_run_never_gets_less_momentum():
         assert picked == sorted(picked) and picked[0] == 0 < picked[-1]
 
 
-def test_no_pick_for_random_pairs_is_warned_of():
+@pytest.mark.parametrize("topology", ["random_pairs", "exponential"])
+def test_no_pick_for_pairs_is_warned_of(topology):
     assert parsed(f"{DEMO} --outer.local_steps 1 --run.steps 100000").outer.step_warning() is None
-    many = parsed(f"{DEMO} --mesh.worker 32 --data.global_batch 32")
+    many = parsed(f"{DEMO} --mesh.worker 32 --data.global_batch 32 --outer.topology {topology}")
     for momentum in MOMENTA:
-        picked = {"outer.learning_rate": rate_for(momentum), "outer.momentum": momentum}
+        picked = {"outer.learning_rate": rate_for(momentum, topology), "outer.momentum": momentum}
         assert growth_warning(settings.update(many, picked)) is None
 
 
