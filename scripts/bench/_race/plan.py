@@ -22,6 +22,8 @@ LADDERS: dict[str, Sequence[float]] = {
     "rate": [on_grid(0.001 * 2 ** (i / 2)) for i in range(15)],
     "embedding_factor": (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0),
     "b1": (0.5, 0.8, 0.9, 0.95, 0.975),
+    "b2": (0.99, 0.999),
+    "weight_decay": (0.025, 0.1),
     "outer_rate": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0),
     "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
 }
@@ -33,7 +35,7 @@ class Contestant(NamedTuple):
     Attributes:
       label: its name in tables and legends.
       form: flags of our trainer, or else the name of an exchange of torch_worker.py.
-      ladders: the settings that tuning moves in turn. Variants after the first start from it, and move only two.
+      ladders: the settings that tuning moves in turn. Variants after the first start from it, and move only one.
       start: where tuning starts, as changes of the baseline's best run.
       variants: settings that trade bytes for steps, so that only a timing can choose.
     """
@@ -50,7 +52,9 @@ class Contestant(NamedTuple):
 
 
 def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
-    ladders, start = ("outer_momentum", "rate", "b1", "outer_rate"), {"outer_momentum": 0.7, "b1": 0.8}
+    """It starts from what won in whitening.py's search for the best rounds."""
+    start = {"outer_rate": 0.7, "outer_momentum": 0.7, "b1": 0.8, "b2": 0.999, "weight_decay": 0.025}
+    ladders = ("outer_momentum", "outer_rate", "rate", "embedding_factor", "b1")
     return Contestant(label, form, ladders, start, tuple({"local_steps": x} for x in lengths))
 
 
@@ -65,18 +69,22 @@ PEERS = {
     "torchft's DiLoCo": _in_rounds("torchft's DiLoCo in bfloat16", "DiLoCo", 30, 10, 60),
 }
 CONTESTANTS = {
-    BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1")),
+    BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1", "b2", "weight_decay")),
     **PEERS,
     "DDP, compress": Contestant("DDP with our hook", "compress"),
     # It shows what our trainer gains without compression, by fewer round trips than gloo's ring.
     "bfloat16": Contestant("our all-reduce in bfloat16", f"{_STEPS} --optimizer.payload_dtype bfloat16"),
     COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),
     "GASLoC": _in_rounds(
-        "GASLoC in `int8`", f"{_ROUNDS} --outer.name gasloc --outer.payload_dtype int8", 10, 5, 30
+        "GASLoC in `int8`",
+        f"{_ROUNDS} --outer.name gasloc --outer.topology exponential --outer.payload_dtype int8",
+        10,
+        5,
+        30,
     ),
     # torchft can send fewer than 16 bits only from GPUs.
     "DiLoCo": _in_rounds(
-        "our DiLoCo in `int2`", f"{_ROUNDS} --outer.name diloco --outer.payload_dtype int2", 10, 5, 30
+        "our DiLoCo in `int4`", f"{_ROUNDS} --outer.name diloco --outer.payload_dtype int4", 10, 5, 30
     ),
     # These two are optimizers themselves. They start from docs/choosing.md, and run for both goals.
     "onebit": Contestant(
@@ -101,7 +109,7 @@ def tuned(study: Study[Run], base: Run, name: str) -> list[Run]:
     start = base if name == BASELINE else tuned(study, base, BASELINE)[0]
     start = replace(start, contestant=name, **contestant.start, **first)
     best = study.tuned(start, {x: LADDERS[x] for x in ladders})
-    return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:2]}) for x in others)]
+    return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:1]}) for x in others)]
 
 
 def of_length(run: Run, steps: float) -> Run:

@@ -24,7 +24,7 @@ from scripts.bench._lib import english
 from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._race.plan import CONTESTANTS
-from scripts.bench._race.task import B2, DENSITY_WARMUP, LENGTH, WEIGHT_DECAY, WORKERS, Run, threads
+from scripts.bench._race.task import DENSITY_WARMUP, LENGTH, WORKERS, Run, threads
 
 _HELD_OUT_ROWS = 512
 
@@ -85,15 +85,22 @@ class Track:
 
     def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
         batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
-        outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum, "measure": False}
+        outer = {
+            "learning_rate": run.outer_rate,
+            "momentum": run.outer_momentum,
+            "delay": run.delay,
+            "measure": False,
+        }
         # What the peers do not report is off, since it would compile while the clock runs.
         settings: dict[str, dict[str, Any]] = {
             "run": {"folder": folder, "steps": run.steps, "seed": run.seed, "compare_every": 0},
             "model": self._shape(run),
             "data": {"source": self.text, "global_batch": WORKERS * run.rows, "length": LENGTH},
             "schedule": _schedule(run),
-            "optimizer": {name: getattr(run, name) for name in ("embedding_factor", "b1")}
-            | {"name": run.optimizer, "b2": B2, "weight_decay": WEIGHT_DECAY, "no_decay": "[norm, embed]"},
+            "optimizer": {
+                name: getattr(run, name) for name in ("embedding_factor", "b1", "b2", "weight_decay")
+            }
+            | {"name": run.optimizer, "no_decay": "[norm, embed]"},
             "outer": {"local_steps": run.local_steps, **outer} if run.local_steps else {},
             "eval": {"every": evaluates * run.evaluate_every, "batches": batches, "final_batches": batches},
             "checkpoint": {"every": 0},

@@ -8,7 +8,7 @@ WORKERS = 4
 LENGTH = 64
 LINE = 30  # fewest steps between two lines of the log
 CURVE = 6  # evaluations of a run
-B2, MUON_MOMENTUM, WEIGHT_DECAY = 0.99, 0.95, 0.1
+MUON_MOMENTUM = 0.95
 DENSITY_WARMUP = 0.1  # of a run
 
 
@@ -29,7 +29,7 @@ class Run:
       rate: the peak for the layers and the head, times what the outer step makes of a steady drift. Its best value then
         hardly depends on that step, so one can be tuned after the other.
       embedding_factor: the embedding's rate over that of the layers.
-      b1: with Muon, of the parameters that take Adam.
+      b1, b2: with Muon, of the parameters that take Adam.
       rank: of PowerSGD.
     """
 
@@ -41,8 +41,11 @@ class Run:
     rate: float = 0.0113
     embedding_factor: float = 4.0
     b1: float = 0.95
+    b2: float = 0.99
+    weight_decay: float = 0.1
     rank: int = 0
     local_steps: int = 0
+    delay: int = 0
     outer_rate: float = 1.0
     outer_momentum: float = 0.0
     seed: int = 0

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from examples.torch_hook import CompressState, compress_hook
-from scripts.bench._race.task import B2, MUON_MOMENTUM, WEIGHT_DECAY, WORKERS, Run, threads
+from scripts.bench._race.task import MUON_MOMENTUM, WORKERS, Run, threads
 from scripts.bench._race.torch_llama import Llama
 
 _LIGHTHOUSE_PORT = 29510
@@ -33,21 +33,21 @@ def optimizers(model: Llama, run: Run) -> list[torch.optim.Optimizer]:
     matrices, groups = [], dict[tuple[float, float], list[Any]]()
     for name, x in model.named_parameters():
         is_embedding = name.startswith("embed")
-        decay = 0.0 if is_embedding or x.ndim == 1 else WEIGHT_DECAY
+        decay = 0.0 if is_embedding or x.ndim == 1 else run.weight_decay
         if run.optimizer == "muon" and name.startswith("layers") and x.ndim == 2:
             matrices.append(x)
         else:
             groups.setdefault((run.embedding_factor if is_embedding else 1.0, decay), []).append(x)
     rest = [{"params": x, "factor": factor, "weight_decay": decay} for (factor, decay), x in groups.items()]
     if not matrices:
-        return [torch.optim.AdamW(rest, betas=(run.b1, B2), fused=True)]
-    same: dict[str, Any] = {"weight_decay": WEIGHT_DECAY, "adjust_lr_fn": "match_rms_adamw"}
+        return [torch.optim.AdamW(rest, betas=(run.b1, run.b2), fused=True)]
+    same: dict[str, Any] = {"weight_decay": run.weight_decay, "adjust_lr_fn": "match_rms_adamw"}
     muon = torch.optim.Muon([{"params": matrices, "factor": 1.0}], momentum=MUON_MOMENTUM, **same)
     muon.state.update({x: {"momentum_buffer": torch.zeros_like(x).as_subclass(_Wide)} for x in matrices})
     # optax's Muon gives the rest Nesterov's momentum, too, and has no schedule for it.
     return [
         muon,
-        torch.optim.NAdam(rest, betas=(run.b1, B2), momentum_decay=1e6, decoupled_weight_decay=True),
+        torch.optim.NAdam(rest, betas=(run.b1, run.b2), momentum_decay=1e6, decoupled_weight_decay=True),
     ]
 
 
