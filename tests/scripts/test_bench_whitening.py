@@ -12,7 +12,6 @@ import pytest
 import gasloc_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.train.outer import disagreement_growth
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import whitening
 from scripts.bench._lib import english, folder, loop
@@ -127,13 +126,6 @@ def test_the_tables_follow_from_the_committed_runs():
     assert whitening.tables_of(stored) == json.loads((stored / "tables.json").read_text())
 
 
-def test_no_gossip_starts_where_the_workers_drift_apart():
-    ring = {"outer.topology": "random_ring"}
-    for start in (method.start for method in plan.METHODS.values() if method.start.outer == "gasloc"):
-        step = {"outer.learning_rate": start.outer_rate, "outer.momentum": start.outer_momentum}
-        assert disagreement_growth(settings.update(settings.preset("gasloc-demo"), ring | step)) < 1
-
-
 def test_choices_that_the_study_does_not_have(tmp_path):
     with pytest.raises(ValueError, match="methods must be among 'AdamW', "):
         whitening.main(whitening.Settings(tmp_path, methods=("adam",)))
@@ -158,8 +150,16 @@ def text(tmp_path_factory):
     return write_corpus(tmp_path_factory.mktemp("text"))
 
 
+STARTS = {name: method.start for name, method in plan.METHODS.items()} | {
+    "GASLoC": budget.Choice(25, ("exponential", "int8"), rate=0.008).run(),
+    "DiLoCo": budget.Choice(25, ("complete", "int4"), "adamw", rate=0.008).run(),
+    "MuLoCo": budget.Choice(25, ("complete", "int8"), "muon").run(),
+}
+
+
 def small(name, **changes):
-    return replace(plan.METHODS[name].start, size=0.1, steps=2 * ROUND, batch=256, workers=4, **changes)
+    changes |= {"local_steps": ROUND}
+    return replace(STARTS[name], size=0.1, steps=2 * ROUND, batch=256, workers=4, **changes)
 
 
 @long

@@ -94,16 +94,20 @@ def best(study: Study[Run], method: str, budget: int) -> Choice:
     def best_form(choice: Choice) -> Choice:
         return min((replace(choice, form=form) for form in FORMS[method]), key=loss)
 
-    if method == LOW_BITS:
-        choice = tuned(best_form(best(study, "GASLoC", budget)), "outer_momentum", "momentum")
-    elif budget == BUDGETS[0]:
+    if method != LOW_BITS and budget == BUDGETS[0]:
         choice = best_form(Choice(budget, FORMS[method][0]))
         choice = min((tuned(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)
         # In gossip the outer step also overshoots the peer, so only a lower outer rate bears more momentum.
         choice = best_form(tuned(choice, *_LADDERS, "outer_momentum", "outer_rate"))
     else:
-        choice = best_form(tuned(replace(best(study, method, BUDGETS[0]), budget=budget), "outer_momentum"))
-        choice = min((tuned(replace(choice, inner=x), "rate") for x in INNER), key=loss)
-        choice = tuned(choice, "momentum", "outer_momentum")
+        start = best(study, "GASLoC", budget) if method == LOW_BITS else best(study, method, BUDGETS[0])
+        choice = best_form(replace(start, budget=budget))
+        # Plain AdamW is far behind by then.
+        choice = min((tuned(replace(choice, inner=x), "rate") for x in INNER[:2]), key=loss)
+        choice = tuned(choice, "outer_momentum", "momentum")
     choice = tuned(choice, "rate")
+    if budget == BUDGETS[0]:
+        # In short rounds Muon has a second optimum without an outer step, to which no single setting leads.
+        plain = Choice(budget, choice.form, "muon", rate=0.032, momentum=0.95, outer_momentum=0.0)
+        choice = min(choice, tuned(plain, "rate"), key=loss)
     return min(choice, replace(choice, is_delayed=True), key=loss)

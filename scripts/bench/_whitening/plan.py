@@ -18,11 +18,10 @@ LADDERS: dict[str, Sequence[float]] = {
     "embedding_rate": [on_grid(0.002 * 2**i) for i in range(9)],
     "head_factor": (0.125, 0.25, 0.5, 1.0, 2.0, 4.0),
     "b1": (0.5, 0.8, 0.9, 0.95, 0.975, 0.9875, 0.994),
-    "outer_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8),
-    "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
+    "b2": (0.99, 0.999),
+    "weight_decay": (0.00625, 0.025, 0.1, 0.4),
 }
 _ADAM = ("rate", "embedding_rate", "b1")
-_ROUNDS = ("outer_rate", "rate", "outer_momentum")
 
 
 class Method(NamedTuple):
@@ -36,8 +35,6 @@ _muon = Run("muon", rate=0.0113, momentum=0.95)
 _onebit = Run("onebit", rate=0.00566, b1=0.95, momentum=0.3)
 _quarter = replace(_onebit, density=0.25, b1=0.975, momentum=0.45)
 _scape = Run("scape", density=0.1, rate=0.00566)
-_local = Run(rate=0.00566, b1=0.8, outer_rate=0.7, outer_momentum=0.7)
-_local_muon = replace(_local, optimizer="muon", rate=0.008, b1=0.9, momentum=0.9)
 
 DENSE, MUON, WHITENED = "AdamW", "Muon", "whitened onebit"
 METHODS = {
@@ -48,18 +45,12 @@ METHODS = {
     "whitened onebit, density 0.25": Method(replace(_quarter, whiten=True, rate=0.008)),
     "whitened SCAPE, density 0.1": Method(replace(_scape, whiten=True, rate=0.0113)),
     "SCAPE, density 0.1": Method(replace(_scape, rate=0.004)),
-    "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
-    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
-    "GASLoC, whitened AdamW inside": Method(
-        replace(_local, outer="gasloc", whiten=True, outer_rate=1.0, rate=0.008), _ROUNDS
-    ),
-    "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
-    # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
-    "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _ROUNDS),
 }
 # Name -> the arguments of `budget.best`, which finds the whole form of the rounds.
 FOR_A_BUDGET = {f"{x} for 1/{times}": (x, times) for times in budget.BUDGETS for x in budget.FORMS}
-NAMES = (*METHODS, *FOR_A_BUDGET)
+# That search also moves b2 and the weight decay, so the dense runs get the same chance.
+RETUNED = {f"{name}, b2 and decay tuned": name for name in (DENSE, MUON)}
+NAMES = (*METHODS, *RETUNED, *FOR_A_BUDGET)
 
 
 def tuned(study: Study[Run], name: str, size: float) -> Run:
@@ -72,6 +63,9 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     small, middle, _ = SEEDS
     if size == small and name in FOR_A_BUDGET:
         return budget.best(study, *FOR_A_BUDGET[name]).run()
+    if size == small and name in RETUNED:
+        ladders = {x: LADDERS[x] for x in ("b2", "weight_decay", "rate")}
+        return study.tuned(tuned(study, RETUNED[name], size), ladders)
     if size == small:
         return study.tuned(METHODS[name].start, {x: LADDERS[x] for x in METHODS[name].ladders})
     first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}

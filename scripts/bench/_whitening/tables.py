@@ -14,11 +14,6 @@ from scripts.bench._whitening.outer import outer_step
 from scripts.bench._whitening.plan import DENSE, METHODS, MUON, NAMES, SEEDS, WHITENED
 from scripts.bench._whitening.point import TUNED_SIZE, Run
 
-_OF_ROUNDS = (
-    "optimizer", "whiten", "graph", "payload", "local_steps", "delay", "embedding_rate", "b1", "outer_rate",
-    "outer_momentum",
-)  # fmt: skip
-
 
 class Task(NamedTuple):
     """Runs that follow from each other, and so belong to one process.
@@ -84,7 +79,7 @@ def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
 
 def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
     """Each method that is tuned, with its runs of the sizes at which it is."""
-    for name in NAMES:
+    for name in METHODS:
         runs = {}
         with contextlib.suppress(Missing):
             for size in SEEDS:
@@ -117,13 +112,31 @@ def methods(study: Study[Run]) -> Iterator[Row]:
 def settings(study: Study[Run]) -> Iterator[Row]:
     for name, runs in _tuned(study):
         first = runs[TUNED_SIZE]
-        moved = METHODS[name].ladders if name in METHODS else _OF_ROUNDS
-        values = {x: getattr(first, x) for x in moved if x != "rate"}
-        others = (
-            f"{x} {value:g}" if isinstance(value, float) else f"{x} {value}" for x, value in values.items()
-        )
+        others = (f"{x} {getattr(first, x):g}" for x in METHODS[name].ladders if x != "rate")
         rates = ", ".join(f"{run.rate:g}" for run in runs.values())
         yield {"method": name, "learning rate, by size": rates, "other settings": ", ".join(others)}
+
+
+def rounds(study: Study[Run]) -> Iterator[Row]:
+    """The best rounds for each budget, and their loss minus AdamW's in the runs that tune and in the longer ones."""
+    for name in (*plan.RETUNED, *plan.FOR_A_BUDGET):
+        with contextlib.suppress(Missing):
+            run, dense = (plan.tuned(study, x, TUNED_SIZE) for x in (name, DENSE))
+            form = f"{run.graph}, `{run.payload}`, H = {run.local_steps}" + f", delay {run.delay}" * bool(
+                run.delay
+            )
+            short = (functools.partial(_short, x, lambda run: run) for x in (name, DENSE))
+            yield {
+                "method": name.partition(" for ")[0],
+                "bytes": _share(study.result(run)["bytes"], study.result(dense)["bytes"]),
+                "rounds": form * bool(run.outer),
+                "inner": f"{'whitened ' * run.whiten}{run.optimizer}, {run.rate:g}, {run.b1:g}",
+                "outer": f"{run.outer_rate:g}, {run.outer_momentum:g}" * bool(run.outer),
+                "short": _cell(study, *short),
+            } | {
+                f"{size:g} M": _cell(study, *(functools.partial(_main, x, size) for x in (name, DENSE)))
+                for size in list(SEEDS)[:2]
+            }
 
 
 def limits(study: Study[Run]) -> Iterator[Row]:
@@ -134,4 +147,4 @@ def limits(study: Study[Run]) -> Iterator[Row]:
             yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
 
 
-TABLES = {table.__name__: table for table in (methods, settings, limits, outer_step)}
+TABLES = {table.__name__: table for table in (methods, settings, rounds, limits, outer_step)}
