@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 from scripts.bench._lib.english import on_grid
 from scripts.bench._lib.study import Study, climbed, rank
@@ -18,7 +19,7 @@ FORMS = {
     LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
 }
 INNER = ("whitened adamw", "muon", "adamw")
-_LADDERS: dict[str, Sequence[float]] = {
+_LADDERS: dict[str, Sequence[Any]] = {
     "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
     "rate": [on_grid(0.002 * 2 ** (i / 2)) for i in range(13)],
     "momentum": (0.0, 0.5, 0.8, 0.9, 0.95, 0.975),
