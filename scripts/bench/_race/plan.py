@@ -52,7 +52,7 @@ class Contestant(NamedTuple):
 
 
 def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
-    """It starts from what won in whitening.py's search for the best rounds."""
+    """Its b2 and weight decay are from whitening.py's search for the best rounds."""
     start = {"outer_rate": 0.7, "outer_momentum": 0.7, "b1": 0.8, "b2": 0.999, "weight_decay": 0.025}
     ladders = ("outer_momentum", "outer_rate", "rate", "embedding_factor", "b1")
     return Contestant(label, form, ladders, start, tuple({"local_steps": x} for x in lengths))

@@ -85,12 +85,7 @@ class Track:
 
     def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
         batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
-        outer = {
-            "learning_rate": run.outer_rate,
-            "momentum": run.outer_momentum,
-            "delay": run.delay,
-            "measure": False,
-        }
+        outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum, "measure": False}
         # What the peers do not report is off, since it would compile while the clock runs.
         settings: dict[str, dict[str, Any]] = {
             "run": {"folder": folder, "steps": run.steps, "seed": run.seed, "compare_every": 0},

@@ -45,7 +45,6 @@ class Run:
     weight_decay: float = 0.1
     rank: int = 0
     local_steps: int = 0
-    delay: int = 0
     outer_rate: float = 1.0
     outer_momentum: float = 0.0
     seed: int = 0
