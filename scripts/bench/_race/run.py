@@ -65,8 +65,11 @@ class Track:
         links = {worker: mbit * 1e6 for worker, mbit in enumerate(mbits)}
         latency = self.round_trip_secs / 2 if links else None
         said: collections.deque[str] = collections.deque(maxlen=40)
-        with tempfile.TemporaryDirectory() as name, shaped(WORKERS, links=links, latency=latency) as cluster:
-            folder, is_torch = pathlib.Path(name), CONTESTANTS[run.contestant].is_torch
+        is_torch = CONTESTANTS[run.contestant].is_torch
+        # Where no clock runs, our workers are devices of one process, which compiles the same program only once.
+        hosts = 1 if evaluates and not is_torch else WORKERS
+        with tempfile.TemporaryDirectory() as name, shaped(hosts, links=links, latency=latency) as cluster:
+            folder = pathlib.Path(name)
             command, environment = (self._peer if is_torch else self._ours)(run, folder, evaluates)
             cluster.start(
                 command, environment=environment, on_line=lambda n, text: said.append(f"[{n}] {text}")
@@ -103,7 +106,8 @@ class Track:
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
-        environment = {"JAX_PLATFORMS": "cpu", "PJRT_NPROC": str(threads())}
+        devices = {"JAX_NUM_CPU_DEVICES": str(WORKERS)} if evaluates else {"PJRT_NPROC": str(threads())}
+        environment = {"JAX_PLATFORMS": "cpu"} | devices
         return [*train, *flags, *CONTESTANTS[run.contestant].form.split()], environment
 
     def _peer(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
