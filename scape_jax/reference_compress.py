@@ -93,11 +93,8 @@ class Compress:
         is_used = (abs(x).max((0, 3))[:, :, None] > 0) & (abs(x).max((0, 2))[:, None] > 0)
 
         def joined(which: int) -> tuple[np.ndarray, ...]:
-            a, b, rest = (
-                parts[0][which] * v_size,
-                parts[1][which] * u_size,
-                parts[2][which] @ self.turn.T * columns,
-            )
+            a, b = parts[0][which] * v_size, parts[1][which] * u_size
+            rest = parts[2][which] @ self.turn.T * columns
             return is_used * (a @ v.mT + u @ b.mT + rest), a, b, rest
 
         (mean, a, b, rest), self.residual = joined(0), joined(1)[0]

@@ -119,10 +119,8 @@ class Spread:
             return with_axis((params, rest, skipped + bad))
 
         # Over the other axes it sees whole arrays, so that all devices of a worker decide alike.
-        own, results = (
-            PartitionSpec(self.axis_name),
-            (list(of_params), list(of_rest), self.sharding(PartitionSpec())),
-        )
+        own = PartitionSpec(self.axis_name)
+        results = list(of_params), list(of_rest), self.sharding(PartitionSpec())
         specs = jax.tree.map(lambda x: x.spec, results)
         fn = mapped(drop, self.mesh, own, own, results=specs, axis_names={self.axis_name}, check_vma=False)
         return jax.jit(fn, donate_argnums=(0, 1, 3), out_shardings=results)

@@ -105,10 +105,8 @@ def judge(peer: Drift | None, loss: float | None, distance: float, own: Sequence
         share, reason = (1 / odd[0]) ** (1 if is_cleared else 2), f"its round {odd[1]}"
     near = _FAR * _reach(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
     if is_far := share * distance > near > 0:
-        share, reason = (
-            near / distance,
-            f"it lies {_FAR * distance / near:.3g} rounds' worth of movement away",
-        )
+        share = near / distance
+        reason = f"it lies {_FAR * distance / near:.3g} rounds' worth of movement away"
     # Sound models are far apart after a split of the network. They draw together at the limit's pace.
     if (is_far or (share < _NOTHING and not is_cleared)) and is_worse(loss, own[-1].loss):
         told = "not finite" if loss is None else f"{loss:.4g}"

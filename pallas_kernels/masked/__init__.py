@@ -45,10 +45,8 @@ def select(
     h: Array, g: Array, last: Array, k: Array, first_row: Any, rows: Rows, *, b1: Any, finite: bool
 ) -> Array:
     """`reference.select`."""
-    result, window = (
-        Like((len(k) * rows.row_words,), jnp.uint32),
-        (_checked(k, len(k), jnp.int32), _checked(first_row, 1, jnp.int32)),
-    )
+    result = Like((len(k) * rows.row_words,), jnp.uint32)
+    window = _checked(k, len(k), jnp.int32), _checked(first_row, 1, jnp.int32)
     return _run(
         "select", result, rows, *_leaf(h, g, last, rows), numbers(b1, 1 - b1, finite), *window, count=len(k)
     )

@@ -141,10 +141,8 @@ class _Lease:
                 raise _taken(self._folder, now.partition("\n")[0])
             before = now
         self._lock.write_bytes(self.holder.encode())
-        own, beats = (
-            dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm),
-            itertools.count(),
-        )
+        own = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
+        beats = itertools.count()
         stack.callback(_release, own)
         stack.enter_context(
             _every(_BEAT_SECS, lambda: own.write_bytes(f"{self.holder}{next(beats)}\n".encode()))

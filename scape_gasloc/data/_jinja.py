@@ -14,10 +14,8 @@ from scape_gasloc._here import install, printable
 OPEN, CLOSE = "\ud800", "\ud801"
 """They stand around what {% generation %} marks. No text has lone surrogates by the time it is rendered."""
 _GENERATION = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
-_STEPS, _STEPS_OF_A_TURN = (
-    10**6,
-    200,
-)  # calls and rounds of loops for one chat; they are the same on every host
+# Calls and rounds of loops for one chat; they are the same on every host.
+_STEPS, _STEPS_OF_A_TURN = 10**6, 200
 _SECS, _SECS_OF_A_TURN = 5.0, 0.02  # of the processor, for steps that are slow
 _MANY_TURNS = 100  # Some templates look at all pairs of turns, so such a chat is to blame itself.
 _LARGEST = 10**7  # characters or bits that one product or power may make

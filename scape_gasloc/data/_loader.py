@@ -268,10 +268,8 @@ class EvalBatches:
         return -(-len(self._windows()[0]) // self.global_batch)
 
     def __iter__(self) -> Iterator[Batch]:
-        (all_files, all_windows), marks = (
-            self._windows(),
-            Marks(self.text.files, self.length, self.end_of_text),
-        )
+        all_files, all_windows = self._windows()
+        marks = Marks(self.text.files, self.length, self.end_of_text)
         all_starts = marks.starts(all_files, all_windows)
         sizes = np.array([len(file) for file in self.text.files])
         # Each file counts by its share, however many of its tokens are read.

@@ -132,10 +132,8 @@ class DecoderConfig:
         if self.width % unit:
             of, why = "n_heads", ""
             if self.head_multiple > 1:
-                of, why = (
-                    f"{self.head_multiple} x n_heads",
-                    " Rotary embeddings turn pairs of a head's entries.",
-                )
+                of = f"{self.head_multiple} x n_heads"
+                why = " Rotary embeddings turn pairs of a head's entries."
             raise ValueError(
                 f"{owner}.width must be a multiple of {of}, got width {self.width} and n_heads {self.n_heads}."
                 f"{why} Use {unit * max(1, round(self.width / unit))}, or other heads."

@@ -59,10 +59,8 @@ def prepared(
     earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
     is resumed, which keeps one that an earlier version made.
     """
-    root, loaded = (
-        on_disk(cache or default_cache_folder(), "data.cache") / "prepared",
-        get_tokenizer(tokenizer),
-    )
+    root = on_disk(cache or default_cache_folder(), "data.cache") / "prepared"
+    loaded = get_tokenizer(tokenizer)
     template = getattr(loaded, "template", None)
     about = loaded.name, getattr(loaded, "beginning", ()), template and template.source
     digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0

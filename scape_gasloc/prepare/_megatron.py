@@ -64,10 +64,8 @@ class Index:
             )
         if any(modes.any() for modes in Column(path, "i1", wanted, size - wanted).pieces()):
             raise ValueError(f"{path} is of a multimodal data set, and only text can be converted.")
-        count, size = (
-            sum(int(piece.sum(dtype=np.int64)) for piece in lengths.pieces()),
-            bin_path.stat().st_size,
-        )
+        count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.pieces())
+        size = bin_path.stat().st_size
         dtype = np.dtype(_TYPES[code])
         if dtype.kind == "f" and size in (
             4 * count,

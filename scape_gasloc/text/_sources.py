@@ -254,10 +254,8 @@ class Files:
         if self.kind(index) == "parquet":
             texts, total = parquet_texts(path, self.column, done, self.limit_bytes), parquet_rows(path)
         else:
-            texts, total = (
-                arrow_texts(path, self.column, done, self.limit_bytes),
-                0,
-            )  # Only reading the file would tell its rows.
+            texts = arrow_texts(path, self.column, done, self.limit_bytes)
+            total = 0  # Only reading the file would tell its rows.
         for rows in packed(texts):
             done += len(rows)
             read = size * done // total if total else size

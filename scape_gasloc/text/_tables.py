@@ -172,10 +172,8 @@ def _table(rows: list[list[str]], dialect: dict[str, Any], column: str) -> Table
         if name is None and column == _chats.DEFAULT_COLUMN:
             name = next(iter(_chats.columns_of(row)), None)
         if cells_filled > cells_above and name is not None:
-            regular, has_chats = (
-                sum(_fits(other, len(row)) for other in filled),
-                is_of_chats(name, row),
-            )
+            regular = sum(_fits(other, len(row)) for other in filled)
+            has_chats = is_of_chats(name, row)
             tables.append(
                 Table(dialect, tuple(row), number + 1, row.index(name), len(filled), regular, has_chats)
             )

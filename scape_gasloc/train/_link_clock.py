@@ -34,12 +34,8 @@ class LinkClock:
 
     def __init__(self, config: Config, workers_per_device: int, step: int, totals: dict[str, float]):
         link, outer, workers = config.link, config.outer, config.linked_workers
-        self._outer, self._given_secs, self._sharing, self._totals = (
-            outer,
-            link.step_secs,
-            workers_per_device,
-            totals,
-        )
+        self._outer, self._given_secs = outer, link.step_secs
+        self._sharing, self._totals = workers_per_device, totals
         self._links = Links(
             Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs), workers
         )

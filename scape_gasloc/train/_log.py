@@ -112,10 +112,8 @@ class RunLog:
                     break
                 done.append(step)
         if done:
-            last, now = (
-                max(self._seen_done.values(), default=self._done[1]),
-                time.perf_counter() - self._paused_secs,
-            )
+            last = max(self._seen_done.values(), default=self._done[1])
+            now = time.perf_counter() - self._paused_secs
             self._seen_done |= {
                 step: last + (now - last) * (i + 1) / len(done) for i, step in enumerate(done)
             }

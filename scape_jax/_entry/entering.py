@@ -212,11 +212,8 @@ class Entry:
             if params is None
             else params
         )
-        kind, replica, specs = (
-            self._own_state(placement, like),
-            placement.replica(like),
-            placement.param_specs(like),
-        )
+        kind = self._own_state(placement, like)
+        replica, specs = placement.replica(like), placement.param_specs(like)
         # Inside, the boxes of Flax are those of the parameters again.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(kind.like)):

@@ -319,11 +319,8 @@ def run(settings: Settings, rule: Rule) -> float:
     """Trains with a rule; returns the validation loss."""
     shape = convergence.Settings(out=pathlib.Path(), steps=settings.steps, workers=settings.workers)
     config = convergence.configuration(shape, "adamw", settings.learning_rate, settings.seed)
-    model, text, schedule = (
-        config.model.build(),
-        open_data(config),
-        make_schedule(config.schedule, settings.steps),
-    )
+    model, text = config.model.build(), open_data(config)
+    schedule = make_schedule(config.schedule, settings.steps)
     loss, params = models.loss_fn(model), models.init_params(model, settings.seed)
     at, exact = Matrices(params, settings.row), Rule(b1=rule.b1, b2=rule.b2)
 

@@ -51,10 +51,8 @@ def text(result: dict[str, Any]) -> str:
         base, lines = _best(methods["adamw"]) if "adamw" in methods else {}, []
         for method, runs in methods.items():
             best = _best(runs)
-            first, gaps = (
-                best[min(best)],
-                [best[seed]["loss"] - base[seed]["loss"] for seed in best if seed in base],
-            )
+            first = best[min(best)]
+            gaps = [best[seed]["loss"] - base[seed]["loss"] for seed in best if seed in base]
             lines.append([
                 method, f"{first['rate']:g}", len({run["rate"] for run in runs}), len(best),
                 _mean_and_range([run["loss"] for run in best.values()], ".3f"),

@@ -34,10 +34,8 @@ def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, An
     tokens = open_tokens(text / "train.tokens", verify=False)
     model = english.model_of(run.size, tokens.vocab_size)
     free: dict[str, Any] = dict.fromkeys((*point.NUMBERS, "unlike", "seed"), 0)
-    trainer, groups = (
-        _trainer(dataclasses.replace(run, **free), model),
-        functools.partial(groups_of, tokens, run),
-    )
+    trainer = _trainer(dataclasses.replace(run, **free), model)
+    groups = functools.partial(groups_of, tokens, run)
     return english.train(trainer, model, run, numbers_of(run), groups, text, snapshots)
 
 

@@ -15,10 +15,8 @@ def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
         raise ValueError(
             f"text must be a folder that scape-gasloc prepare made, but {text} has no manifest.json."
         )
-    parts, noted = (
-        json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"],
-        out / "text.json",
-    )
+    parts = json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"]
+    noted = out / "text.json"
     if not noted.exists():
         save(noted, parts, indent=1)
     elif json.loads(noted.read_text()) != parts:

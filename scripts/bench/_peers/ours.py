@@ -58,10 +58,8 @@ def make_step(task: Task) -> Callable[[], float]:
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )
-    state, batch = (
-        train_step.init(params),
-        {"tokens": jax.make_array_from_process_local_data(split, task.tokens())},
-    )
+    state = train_step.init(params)
+    batch = {"tokens": jax.make_array_from_process_local_data(split, task.tokens())}
     if task.is_linear:
         normal = np.random.default_rng(task.rank).standard_normal
         batch["noise"] = jax.tree.map(

@@ -33,11 +33,8 @@ def _norm(weights: dict[str, np.ndarray], name: str) -> torch.nn.Module:
 class Layer(torch.nn.Module):
     def __init__(self, weights: dict[str, np.ndarray], n_heads: int):
         super().__init__()
-        self.n_heads, self.norm, self.out = (
-            n_heads,
-            _norm(weights, "attention_norm"),
-            _linear(weights, "attention/out"),
-        )
+        self.n_heads = n_heads
+        self.norm, self.out = _norm(weights, "attention_norm"), _linear(weights, "attention/out")
         self.heads = _linear(weights, "attention/query", "attention/key", "attention/value")
         # The exact GELU, as in nanoGPT: PyTorch is faster at it than at the tanh form.
         self.mlp = nn.Sequential(
