@@ -120,9 +120,8 @@ def capability() -> float | None:
     if not _compat.may_ask_devices() or jax.default_backend() != "gpu":
         return None
     found = [str(getattr(device, "compute_capability", "")) for device in jax.local_devices()]
-    numbers = [
-        float(text) for text in found if re.fullmatch(r"\d+\.\d+", text)
-    ]  # others than NVIDIA's have names
+    # Others than NVIDIA's have names.
+    numbers = [float(text) for text in found if re.fullmatch(r"\d+\.\d+", text)]
     return min(numbers, default=None)
 
 

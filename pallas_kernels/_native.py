@@ -51,9 +51,8 @@ class Library:
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()  # programs are also traced in the background
-        with contextlib.suppress(
-            OSError
-        ):  # a program that was compiled by another process calls kernels without a trace
+        # A program that was compiled by another process calls kernels without a trace.
+        with contextlib.suppress(OSError):
             if os.environ.get("SCAPE_NATIVE") != "0":
                 vars(self)["_loaded"] = self._registered(ctypes.CDLL(str(_kept(self.source, self.flags))))
 
@@ -79,9 +78,8 @@ class Library:
                 any(mesh.shape[axis] > 1 for axis in mesh.auto_axes) and not is_shared()
             ):
                 return False
-        return (
-            all(isinstance(n, int) for x in arrays for n in jnp.shape(x)) and self.is_available()
-        )  # else symbolic
+        is_concrete = all(isinstance(n, int) for x in arrays for n in jnp.shape(x))  # else symbolic
+        return is_concrete and self.is_available()
 
     def kernel(
         self, name: str, results: Any, in_place: Mapping[int, int] | None = None

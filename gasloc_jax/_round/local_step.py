@@ -15,9 +15,8 @@ from pallas_kernels.workers._models.gradients import Evaluated, evaluate
 from pallas_kernels.workers._models.model import WHOLE, Rest, replaced
 from pallas_kernels.workers._models.weights import share_of, weighted
 
-_island: ContextVar[tuple[str, ...]] = ContextVar(
-    "island", default=()
-)  # its axes, while a round traces a step
+# Its axes, while a round traces a step.
+_island: ContextVar[tuple[str, ...]] = ContextVar("island", default=())
 
 
 class LocalStep(NamedTuple):

@@ -37,9 +37,8 @@ def join_tiles(
 def _run(name: str, arrays: tuple[Any, ...], static: dict[str, int], **choice: Any) -> tuple[jax.Array, ...]:
     def kernel(*arrays: Any, **options: Any) -> Any:
         twin = functools.partial(_triton.twin("low_rank", name), **static, **options)
-        return jax.custom_batching.sequential_vmap(lambda *x: twin(*x))(
-            *arrays
-        )  # jax-triton has no rule for vmap
+        # jax-triton has no rule for vmap.
+        return jax.custom_batching.sequential_vmap(lambda *x: twin(*x))(*arrays)
 
     plain = functools.partial(getattr(reference, name), **static)
     return _dispatch.run(f"{name}_tiles", *arrays, reference=plain, kernels={"triton": kernel}, **choice)

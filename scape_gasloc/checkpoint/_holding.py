@@ -34,12 +34,8 @@ LOCK_FILE = ".lock"
 _BEAT_SECS = 4.0
 _STALE_SECS = 15.0  # without a beat, after which a run counts as ended; no two clocks are compared
 _UPLOAD_SECS = 30.0
-_GO_ON = (
-    CONFIG_FILE,
-    METRICS_FILE,
-    SUMMARY_FILE,
-    "wandb/id",
-)  # what a resumed run reads, beside its tokenizer
+# What a resumed run reads, beside its tokenizer.
+_GO_ON = (CONFIG_FILE, METRICS_FILE, SUMMARY_FILE, "wandb/id")
 
 
 class Held:
@@ -127,9 +123,8 @@ class _Lease:
 
     def __init__(self, folder: BucketPath):
         self._folder, self._lock = folder, folder / LOCK_FILE
-        self.holder = (
-            f"{_this_process()}\n{secrets.token_hex(8)}\n"  # how the lock begins while it is this run's
-        )
+        # How the lock begins while it is this run's.
+        self.holder = f"{_this_process()}\n{secrets.token_hex(8)}\n"
         self._lost_to = ""
 
     def take(self, stack: contextlib.ExitStack) -> str:

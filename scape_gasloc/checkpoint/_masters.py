@@ -17,9 +17,8 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint._leaves import as_saved, by_path, shapes
 from scape_gasloc.config import Config, division_of, path_predicate, update
 
-Read = Callable[
-    [str, dict[str, Any]], dict[str, Any]
-]  # name of an item, leaves by their paths -> their arrays
+# Name of an item, leaves by their paths -> their arrays.
+Read = Callable[[str, dict[str, Any]], dict[str, Any]]
 
 
 def are_sharded(meta: Mapping[str, Any]) -> bool:
@@ -72,9 +71,8 @@ def exact(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dic
     return whole(found)
 
 
-Cuts = list[
-    tuple[int, int]
-]  # (dimension, parts) of each cut that divides a leaf over the devices of a worker
+# (dimension, parts) of each cut that divides a leaf over the devices of a worker.
+Cuts = list[tuple[int, int]]
 
 
 def _cuts(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, Cuts]:

@@ -16,12 +16,8 @@ _RESUME = (
     "Resume with the saved settings, or start a new run; --checkpoint.parameters_from RUN takes over the parameters "
     "alone."
 )
-_MAY_CHANGE = (
-    "outer.measure",
-    "outer.evaluate_workers",
-    "outer.leaving_drift",
-    "optimizer.bits",
-)  # without effect on what the buffers mean
+# These have no effect on what the buffers mean.
+_MAY_CHANGE = ("outer.measure", "outer.evaluate_workers", "outer.leaving_drift", "optimizer.bits")
 
 
 class Saved:

@@ -38,9 +38,8 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     if not source or not (place(source) / CONFIG_FILE).is_file():
         return base
     model = runs.load_config(source).model
-    if (
-        not is_finetune and model.family is None
-    ):  # A Mistral's parameters would fit a Llama, without its window.
+    # A Mistral's parameters would fit a Llama, without its window.
+    if not is_finetune and model.family is None:
         return base
     length = min(base.data.length, model.build().max_length)
     return update(base, {"model": to_dict(model), "data.length": length})

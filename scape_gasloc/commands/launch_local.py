@@ -97,9 +97,8 @@ def main(arguments: list[str] | None = None) -> int:
             print(f"error: {error}", file=sys.stderr)
             return 2 if isinstance(error, ValueError) else 1
         except OSError as error:  # mostly because a worker's line could not be printed
-            os.dup2(
-                os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno()
-            )  # else Python's flush at exit fails too
+            # Without this, Python's flush at exit fails too.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             if isinstance(error, BrokenPipeError):  # the output is piped into a command such as head
                 return 128 + signal.SIGPIPE
             print(f"error: the workers were ended: {error}", file=sys.stderr)

@@ -120,9 +120,8 @@ class ChatTemplate:
         ]
         with contextlib.suppress(Unfit):
             return render(blank), _difference
-        with contextlib.suppress(
-            Unfit
-        ):  # Some templates want all turns but calls and their results to alternate.
+        # Some templates want all turns but calls and their results to alternate.
+        with contextlib.suppress(Unfit):
             return render([x for i, x in enumerate(blank) if i not in calls]), self._removal
         # And some want a call before each result. These may repeat its name.
         other = {"arguments": {_BLANK: _BLANK}}

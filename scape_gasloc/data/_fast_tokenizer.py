@@ -163,9 +163,8 @@ class FastTokenizer:
         for found, starts, ends in in_windows(self._special.with_all, text):
             first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
             ids.append(found.astype(self._dtype))
-            inside.append(
-                (ends > first) | (starts >= first)
-            )  # The offsets of mere blanks may be trimmed to nothing.
+            # The offsets of mere blanks may be trimmed to nothing.
+            inside.append((ends > first) | (starts >= first))
         return np.concatenate(ids), np.concatenate(inside)
 
     def lost_bytes(self, text: str, ids: NDArray[np.integer]) -> int:
@@ -292,12 +291,8 @@ def from_hub(name: str) -> FastTokenizer:
     from huggingface_hub import hf_hub_download  # which tokenizers itself needs
 
     files: dict[str, bytes] = {}
-    for file in (
-        *BESIDE,
-        TEMPLATE,
-        TOOL_USE,
-        FILE,
-    ):  # in this order, the cache never holds it without its settings
+    # In this order, the cache never holds the tokenizer without its settings.
+    for file in (*BESIDE, TEMPLATE, TOOL_USE, FILE):
         if file == TOOL_USE and TEMPLATE not in files:
             continue
         try:

@@ -66,18 +66,16 @@ class Program:
             raise jinja2.TemplateError(message)
 
         environment = Limited(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
-        environment.filters["tojson"] = functools.partial(
-            json.dumps, ensure_ascii=False
-        )  # Jinja's escapes HTML.
+        # Jinja's own filter escapes HTML.
+        environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)
         environment.filters["answer"] = lambda text: f"{OPEN}{text}{CLOSE}"
         environment.globals |= {"raise_exception": raise_exception, "in_a_loop": self._in_a_loop}
         # {% generation %} is a tag of transformers' own.
         source = _GENERATION.sub(lambda x: f"{x[1]}{'endfilter' if x[2] else 'filter answer'}{x[3]}", source)
         try:
             tree = environment.parse(source)
-            for loop in list(
-                tree.find_all(nodes.For)
-            ):  # Each loop then begins with a call, which counts its rounds.
+            # Each loop then begins with a call, which counts its rounds.
+            for loop in list(tree.find_all(nodes.For)):
                 loop.iter = nodes.Call(nodes.Name("in_a_loop", "load"), [loop.iter], [], None, None)
             self._template = environment.from_string(tree.set_environment(environment))  # type: ignore[arg-type]
         except (jinja2.TemplateError, RecursionError) as error:

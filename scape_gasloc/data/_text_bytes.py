@@ -25,9 +25,8 @@ class TextBytes:
         self._sizes = np.full((2, tokenizer.vocab_size), 1 if isinstance(tokenizer, ByteTokenizer) else -1)
         self._sizes[:, self._borders] = 0
         if isinstance(tokenizer, FastTokenizer) and tokenizer.unknown is not None:
-            self._sizes[:, tokenizer.unknown] = (
-                0  # What it stands for is lost, and its own string is no text.
-            )
+            # What it stands for is lost, and its own string is no text.
+            self._sizes[:, tokenizer.unknown] = 0
 
     def of_targets(self, tokens: NDArray[np.integer]) -> NDArray[np.int64]:
         """Returns the bytes of each target of rows (..., L + 1)."""

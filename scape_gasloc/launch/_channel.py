@@ -19,9 +19,8 @@ from scape_gasloc.launch._links import namespace_commands, why_no_namespaces
 
 _ANSWER_SECS = 120.0
 _END_SECS = 10.0
-_MAX_EVENTS = (
-    10_000  # beyond this a slow reader of lines holds up the workers, rather than fill this process's memory
-)
+# Beyond this a slow reader of lines holds up the workers, rather than fill this process's memory.
+_MAX_EVENTS = 10_000
 _GONE = "the supervisor of the workers is gone, and all workers with it"
 
 

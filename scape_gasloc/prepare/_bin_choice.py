@@ -19,11 +19,8 @@ from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _splits, _tree
 
 _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
-_HELD_OUT = {
-    "test",
-    "dev",
-    "eval",
-}  # These are also just words, so they count only beside a part that is named train.
+# These are also just words, so they count only beside a part that is named train.
+_HELD_OUT = {"test", "dev", "eval"}
 _PARTS = _TRAIN | _VALIDATION | _HELD_OUT
 _MANY_SCRIPTS_BYTES = 1e6  # More source code than this is a corpus.
 _FEW_SCRIPTS = 5  # So few files are no corpus, even beside a smaller .bin.

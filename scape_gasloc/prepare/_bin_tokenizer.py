@@ -128,9 +128,8 @@ def _agreement(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> 
         for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
             document = document[~np.isin(document, borders)]
             text = tokenizer.decode(document, **options)
-            if isinstance(
-                tokenizer, ByteTokenizer
-            ):  # Any small ids come back as bytes, but they are no text.
+            # Any small ids come back as bytes, but they are no text.
+            if isinstance(tokenizer, ByteTokenizer):
                 text = _NO_TEXT.sub("", text)
             before, after = (
                 collections.Counter(itertools.pairwise(x.tolist()))

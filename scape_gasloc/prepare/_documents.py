@@ -175,9 +175,8 @@ def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Foun
     """Yields the document in a record of JSON, if it is valid."""
     line, broken = _decoded(data)
     try:
-        record = value = JSON.decode(
-            line.rstrip(" \t,")
-        )  # A line that was copied from an array ends with a comma.
+        # A line that was copied from an array ends with a comma.
+        record = value = JSON.decode(line.rstrip(" \t,"))
         if _SURROGATE.search(line):
             written = json.dumps(record, ensure_ascii=False)
             if (repaired := replace_surrogates(written)) is not written:
@@ -222,9 +221,8 @@ def _beside_text(record: dict[str, Any], name: str, place: str, notes: Notes) ->
         return other or name
     last = record[other][-1] if isinstance(record[other], list) else None
     answer = last.get("content") or last.get("value") if isinstance(last, dict) else None
-    if not (
-        isinstance(answer, str) and answer.strip() in str(record[name])
-    ):  # The text may be that chat, rendered.
+    # The text may be that chat, rendered.
+    if not (isinstance(answer, str) and answer.strip() in str(record[name])):
         notes.add(UNREAD, f"{place}: {other!r}")
     return name
 
@@ -247,9 +245,8 @@ def _in_record(
         try:
             yield found._replace(text=chat_of(name, record, is_answer))
         except Broken as error:
-            if (
-                isinstance(value, str) and not is_answer and not is_of_chats
-            ):  # a text that only begins like a chat
+            # A text may only begin like a chat.
+            if isinstance(value, str) and not is_answer and not is_of_chats:
                 yield found._replace(text=value)
             else:
                 notes.add(BROKEN_CHAT, f"{found.place}: {error}")

@@ -197,12 +197,9 @@ class Encoder:
         if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
             return self._pair(chat, place, notes)
         *before, last = chat.messages
-        if chat.is_pair and (answer := last["content"].rstrip()).endswith(
-            tokenizer.end
-        ):  # The template adds it.
-            chat = dataclasses.replace(
-                chat, messages=[*before, last | {"content": answer.removesuffix(tokenizer.end)}]
-            )
+        if chat.is_pair and (answer := last["content"].rstrip()).endswith(tokenizer.end):
+            last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
+            chat = dataclasses.replace(chat, messages=[*before, last])
         try:
             text, answers = template.with_answers(chat.messages, chat.tools, chat.variables)
             lost = dict(template.lost(chat.messages, chat.tools, chat.variables))

@@ -67,10 +67,8 @@ class Index:
         count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.pieces())
         size = bin_path.stat().st_size
         dtype = np.dtype(_TYPES[code])
-        if dtype.kind == "f" and size in (
-            4 * count,
-            8 * count,
-        ):  # Versions differ in which code has which width.
+        # Versions differ in which code has which width.
+        if dtype.kind == "f" and size in (4 * count, 8 * count):
             dtype = np.dtype("<f4" if size == 4 * count else "<f8")
         self.ids = Column(bin_path, dtype, 0, count)
         if size != self.ids.end:
@@ -122,8 +120,6 @@ class Index:
         width = self.ids.dtype.itemsize
         first, last = (self._pointers.below(position * width + 1) for position in (after, up_to))
         pointers = self._pointers.read(first, last)
-        if (
-            self._documents.count > 1
-        ):  # Otherwise its writer never ended a document, and each sequence is one.
+        if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
             pointers = pointers[self._documents.read(*map(self._documents.below, (first, last))) - first]
         return np.unique(pointers // width)

@@ -124,9 +124,8 @@ def _encode(
     def is_enough() -> bool:
         if isinstance(source, TokenFiles):  # They end by themselves, with a share for each part.
             return False
-        parts = (
-            ("train",) if getattr(source, "validation", ()) else SPLITS
-        )  # Such files are read first, and whole.
+        # Files for validation are read first, and whole.
+        parts = ("train",) if getattr(source, "validation", ()) else SPLITS
         is_full = sum(state.text_bytes[x] for x in parts) >= settings.max_text_mb * 1e6
         return is_full or _left_out.is_hopeless(state.notes, state.documents)
 

@@ -15,9 +15,7 @@ from scape_gasloc.text._utf8 import check_encoding
 class Settings:
     """Makes token files from text."""
 
-    is_for_model: ClassVar[bool] = (
-        False  # whether the tokenizer is that of a run's model, and not the user's choice
-    )
+    is_for_model: ClassVar[bool] = False  # whether the tokenizer is a run's model's, not the user's choice
 
     source: str
     """A file or folder of text, source code, JSON, tables (.csv, .tsv) or parquet, compressed or not.

@@ -184,9 +184,8 @@ def advice(
     whitened += ", as --optimizer.bits would not fit" * (len(how) == 1)
     for name, density in (("onebit", 1), ("onebit_d0.25", 0.25)):
         how[name] = f"--optimizer.name onebit --optimizer.density {density} {whitened}"
-    if own.sharded and any(
-        row.method == "scape_d0.1" for row in rows
-    ):  # No other method shards the parameters.
+    # No other method shards the parameters.
+    if own.sharded and any(row.method == "scape_d0.1" for row in rows):
         how = {"scape_d0.1": "--optimizer.density 0.1 --optimizer.whiten True"}
     else:
         how["gasloc_1peer_int8"] = "--outer.name gasloc --outer.payload_dtype int8"

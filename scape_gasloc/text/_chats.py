@@ -183,9 +183,8 @@ def _of_pair(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         if is_chat(answer)
         else [{"role": "assistant", "content": _text(answer)}]
     )
-    if any(
-        _message(x)["role"] == "user" for x in answers[:2]
-    ):  # Data of preferences repeat the question there.
+    # Data of preferences repeat the question there.
+    if any(_message(x)["role"] == "user" for x in answers[:2]):
         return answers
     if is_chat(question):  # Only the completion is learned.
         given = map(_message, _parsed(question, "the prompt"))

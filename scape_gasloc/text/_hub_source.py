@@ -55,9 +55,7 @@ class HubSource:
             data = datasets.load_dataset(
                 name, subset or None, split=split, revision=self.revision or None, streaming=True
             )
-        except (
-            Exception
-        ) as error:  # A wrong name, subset or split, no network and no permission have a class each.
+        except Exception as error:  # Wrong name, subset or split, no network, no permission: a class each.
             if "scripts are no longer supported" in str(error):
                 raise ValueError(
                     f"{name!r} must hold data, but it has a loading script, which is not run. Name a copy with data on the "

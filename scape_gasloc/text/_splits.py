@@ -21,12 +21,8 @@ _WORDS: dict[str, Use] = {
 }
 _FILLERS = ("of", "set", "data", "dataset", "split", "part")
 _WORDS |= {word + filler: use for word, use in _WORDS.items() for filler in _FILLERS[1:]}
-_VAGUE = (
-    "dev",
-    "tests",
-    "testing",
-    "evaluation",
-)  # Alone these name a split, but in a longer name mostly a subject.
+# Alone these name a split, but in a longer name mostly a subject.
+_VAGUE = ("dev", "tests", "testing", "evaluation")
 _FEW_FILES = 10
 _WORD = re.compile("(?i:h[eo]ld[-_ ]out)|[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 

@@ -121,9 +121,7 @@ def catch_corruption() -> Iterator[list[bool]]:
     except Refused:
         raise
     except (EOFError, zlib.error, lzma.LZMAError, OSError, ValueError) as error:
-        if (
-            isinstance(error, OSError) and error.errno is not None
-        ):  # The operating system failed, not the file.
+        if isinstance(error, OSError) and error.errno is not None:  # The system failed, not the file.
             raise
         intact.clear()
     except Exception as error:

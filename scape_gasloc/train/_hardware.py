@@ -61,9 +61,8 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
-_COMPRESS_BYTES = (
-    100.0  # the same for `optimizer.bits` with its kernels, by tests/gpu_compile/compile_compress.py
-)
+# The same for `optimizer.bits` with its kernels, by tests/gpu_compile/compile_compress.py.
+_COMPRESS_BYTES = 100.0
 
 
 def usable_share() -> float:

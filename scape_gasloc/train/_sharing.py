@@ -69,9 +69,8 @@ def cores() -> int:
 
 def _make_cpu_devices(count: int) -> None:
     if jax.config.jax_num_cpu_devices < count:
-        with contextlib.suppress(
-            RuntimeError
-        ):  # JAX is running already, and its devices are shared as they are
+        # If JAX is running already, its devices are shared as they are.
+        with contextlib.suppress(RuntimeError):
             jax.config.update("jax_num_cpu_devices", count)
 
 

@@ -50,9 +50,8 @@ class WorkerFigures:
             figures = {name: bits[:, i, k].view(dtypes[k]) for k, name in enumerate(names)}
             sound = _sound(figures)
             if self._updates is not None:
-                sound &= (
-                    figures["updates"] > self._updates
-                )  # a worker that skipped all its steps made no update
+                # A worker that skipped all its steps made no update.
+                sound &= figures["updates"] > self._updates
             self._updates = figures["updates"]
             lost_now = np.flatnonzero(~sound).tolist()
             lost |= set(lost_now)

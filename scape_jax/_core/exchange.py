@@ -127,9 +127,8 @@ class Exchange:
 
     def init_stats(self) -> StepStats:
         """Statistics before the first step."""
-        zero = functools.partial(
-            jnp.zeros, (), jnp.float32
-        )  # each an array of its own, so that a state can be donated
+        # Each is an array of its own, so that a state can be donated.
+        zero = functools.partial(jnp.zeros, (), jnp.float32)
         usual_loss = None if self.skip_spike is None else zero()
         return StepStats(zero(), zero(), jnp.ones((), jnp.float32), jnp.zeros((), jnp.int32), usual_loss)
 

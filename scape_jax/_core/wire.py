@@ -14,9 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 
 CONTROL_BYTES = 8  # in each all-reduce: the non-finite flag and the loss, float32
-OWN_NORM_BYTES = (
-    8  # next to them, where each worker clips its own gradient: its squared norm and its clip factor
-)
+# Next to them, where each worker clips its own gradient: its squared norm and its clip factor.
+OWN_NORM_BYTES = 8
 
 
 @dataclasses.dataclass(frozen=True)

@@ -45,9 +45,8 @@ def takes_kernels(opts: ScapeOptions) -> bool:
 
     If left open, each operation still chooses where the program is lowered, so a wrong guess here costs speed only.
     """
-    if (
-        is_shared()
-    ):  # a kernel writes the parameters together with one worker's buffers, so each would need a copy
+    # A kernel writes the parameters together with one worker's buffers, so each would need a copy.
+    if is_shared():
         if opts.implementation not in (None, "xla"):
             raise NotImplementedError(
                 f"scape has no {opts.implementation!r} kernels for workers that share a device. Use implementation=None."

@@ -88,15 +88,13 @@ class Verdict(NamedTuple):
     """What all workers have decided after the exchange."""
 
     ok: jax.Array  # bool (), whether the step is taken; if not, everything stays as it was
-    write: (
-        jax.Array
-    )  # the same, but known only once the buffers have been read, so that they are overwritten in place
+    # The same, but known only once the buffers have been read, so that they are overwritten in place.
+    write: jax.Array
     clip_factor: jax.Array
 
 
-Written = tuple[
-    jax.Array, dict[str, Any]
-]  # of one leaf: what `Emit` asks for, and the new fields of its `Leaf` by name
+# Of one leaf: what `Emit` asks for, and the new fields of its `Leaf` by name.
+Written = tuple[jax.Array, dict[str, Any]]
 
 
 class Passes(NamedTuple):

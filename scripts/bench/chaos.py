@@ -274,9 +274,8 @@ def is_ready(group: Group, folder: pathlib.Path, step: int, kind: str) -> bool:
     """Whether this start of the run has reached the step of its fault."""
     if "first step after" not in group.told(0) or last_step(folder) < step:
         return False
-    return (
-        kind not in ON_FILES or len(sealed(folder)) > 1
-    )  # after damage to the newest checkpoint, one must be left
+    # After damage to the newest checkpoint, one must be left.
+    return kind not in ON_FILES or len(sealed(folder)) > 1
 
 
 def strike(kind: str, group: Group, folder: pathlib.Path, rng: random.Random) -> str:

@@ -226,9 +226,8 @@ def spend(settings: Settings, device: dict[str, Any], result: dict[str, Any], un
         save(path, result)
         print(f"  {run.get('error') or 'validation loss ' + str(run['loss'])}", flush=True)
         if "error" not in run:
-            shutil.rmtree(
-                work / trial.name, ignore_errors=True
-            )  # a checkpoint of eight workers takes gigabytes
+            # A checkpoint of eight workers takes gigabytes.
+            shutil.rmtree(work / trial.name, ignore_errors=True)
     return True
 
 
@@ -244,13 +243,10 @@ def main(settings: Settings) -> int:
     until, out = time.monotonic() + 60 * settings.minutes, settings.out
     (out / "work").mkdir(parents=True, exist_ok=True)
     if "XLA_PYTHON_CLIENT_MEM_FRACTION" not in os.environ:
-        _ENVIRONMENT["XLA_CLIENT_MEM_FRACTION"] = os.environ.get(
-            "XLA_CLIENT_MEM_FRACTION", "0.9"
-        )  # of the card
+        share_of_card = os.environ.get("XLA_CLIENT_MEM_FRACTION", "0.9")
+        _ENVIRONMENT["XLA_CLIENT_MEM_FRACTION"] = share_of_card
     device, call = find_device(), surroundings()
-    jax.config.update(
-        "jax_platforms", "cpu"
-    )  # in this process, which leaves the card to those that it starts
+    jax.config.update("jax_platforms", "cpu")  # This process leaves the card to those that it starts.
     # The text is that of the running Python's library.
     task = {"device": device["device"], "bandwidth": settings.bandwidth, "python": call["python"]}
     with runs.held(out / "work"):

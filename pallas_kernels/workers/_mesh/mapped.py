@@ -30,9 +30,8 @@ def mapped(
     """
     if isinstance(mesh, SharedMesh):
         return shared_map(fn, mesh, in_specs, out_specs, apart)
-    if isinstance(
-        mesh, AbstractMesh
-    ):  # of `for_tracing`; the caller may have set the mesh of the real devices
+    # An abstract mesh is of `for_tracing`; the caller may have set the mesh of the real devices.
+    if isinstance(mesh, AbstractMesh):
 
         def without_context(*args: Any) -> Any:
             with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):

@@ -22,9 +22,8 @@ _LEVELS = {1: (3, 1.534), 2: (6, 0.919)}
 
 def low_rank(params: Any, workers: int, sent_bytes: int) -> tuple[Any, int]:
     """(PowerSGD on each layer's matrices, its bytes). Its factors are exact, but count as bfloat16."""
-    powersgd = runpy.run_path(str(ROOT / "examples" / "powersgd.py"))[
-        "powersgd"
-    ]  # The examples are no package.
+    # The examples are no package.
+    powersgd = runpy.run_path(str(ROOT / "examples" / "powersgd.py"))["powersgd"]
 
     def apart(tree: Any) -> Any:
         return jax.tree.map(lambda x: list(x) if x.ndim == 3 else x, tree)

@@ -73,9 +73,8 @@ def without_messages(num_workers: int) -> Iterator[None]:
         for name in ("pmean", "ppermute", "all_to_all"):
             stack.enter_context(mock.patch.object(lax, name, same))
         stack.enter_context(mock.patch.object(lax, "all_gather", gather))
-        stack.enter_context(
-            mock.patch.object(_round_checks, "check_collectives")
-        )  # would miss the collectives
+        # This check would miss the collectives.
+        stack.enter_context(mock.patch.object(_round_checks, "check_collectives"))
         yield
 
 

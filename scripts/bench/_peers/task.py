@@ -24,9 +24,7 @@ class Task:
     length: int
     batch: int
     processes: int = 1
-    is_linear: bool = (
-        False  # the loss is a product of the parameters with noise, whose gradient costs one pass
-    )
+    is_linear: bool = False  # the loss is the parameters times noise, whose gradient costs one pass
     period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
     form: str = ""
     rank: int = 0

@@ -199,10 +199,8 @@ class Chaos:
             host.size = file.seek(0, 2)
             file.seek(max(0, host.size - 20_000))
             records = [json.loads(line) for line in file.read().split(b"\n")[host.size > 20_000 : -1]]
-        if (
-            "first step after" not in host.told()[:5000]
-        ):  # lines of its earlier life, which it is cutting back
-            return
+        if "first step after" not in host.told()[:5000]:
+            return  # These are lines of its earlier life, which it is cutting back.
         now = self._now()
         for record in records:
             if "local_steps" not in record or record["step"] <= host.last[1]:
