@@ -39,6 +39,15 @@ def interpreted() -> Iterator[None]:
         _interpreted.reset(token)
 
 
+def forms(
+    reference: Callable[..., Any], pallas: Callable[..., Any], op: str, **options: Any
+) -> dict[str, Any]:
+    """`reference` and `kernels` for `run`, bound to the options. The twin in `<op>/triton.py` is named like `pallas`."""
+    kernels = {"pallas": pallas, "triton": _triton.twin(op, pallas.__name__)}
+    bound = {name: functools.partial(kernel, **options) for name, kernel in kernels.items()}
+    return {"reference": functools.partial(reference, **options), "kernels": bound}
+
+
 def run(
     op: str,
     *args: jax.Array,

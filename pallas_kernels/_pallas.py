@@ -94,6 +94,24 @@ def call(
     )(*arrays)
 
 
+def call_for_one(
+    kernel: Callable[..., None],
+    name: str,
+    programs: int,
+    operands: Sequence[jax.Array],
+    output: tuple[int, jnp.dtype],
+    into: jax.Array | None,
+    num_warps: int,
+    interpret: bool,
+) -> jax.Array:
+    """`call` for a kernel with one output, which replaces `into` if that is given."""
+    replaced = None if into is None else {0: into}
+    (out,) = call(
+        kernel, name, programs, operands, [output], into=replaced, num_warps=num_warps, interpret=interpret
+    )
+    return out
+
+
 def warps(block: int, entries_a_thread: int) -> int:
     """Warps of a program that holds a block, with `entries_a_thread` entries in the registers of each thread."""
     return max(block // (32 * entries_a_thread), 1)

@@ -3,14 +3,13 @@
 Source: arXiv 2607.01678, Algorithm 1, from ghat on. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
 
-import functools
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels import _dispatch, _triton
+from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, no_kernel
 from pallas_kernels.apply_pass import pallas, reference
 from pallas_kernels.apply_pass.reference import MAX_AGE, Scalars
@@ -166,30 +165,16 @@ def apply_pass(
         bias_correction, clip_all, finite, update_dtype is not None, next_k is not None
     )
     dtype = jnp.dtype(theta.dtype if update_dtype is None else update_dtype)
-    options: dict[str, Any] = {
-        "rows": rows,
-        "first": first,
-        "settings": settings,
-        "dtype": dtype,
-        "after": len(after),
-    }
+    options = dict(rows=rows, first=first, settings=settings, dtype=dtype, after=len(after))
     out, new_h, new_last, *new_age = _dispatch.run(
         "apply_pass",
         *arrays,
         *after,
-        reference=functools.partial(reference.update, **options),
-        kernels={
-            "pallas": functools.partial(pallas.update, **options),
-            "triton": functools.partial(_triton.twin("apply_pass", "update"), **options),
-        },
+        **_dispatch.forms(reference.update, pallas.update, "apply_pass", **options),
         implementation=implementation,
         unsupported=no_kernel(rows, theta.dtype, g.dtype, total.dtype, dtype, allowed=DTYPES)
         or (None if rows.kept else "no entries are kept"),
         interpret=interpret,
     )
-    return Applied(
-        out.reshape(shape),
-        new_h.reshape(h.shape),
-        new_last,
-        None if age is None else new_age[0].reshape(age.shape),
-    )
+    aged = None if age is None else new_age[0].reshape(age.shape)
+    return Applied(out.reshape(shape), new_h.reshape(h.shape), new_last, aged)

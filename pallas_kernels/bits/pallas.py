@@ -37,17 +37,8 @@ def pack(mask: jax.Array, block: int, *, into: jax.Array | None = None, interpre
         plt.store(words_ref.at[row * words + word], packed, mask=word < words)
 
     programs = math.prod(lead) * -(-size // block)
-    total = math.prod(lead) * words
-    (out,) = _pallas.call(
-        kernel,
-        "pack_rows",
-        programs,
-        [mask],
-        [(total, jnp.uint32)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(block, ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
+    output, warps = (math.prod(lead) * words, jnp.uint32), _pallas.warps(block, ENTRIES_A_THREAD)
+    out = _pallas.call_for_one(kernel, "pack_rows", programs, [mask], output, into, warps, interpret)
     return out.reshape(*lead, words) if into is None else out
 
 
@@ -66,14 +57,6 @@ def unpack(
         plt.store(mask_ref.at[row * size + column], bits, mask=column < size)
 
     programs = math.prod(lead) * -(-size // block)
-    (out,) = _pallas.call(
-        kernel,
-        "unpack_rows",
-        programs,
-        [words],
-        [(math.prod(lead) * size, jnp.bool_)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(block, ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
+    output, warps = (math.prod(lead) * size, jnp.bool_), _pallas.warps(block, ENTRIES_A_THREAD)
+    out = _pallas.call_for_one(kernel, "unpack_rows", programs, [words], output, into, warps, interpret)
     return out.reshape(*lead, size) if into is None else out

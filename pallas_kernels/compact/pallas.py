@@ -34,17 +34,8 @@ def compact(
         plt.store(out_ref.at[place], values, mask=kept)
         _pallas.fill_rest(out_ref, words, row, rows, 0)
 
-    (out,) = _pallas.call(
-        kernel,
-        "compact_rows",
-        rows.count,
-        [x, words],
-        [(rows.kept, x.dtype)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
-    return out
+    out, warps = (rows.kept, x.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
+    return _pallas.call_for_one(kernel, "compact_rows", rows.count, [x, words], out, into, warps, interpret)
 
 
 def scatter(
@@ -58,17 +49,10 @@ def scatter(
         new = plt.load(values_ref.at[place], mask=kept, other=jnp.zeros((), values_ref.dtype))
         plt.store(out_ref.at[_pallas.tile(row, rows)], new, mask=kept)
 
-    (out,) = _pallas.call(
-        kernel,
-        "scatter_rows",
-        rows.count,
-        [values, words],
-        [(rows.size, buffer.dtype)],
-        into={0: buffer},
-        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
-        interpret=interpret,
+    out, warps = (rows.size, buffer.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
+    return _pallas.call_for_one(
+        kernel, "scatter_rows", rows.count, [values, words], out, buffer, warps, interpret
     )
-    return out
 
 
 def indices(
@@ -84,17 +68,8 @@ def indices(
         plt.store(out_ref.at[place], column.astype(jnp.uint16), mask=kept)
         _pallas.fill_rest(out_ref, words, row, rows, NO_COLUMN)
 
-    (out,) = _pallas.call(
-        kernel,
-        "index_rows",
-        rows.count,
-        [words],
-        [(rows.kept, jnp.uint16)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
-    return out
+    out, warps = (rows.kept, jnp.uint16), _pallas.warps(rows.block, ENTRIES_A_THREAD)
+    return _pallas.call_for_one(kernel, "index_rows", rows.count, [words], out, into, warps, interpret)
 
 
 def mask(
@@ -138,14 +113,5 @@ def mask(
         at = row * rows.row_words + word
         plt.store(words_ref.at[at], packed, mask=at < rows.words)
 
-    (out,) = _pallas.call(
-        kernel,
-        "mask_rows",
-        rows.count,
-        [columns],
-        [(rows.words, jnp.uint32)],
-        into=None if into is None else {0: into},
-        num_warps=1,
-        interpret=interpret,
-    )
-    return out
+    out, warps = (rows.words, jnp.uint32), 1
+    return _pallas.call_for_one(kernel, "mask_rows", rows.count, [columns], out, into, warps, interpret)

@@ -3,13 +3,12 @@
 Source: arXiv 2607.01678, Algorithm 1. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
 
-import functools
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import _dispatch, _triton
+from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, no_kernel
 from pallas_kernels.moment_pass import pallas, reference
 from pallas_kernels.moment_pass.reference import semi_updated
@@ -101,21 +100,11 @@ def moment_pass(
             f"into must be {jnp.dtype(dtype)} of at least first + {rows.kept} entries and fewer than 2^31, got {into} and "
             f"first = {first}."
         )
-    options: dict[str, Any] = {
-        "rows": rows,
-        "size": size,
-        "first": first,
-        "dtype": jnp.dtype(dtype),
-        "squares": squares,
-    }
+    options = dict(rows=rows, size=size, first=first, dtype=jnp.dtype(dtype), squares=squares)
     out = _dispatch.run(
         "moment_pass",
         *arrays,
-        reference=functools.partial(reference.payload, **options),
-        kernels={
-            "pallas": functools.partial(pallas.payload, **options),
-            "triton": functools.partial(_triton.twin("moment_pass", "payload"), **options),
-        },
+        **_dispatch.forms(reference.payload, pallas.payload, "moment_pass", **options),
         implementation=implementation,
         unsupported=_no_kernel(rows, g) or (None if rows.kept else "no entries are kept"),
         interpret=interpret,
@@ -172,18 +161,14 @@ def select_moment(
             f"k must be int32 ({num_rows},), one for each row of the window, got {k.dtype} {k.shape}."
         )
     rates = jnp.stack([jnp.asarray(b1, jnp.float32), jnp.asarray(1 - b1, jnp.float32)])
-    options: dict[str, Any] = {"rows": rows, "num_rows": num_rows, "finite": finite}
+    options = dict(rows=rows, num_rows=num_rows, finite=finite)
     return _dispatch.run(
         "select_moment",
         *arrays,
         rates,
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
-        reference=functools.partial(reference.select, **options),
-        kernels={
-            "pallas": functools.partial(pallas.select, **options),
-            "triton": functools.partial(_triton.twin("moment_pass", "select"), **options),
-        },
+        **_dispatch.forms(reference.select, pallas.select, "moment_pass", **options),
         implementation=implementation,
         unsupported=_no_kernel(rows, g) or (None if num_rows else "there are no rows"),
         interpret=interpret,

@@ -128,14 +128,6 @@ def select(
         word = program * rows.row_words + lax.iota(jnp.int32, rows.row_words)
         plt.store(words_ref.at[word], _pallas.pack_bits(chosen.reshape(-1, 32)))
 
-    (out,) = _pallas.call(
-        kernel,
-        "select_moment",
-        num_rows,
-        [h, g, last, rates, k, first_row],
-        [(num_rows * rows.row_words, jnp.uint32)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
-    return out
+    operands, out = [h, g, last, rates, k, first_row], (num_rows * rows.row_words, jnp.uint32)
+    warps = _pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD)
+    return _pallas.call_for_one(kernel, "select_moment", num_rows, operands, out, into, warps, interpret)

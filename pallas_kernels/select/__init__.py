@@ -3,14 +3,12 @@
 `select` is plain JAX and returns booleans; `select_rows` returns the packed mask, on a GPU by a kernel.
 """
 
-import functools
 import numbers
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import _dispatch, _triton
+from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
 from pallas_kernels.select import pallas
 from pallas_kernels.select.reference import select, select_words
@@ -74,7 +72,7 @@ def select_rows(
         window.append(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (each,)))
     else:
         rows = Rows(x.size, block, int(k), k_last)
-    options: dict[str, Any] = {"rows": rows, "num_rows": num_rows, "given_k": given_k}
+    options = dict(rows=rows, num_rows=num_rows, given_k=given_k)
     unsupported = no_kernel(rows, x.dtype, allowed=DTYPES)
     if num_rows == 0:
         unsupported = "there are no rows"
@@ -82,11 +80,7 @@ def select_rows(
         "select_rows",
         x.reshape(-1),
         *window,
-        reference=functools.partial(select_words, **options),
-        kernels={
-            "pallas": functools.partial(pallas.select, **options),
-            "triton": functools.partial(_triton.twin("select", "select"), **options),
-        },
+        **_dispatch.forms(select_words, pallas.select, "select", **options),
         implementation=implementation,
         unsupported=unsupported,
         interpret=interpret,

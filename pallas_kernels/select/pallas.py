@@ -183,14 +183,5 @@ def select(
         word = program * rows.row_words + lax.iota(jnp.int32, rows.row_words)
         plt.store(words_ref.at[word], words, mask=word < num_words)
 
-    (out,) = _pallas.call(
-        kernel,
-        "select_rows",
-        programs,
-        [x, *window],
-        [(num_words, jnp.uint32)],
-        into=None if into is None else {0: into},
-        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
-        interpret=interpret,
-    )
-    return out
+    out, warps = (num_words, jnp.uint32), _pallas.warps(rows.block, ENTRIES_A_THREAD)
+    return _pallas.call_for_one(kernel, "select_rows", programs, [x, *window], out, into, warps, interpret)
