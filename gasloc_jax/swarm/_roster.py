@@ -43,16 +43,13 @@ def donors(me: Status, fellows: Sequence[Status], lead: int) -> list[Status]:
     return [x for x in kin if x.origin == me.origin and x.work > far_more]
 
 
+def _of_one_origin(me: Status, fellows: Sequence[Status]) -> list[Status]:
+    return [x for x in fellows if x.phase != "joining" and x.origin == me.origin]
+
+
 def runaways(me: Status, fellows: Sequence[Status], lead: int) -> list[Status]:
     """Members that are far ahead with less work, as a fast one that was cut off. Only their round is taken over."""
-    return [
-        other
-        for other in fellows
-        if other.phase != "joining"
-        and other.origin == me.origin
-        and other.round > me.round + lead
-        and other.work < me.work
-    ]
+    return [x for x in _of_one_origin(me, fellows) if x.round > me.round + lead and x.work < me.work]
 
 
 def work_after(me: Status, level: Sequence[Status]) -> int:
@@ -63,11 +60,7 @@ def work_after(me: Status, level: Sequence[Status]) -> int:
 
 def in_step(me: Status, fellows: Sequence[Status], lead: int) -> list[Status]:
     """The fellows with whom this member can mix. One that is stopped drops out after `lead` rounds."""
-    return [
-        other
-        for other in fellows
-        if other.phase != "joining" and other.origin == me.origin and abs(other.round - me.round) <= lead
-    ]
+    return [x for x in _of_one_origin(me, fellows) if abs(x.round - me.round) <= lead]
 
 
 def peers(

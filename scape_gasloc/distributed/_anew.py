@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 
@@ -21,8 +22,6 @@ def restart() -> None:
         os.dup2(sys.stdout.fileno(), 1)  # Python's output may have been moved away from descriptor 1
     for name in os.listdir("/proc/self/fd"):
         if int(name) > 2:
-            try:
+            with contextlib.suppress(OSError):  # the descriptor of the listing itself
                 os.set_inheritable(int(name), False)  # frees the ports, which the new process needs
-            except OSError:
-                continue  # the descriptor of the listing itself
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -34,16 +35,13 @@ def facts_of(settings: Mapping[str, object]) -> dict[str, str]:
         if spec is not None and spec.origin:
             # Sources rather than a commit: they are what runs, also without git and after a change.
             folder = Path(spec.origin).parent
-            facts[f"code of {package}"] = _digest(
-                folder, sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
-            )
+            sources = sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
+            facts[f"code of {package}"] = _digest(folder, sources)
     facts["Python"] = ".".join(platform.python_version_tuple()[:2])
     facts["kind of processor"] = platform.machine()
     for name in _VERSIONS:
-        try:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             facts[name] = importlib.metadata.version(name)
-        except importlib.metadata.PackageNotFoundError:
-            continue
     if not on_cpu:
         facts["GPUs of the node"] = ", ".join(sorted(gpu_models())) or "none"
     return facts

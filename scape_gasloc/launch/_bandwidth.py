@@ -44,12 +44,8 @@ def in_words(rate: float | None) -> str:
     """A bandwidth as in `100 Mbit/s`. None means no limit."""
     if rate is None:
         return "not limited"
-    unit, shown = next(
-        pair
-        for pair in (("gbit", "Gbit/s"), ("mbit", "Mbit/s"), ("kbit", "kbit/s"))
-        if rate >= _BIT_PER_SEC[pair[0]]
-    )
-    return f"{rate / _BIT_PER_SEC[unit]:g} {shown}"
+    unit = next(unit for unit in ("Gbit", "Mbit", "kbit") if rate >= _BIT_PER_SEC[unit.lower()])
+    return f"{rate / _BIT_PER_SEC[unit.lower()]:g} {unit}/s"
 
 
 def _number(text: str, units: Mapping[str, float]) -> float:

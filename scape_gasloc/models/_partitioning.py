@@ -8,6 +8,7 @@ feed-forward units and vocabulary entries of the same rows. XLA derives the coll
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 from collections.abc import Callable
 from typing import Any
@@ -75,9 +76,7 @@ class Partitioning:
                 entries[table] = None
                 entries[width] = tuple(a for a in (mesh_axes[width], axis) if a is not None)
         for n, entry, name in zip(shape[-2:], entries, logical, strict=True):
-            parts = 1
-            for axis in (entry,) if isinstance(entry, str) else entry or ():
-                parts *= sizes[axis]
+            parts = math.prod(sizes[axis] for axis in ((entry,) if isinstance(entry, str) else entry or ()))
             if n % parts:
                 raise ValueError(
                     f"{name} must be divisible by the devices along {entry!r}, {parts}, got {n} in {path!r}. Use a mesh "

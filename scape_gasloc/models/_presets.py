@@ -7,8 +7,12 @@ Sources: Radford et al. 2019 (GPT-2 medium); H2O-Danube3 and H2O-Danube technica
 from __future__ import annotations
 
 import difflib
+import functools
 
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
+
+# What all large Llamas here have in common.
+_large_llama = functools.partial(LlamaConfig, vocab_size=32000, loss_chunk=512)
 
 _TABLE: dict[str, Config] = {
     # GPT-2 medium, 354.8 M parameters.
@@ -16,8 +20,7 @@ _TABLE: dict[str, Config] = {
         vocab_size=50257, max_length=1024, n_layers=24, width=1024, n_heads=16, ff_width=4096, loss_chunk=256
     ),
     # H2O-Danube3-500M, 513.6 M parameters.
-    "llama500m": LlamaConfig(
-        vocab_size=32000,
+    "llama500m": _large_llama(
         max_length=8192,
         n_layers=16,
         width=1536,
@@ -25,36 +28,18 @@ _TABLE: dict[str, Config] = {
         n_kv_heads=8,
         ff_width=4096,
         rope_theta=100_000.0,
-        loss_chunk=512,
     ),
     # H2O-Danube-1.8B, 1831.2 M parameters. The published model looks back over a window of 4096 tokens;
     # with inputs of at most 4096 tokens that window hides nothing, so the shorter max_length here makes
     # the two models equal.
-    "llama1p8b": LlamaConfig(
-        vocab_size=32000,
-        max_length=4096,
-        n_layers=24,
-        width=2560,
-        n_heads=32,
-        n_kv_heads=8,
-        ff_width=6912,
-        loss_chunk=512,
-        remat=True,
+    "llama1p8b": _large_llama(
+        max_length=4096, n_layers=24, width=2560, n_heads=32, n_kv_heads=8, ff_width=6912, remat=True
     ),
     # Llama-3 style, 134.1 M and 551.3 M parameters: shapes are our choice (see `preset`).
-    "llama134m": LlamaConfig(
-        vocab_size=32000,
-        max_length=2048,
-        n_layers=12,
-        width=768,
-        n_heads=12,
-        n_kv_heads=6,
-        ff_width=2304,
-        rope_theta=500_000.0,
-        loss_chunk=512,
+    "llama134m": _large_llama(
+        max_length=2048, n_layers=12, width=768, n_heads=12, n_kv_heads=6, ff_width=2304, rope_theta=500_000.0
     ),
-    "llama551m": LlamaConfig(
-        vocab_size=32000,
+    "llama551m": _large_llama(
         max_length=2048,
         n_layers=18,
         width=1536,
@@ -62,28 +47,13 @@ _TABLE: dict[str, Config] = {
         n_kv_heads=8,
         ff_width=4096,
         rope_theta=500_000.0,
-        loss_chunk=512,
     ),
     # GASLoC's models (arXiv 2606.11081), 134.1 M and 551.3 M parameters.
-    "gasloc134m": LlamaConfig(
-        vocab_size=32000,
-        max_length=2048,
-        n_layers=12,
-        width=768,
-        n_heads=12,
-        n_kv_heads=12,
-        ff_width=2048,
-        loss_chunk=512,
+    "gasloc134m": _large_llama(
+        max_length=2048, n_layers=12, width=768, n_heads=12, n_kv_heads=12, ff_width=2048
     ),
-    "gasloc551m": LlamaConfig(
-        vocab_size=32000,
-        max_length=2048,
-        n_layers=16,
-        width=1536,
-        n_heads=24,
-        n_kv_heads=24,
-        ff_width=4096,
-        loss_chunk=512,
+    "gasloc551m": _large_llama(
+        max_length=2048, n_layers=16, width=1536, n_heads=24, n_kv_heads=24, ff_width=4096
     ),
     # Byte-level (256 bytes and an end-of-text token), 1.0 M parameters, for two CPU cores: float32 because
     # CPUs have no fast bfloat16 products, and no loop over the four layers because XLA:CPU runs

@@ -221,23 +221,18 @@ def compare(
                 f"{method.name} sends {sent:,} bytes an exchange, which must be a whole number of the cell's "
                 f"bytes_per_step, got {measured_bytes:,.0f}. Give the parameters and workers that were measured."
             )
-        secs = _secs_of_cell(cell, method, params, workers, steps, network, machine)
+        link = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
+        secs = (
+            simulate(method, params, workers, link, _machine_of(cell, machine), local_steps=steps).secs
+            / steps
+        )
         rows.append(Comparison(method.name, float(cell["bandwidth"]), secs, float(cell["step_secs"])))
     return rows
 
 
-def _secs_of_cell(
-    cell: Mapping[str, Any],
-    method: Method,
-    params: Any,
-    workers: int,
-    steps: int,
-    network: Network,
-    machine: Machine,
-) -> float:
-    """Predicts the seconds of a cell's step, if `steps` of them lie between two exchanges."""
-    network = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
-    machine = dataclasses.replace(
+def _machine_of(cell: Mapping[str, Any], machine: Machine) -> Machine:
+    """The machine with the times that a cell has measured."""
+    return dataclasses.replace(
         machine,
         forward_secs=0.0,
         # The update is the difference of two measurements: noise may make a short one negative.
@@ -245,4 +240,3 @@ def _secs_of_cell(
         update_secs=max(0.0, float(cell["update_secs"])),
         outer_secs=0.0,
     )
-    return simulate(method, params, workers, network, machine, local_steps=steps).secs / steps

@@ -32,7 +32,7 @@ class Guard:
         Communicates 4 bytes a leaf and device.
         """
         leaves = by_path(tree)
-        specs = {path: _spec(x) for path, x in leaves.items()}
+        specs = {path: getattr(x.sharding, "spec", PartitionSpec()) for path, x in leaves.items()}
         axes = self._mesh.axis_names
         if self._program is None:
             mapped = jax.shard_map(
@@ -57,10 +57,6 @@ class Guard:
                 ]
                 return f"{path} differs on {', '.join(places[:4])}" + " and others" * (len(places) > 4)
         return None
-
-
-def _spec(x: jax.Array) -> PartitionSpec:
-    return getattr(x.sharding, "spec", PartitionSpec())
 
 
 def _most_common(values: np.ndarray, axes: tuple[int, ...]) -> np.ndarray:

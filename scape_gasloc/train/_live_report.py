@@ -14,21 +14,18 @@ class LiveReport:
 
     def __init__(self, folder: Path):
         self._folder = folder
-        self._thread = threading.Thread(target=self._write)
+        self._thread = threading.Thread()  # never started: there is nothing to wait for yet
 
     def refresh(self) -> None:
         """Begins to write it, unless that is still going on."""
         if not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._write, daemon=True, name="report")
+            self._thread = threading.Thread(target=write, args=(self._folder,), daemon=True, name="report")
             self._thread.start()
 
     def wait(self) -> None:
         """Waits for a report that is being written."""
         if self._thread.ident is not None:
             self._thread.join()
-
-    def _write(self) -> None:
-        write(self._folder)
 
 
 def write(folder: Path) -> None:

@@ -88,9 +88,8 @@ class Timed:
     @property
     def state_bytes(self) -> int:
         """Size of one copy of the state."""
-        return sum(
-            x.nbytes for tree in (self.state.params, self.state.opt_state) for x in by_path(tree).values()
-        )
+        trees = self.state.params, self.state.opt_state
+        return sum(x.nbytes for tree in trees for x in by_path(tree).values())
 
 
 def main(settings: Settings) -> dict[str, Any]:
@@ -140,23 +139,16 @@ def main(settings: Settings) -> dict[str, Any]:
         "peak_growth_of_the_state": statistics.median(growths) / state_bytes,
     }
     table = Table("", "", title=f"A checkpoint of {settings.config}", show_header=False)
-    for name, value in (
-        ("state", amount(state_bytes)),
-        (f"{unit}, median", f"{1e3 * step:.0f} ms"),
-        ("delay by a save", f"{1e3 * result['held_up_secs']:.0f} ms, {result['held_up_of_a_step']:.1%}"),
-        (f"{unit} while it is written", f"{1e3 * result['step_secs_while_written']:.0f} ms"),
-        ("on disk after at most", f"{result['on_disk_after_secs']:.1f} s"),
-        ("delay by the first save", f"{1e3 * first_delay:.0f} ms"),
-        (
-            "peak memory of the first save",
-            f"{amount(first_growth)}, {first_growth / state_bytes:.2f} of the state",
-        ),
-        (
-            "peak memory of later saves",
-            f"{amount(result['peak_growth_bytes'])}, {result['peak_growth_of_the_state']:.2f} of the state",
-        ),
-    ):
-        table.add_row(name, value)
+    table.add_row("state", amount(state_bytes))
+    table.add_row(f"{unit}, median", f"{1e3 * step:.0f} ms")
+    table.add_row(
+        "delay by a save", f"{1e3 * result['held_up_secs']:.0f} ms, {result['held_up_of_a_step']:.1%}"
+    )
+    table.add_row(f"{unit} while it is written", f"{1e3 * result['step_secs_while_written']:.0f} ms")
+    table.add_row("on disk after at most", f"{result['on_disk_after_secs']:.1f} s")
+    table.add_row("delay by the first save", f"{1e3 * first_delay:.0f} ms")
+    for which, growth in (("the first save", first_growth), ("later saves", result["peak_growth_bytes"])):
+        table.add_row(f"peak memory of {which}", f"{amount(growth)}, {growth / state_bytes:.2f} of the state")
     console_on().print(table)
     if settings.out:
         save_result(settings.out, result, indent=1)

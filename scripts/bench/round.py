@@ -131,6 +131,7 @@ def main(settings: Settings) -> dict[str, Any]:
         table.add_column(column, justify="left" if column == "method" else "right")
     for name in names:
         figures: dict[str, Any] = {"wire_bytes": timed[name].bytes}
+        cells = [name]
         for part in ("exchange", "round"):
             ratio = np.array(secs[name][part]) / np.array(secs["diloco"][part])
             figures |= {
@@ -139,14 +140,9 @@ def main(settings: Settings) -> dict[str, Any]:
                 f"{part}_ratio_min": float(ratio.min()),
                 f"{part}_ratio_max": float(ratio.max()),
             }
+            cells.append(f"{figures[f'{part}_ms']:.1f}")
+            cells.append(f"{np.median(ratio):.2f} ({ratio.min():.2f} .. {ratio.max():.2f})")
         result["methods"][name] = figures
-        cells = [name]
-        for part in ("exchange", "round"):
-            lowest, highest = figures[f"{part}_ratio_min"], figures[f"{part}_ratio_max"]
-            cells += [
-                f"{figures[f'{part}_ms']:.1f}",
-                f"{figures[f'{part}_ratio']:.2f} ({lowest:.2f} .. {highest:.2f})",
-            ]
         table.add_row(*cells, f"{figures['wire_bytes'] / 1e6:.1f}")
     console_on(width=120).print(table)
     if settings.out:

@@ -56,12 +56,9 @@ def without_messages(num_workers: int) -> Iterator[None]:
     """Replaces collectives in programs that are traced inside: each returns its own operand, in the shape of the result."""
 
     def gather(x: Any, axis_name: Any, *, tiled: bool = False, **_: Any) -> Any:
-        def repeat(leaf: jax.Array) -> jax.Array:
-            return (
-                jnp.tile(leaf, num_workers) if tiled else jnp.broadcast_to(leaf, (num_workers, *leaf.shape))
-            )
-
-        return jax.tree.map(repeat, x)
+        if tiled:
+            return jax.tree.map(lambda leaf: jnp.tile(leaf, num_workers), x)
+        return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (num_workers, *leaf.shape)), x)
 
     def psum(x: Any, *_: Any, axis_index_groups: Any = None, **__: Any) -> Any:
         # In a pair, as if the other worker had the same values: pallas_kernels' gloo.swap subtracts its own from the sum.
