@@ -113,11 +113,9 @@ class Library:
 
 def numbers(*values: Any) -> jax.Array:
     """The scalars of a kernel as one float32 vector."""
-    return (
-        _stacked(*values)
-        if any(isinstance(x, jax.Array) for x in values)
-        else jnp.asarray(np.array(values, np.float32))
-    )
+    if any(isinstance(x, jax.Array) for x in values):
+        return _stacked(*values)
+    return jnp.asarray(np.array(values, np.float32))
 
 
 @jax.jit  # traced once for all leaves
@@ -144,16 +142,8 @@ def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
         return ctypes.CDLL(str(kept))
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         made, compiler = Path(folder) / kept.name, shlex.split(os.environ.get("CC") or "cc")
-        command = [
-            *compiler,
-            *_flags(own_flags),
-            f"-I{jax.ffi.include_dir()}",
-            f"-I{_HEADERS}",
-            str(source),
-            "-o",
-            str(made),
-            "-lm",
-        ]
+        includes = f"-I{jax.ffi.include_dir()}", f"-I{_HEADERS}"
+        command = [*compiler, *_flags(own_flags), *includes, str(source), "-o", str(made), "-lm"]
         subprocess.run(command, capture_output=True, text=True, errors="replace", check=True, timeout=120)
         with contextlib.suppress(OSError):  # the home folder may be read-only
             kept.parent.mkdir(parents=True, exist_ok=True)

@@ -265,12 +265,11 @@ class Replay(_Method):
         s, b1, mask = self.s, self.s.b1, self.mask
         total = [{path: r[path] + g[path] for path in r} for r, g in zip(self.r, grads, strict=True)]
         self.r = [{path: np.where(mask[path], 0.0, x[path]) for path in x} for x in total]
-        clipped = self._clip(
-            {
-                path: np.mean([sent(x[path][on], s.payload_dtype) for x in total], axis=0)
-                for path, on in mask.items()
-            }
-        )
+        means = {
+            path: np.mean([sent(x[path][on], s.payload_dtype) for x in total], axis=0)
+            for path, on in mask.items()
+        }
+        clipped = self._clip(means)
         update = self._zeros()
         for path, on in mask.items():
             m, tau = self.m[path][on], self.waited[path][on] + 1

@@ -9,15 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from scape_jax.reference import (
-    Settings,
-    Tree,
-    all_finite,
-    clip_own,
-    keep_of,
-    largest,
-    round_to_bfloat16,
-)
+from scape_jax.reference import Settings, Tree, all_finite, clip_own, keep_of, largest, round_to_bfloat16
 
 
 def is_vector(path: str, x: np.ndarray) -> bool:

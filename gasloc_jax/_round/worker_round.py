@@ -93,18 +93,17 @@ class WorkerRound:
         outer = [
             self.outer.init(self.fragments.take(params, jnp.int32(f))) for f in range(self.fragments.count)
         ]
-        return with_axis(
-            RoundState(
-                params=params,
-                anchor=jax.tree.map(jnp.copy, params) if self.keeps_anchor else None,
-                inner=inner,
-                outer=outer[0] if len(outer) == 1 else jax.tree.map(lambda *x: jnp.stack(x), *outer),
-                arrival=None,
-                round=jnp.zeros((), jnp.int32),
-                steps=jnp.zeros((), jnp.int32),
-                skipped=jnp.zeros((), jnp.int32),
-            )
+        state = RoundState(
+            params=params,
+            anchor=jax.tree.map(jnp.copy, params) if self.keeps_anchor else None,
+            inner=inner,
+            outer=outer[0] if len(outer) == 1 else jax.tree.map(lambda *x: jnp.stack(x), *outer),
+            arrival=None,
+            round=jnp.zeros((), jnp.int32),
+            steps=jnp.zeros((), jnp.int32),
+            skipped=jnp.zeros((), jnp.int32),
         )
+        return with_axis(state)
 
     def round(self, state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
         """Both halves."""

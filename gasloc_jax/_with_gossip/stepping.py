@@ -147,10 +147,8 @@ class Stepping:
     def check_specs(self, of_jit: Sequence[PartitionSpec | None]) -> None:
         """Raises ValueError if the step's own jit would split an array of the state in another way than it lies."""
         for name, spec, own in zip(self._names, of_jit, self._specs, strict=True):
-            if spec is not None and inner_spec(name, spec, self.spread.mesh, self.axes) not in (
-                own,
-                PartitionSpec(),
-            ):
+            allowed = own, PartitionSpec()
+            if spec is not None and inner_spec(name, spec, self.spread.mesh, self.axes) not in allowed:
                 raise ValueError(
                     f"the state must lie as the step's jit wants it, got argument {name!r} as {own} and not {spec}. Place "
                     "it by jax.device_put before step.init."

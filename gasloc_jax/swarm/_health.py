@@ -120,11 +120,8 @@ class Health:
         if share < _TOLD_SHARE and not self._stalls and own.moved > _ROUNDING * own.size:
             self.objections += (Objection(peer.id, round, share, reason),)
             fate = f"gets {share:.1%} of its weight" if share else "is refused"
-            self._tell(
-                round,
-                (peer.id, "limited" if share else "refused"),
-                f"the proposal of {peer.name} {fate}: {reason}",
-            )
+            text = f"the proposal of {peer.name} {fate}: {reason}"
+            self._tell(round, (peer.id, "limited" if share else "refused"), text)
         return share
 
     def watch(self, round: int, fellows: Sequence[Status]) -> None:

@@ -26,13 +26,10 @@ def attention(
 ) -> Array:
     """`reference.attention`. The kernels write no scores to memory, and compute only the causal half of them."""
     (batch, length, heads, size), plain = q.shape, functools.partial(reference.attention, window=window)
-    documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length)).astype(
-        jnp.int32
-    )
-    if (
-        not (has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size))
-        or heads % k.shape[2]
-    ):
+    documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length))
+    documents = documents.astype(jnp.int32)
+    fits = has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size)
+    if not fits or heads % k.shape[2]:
         return plain(q, k, v, documents)
     seen = np.int32(min(window or length, length))
     forward, back = LIBRARY.kernel("attention", q), LIBRARY.kernel("attention_back", (q, k, v))
@@ -46,13 +43,10 @@ def cross_entropy(logits: Array, targets: Array) -> Array:
     if not has_kernels_for(logits) or targets.shape != logits.shape[:-1] or targets.dtype != jnp.int32:
         return reference.cross_entropy(logits, targets)
     rows = _rows(logits)
-    kernels = (
-        LIBRARY.kernel("cross_entropy", _floats(len(rows))),
-        LIBRARY.kernel("cross_entropy_back", rows, {0: 0}),
-    )
-    return run_with_gradient(
-        *kernels, reference.cross_entropy, rows, targets.reshape(-1), after=True
-    ).reshape(targets.shape)
+    forward = LIBRARY.kernel("cross_entropy", _floats(len(rows)))
+    back = LIBRARY.kernel("cross_entropy_back", rows, {0: 0})
+    losses = run_with_gradient(forward, back, reference.cross_entropy, rows, targets.reshape(-1), after=True)
+    return losses.reshape(targets.shape)
 
 
 def gelu(x: Array) -> Array:
@@ -94,10 +88,8 @@ def norm(x: Array, *weights: Array, eps: float) -> Array:
 def rotate(x: Array, cos: Array, sin: Array) -> Array:
     """`reference.rotate`; the kernel takes angles of shape (B or 1, L, 1, E/2)."""
     (batch, length, _, size), plain = x.shape, reference.rotate
-    if not (
-        has_kernels_for(x, cos, sin)
-        and cos.shape == sin.shape in [(n, length, 1, size / 2) for n in (1, batch)]
-    ):
+    shapes = [(n, length, 1, size / 2) for n in (1, batch)]
+    if not (has_kernels_for(x, cos, sin) and cos.shape == sin.shape in shapes):
         return plain(x, cos, sin)
     forward = functools.partial(run, LIBRARY.kernel("rotate", x), plain)
 
@@ -116,11 +108,9 @@ def product(x_NxD: Array, weights: Array, *, transposed: bool = False) -> Array:
     def back(x: Array, w: Array, dy: Array) -> tuple[Array, Array]:
         return (dy @ w, _over_rows(dy, x)) if transposed else (dy @ w.T, _over_rows(x, dy))
 
-    return (
-        with_gradient(plain, back, plain, x_NxD, weights)
-        if has_kernels_for(x_NxD, weights)
-        else plain(x_NxD, weights)
-    )
+    if not has_kernels_for(x_NxD, weights):
+        return plain(x_NxD, weights)
+    return with_gradient(plain, back, plain, x_NxD, weights)
 
 
 def _over_rows(a: Array, b: Array) -> Array:

@@ -15,11 +15,8 @@ LIBRARY = Library(Path(__file__).with_name("native.c"))
 def adam(scalars: reference.Numbers, g: Array, theta: Array, m: Array, *v: Array) -> tuple[Array, ...]:
     """`reference.adam`; the kernel writes in place, and moves 28 bytes an entry for AdamW, 20 for AdamS."""
     args = numbers(*scalars), g, theta, m, *v
-    if (
-        not LIBRARY.is_available()
-        or not g.size
-        or any((x.shape, x.dtype) != (g.shape, jnp.float32) for x in args[1:])
-    ):
+    are_alike = all((x.shape, x.dtype) == (g.shape, jnp.float32) for x in args[1:])
+    if not LIBRARY.is_available() or not g.size or not are_alike:
         return reference.adam(*args)
     results = args[2:]
     kernel = LIBRARY.kernel("adam", results, {2 + i: i for i in range(scalars.change, len(results))})

@@ -32,13 +32,8 @@ def take(
 
 def take_bytes(x: Array, words: Array, rows: Rows) -> Array:
     """`reference.take_bytes`."""
-    return _run(
-        "take_bytes",
-        Like((rows.kept,), jnp.uint8),
-        rows,
-        _checked(x, rows.size, jnp.uint8),
-        _mask(words, rows),
-    )
+    result = Like((rows.kept,), jnp.uint8)
+    return _run("take_bytes", result, rows, _checked(x, rows.size, jnp.uint8), _mask(words, rows))
 
 
 def select(
@@ -113,20 +108,15 @@ def _mask(words: Array, rows: Rows) -> Array:
 
 def _leaf(h: Array, g: Array, last: Array, rows: Rows) -> tuple[Array, Array, Array]:
     # XLA copies a buffer that reaches a kernel through a reshape; this one cancels that of `shared_map`.
-    return (
-        _checked(h.reshape(g.shape) if is_shared() else h, rows.size),
-        _checked(g, rows.size),
-        _mask(last, rows),
-    )
+    h = h.reshape(g.shape) if is_shared() else h
+    return _checked(h, rows.size), _checked(g, rows.size), _mask(last, rows)
 
 
 def _run(name: str, results: Any, rows: Rows, *args: Array, count: int | None = None) -> Any:
     plain = functools.partial(getattr(reference, name), rows=rows)
     if no_kernel(rows, allowed=()) or not LIBRARY.is_available():
         return plain(*args)
-    sizes = np.array(
-        [rows.size, rows.block, rows.k, rows.keeps_last, rows.kept, rows.count if count is None else count],
-        np.int32,
-    )
+    count = rows.count if count is None else count
+    sizes = np.array([rows.size, rows.block, rows.k, rows.keeps_last, rows.kept, count], np.int32)
     kernel = LIBRARY.kernel(name, results, {0: 0} if name in ("put", "move", "replace") else None)
     return run_on_own_device(lambda *args: kernel(*args, sizes), plain, *args)

@@ -69,18 +69,17 @@ def payload(
         plt.store(payload_ref.at[first + place], taken, mask=kept)
         _pallas.fill_rest(payload_ref, words, row, rows, 0, first)
 
-    return tuple(
-        _pallas.call(
-            kernel,
-            "moment_pass",
-            rows.count,
-            [h, g, last, words, rest],
-            [(size, dtype), *([(rows.count, jnp.float32)] if squares else [])],
-            into=dict(enumerate(buffer)),
-            num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
-            interpret=interpret,
-        )
+    outputs = _pallas.call(
+        kernel,
+        "moment_pass",
+        rows.count,
+        [h, g, last, words, rest],
+        [(size, dtype), *([(rows.count, jnp.float32)] if squares else [])],
+        into=dict(enumerate(buffer)),
+        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
+        interpret=interpret,
     )
+    return tuple(outputs)
 
 
 def select(

@@ -70,11 +70,8 @@ def combine(
 def decode(message: jax.Array, count: Any, *, row: int, with_first: bool = True) -> jax.Array:
     """`reference.decode`; the kernel rotates only the entries that were sent, and writes a byte an entry."""
     (rows, words), plain = message.shape, functools.partial(reference.decode, row=row, with_first=with_first)
-    kernel = (
-        LIBRARY.kernel("decode", Like((rows, row), jnp.int8))
-        if with_first and _fits(row, 32 * words - 32)
-        else None
-    )
+    fits = with_first and _fits(row, 32 * words - 32)
+    kernel = LIBRARY.kernel("decode", Like((rows, row), jnp.int8)) if fits else None
     return _run(plain, kernel, message.astype(jnp.uint32), jnp.int32(count).reshape(()))
 
 

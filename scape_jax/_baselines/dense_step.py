@@ -52,11 +52,8 @@ class DenseStep:
     def _fits(self, grads: Any, state: Any, params: Any) -> bool:
         if jax.tree.structure(grads) != jax.tree.structure(params) or callable(self.weight_decay):
             return False
-        eta = (
-            self.learning_rate(jnp.zeros((), jnp.int32))
-            if callable(self.learning_rate)
-            else self.learning_rate
-        )
+        rate = self.learning_rate
+        eta = rate(jnp.zeros((), jnp.int32)) if callable(rate) else rate
         if any(map(jnp.ndim, (eta, self.weight_decay, self.b1, self.b2, self.eps))):
             return False
         arrays = jax.tree.leaves((grads, params)) + [x for x in jax.tree.leaves(state) if jnp.ndim(x)]
@@ -95,11 +92,8 @@ class DenseStep:
             for lam, *arrays in zip(lams, sums, *map(jax.tree.leaves, (params, *moments[1:])), strict=True)
         ]
         out, *trees = (own.treedef.unflatten([of_leaf[i] for of_leaf in new]) for i in range(len(moments)))
-        return out, (
-            (exchanged._replace(stats=stats), counted(type(moments)(moments.count, *trees))),
-            *decay,
-            rate,
-        )
+        first = exchanged._replace(stats=stats), counted(type(moments)(moments.count, *trees))
+        return out, (first, *decay, rate)
 
     def _rule(self, t: jax.Array) -> tuple[Any, ...]:
         """The fields of `Numbers` from b1 to v_scale, for step t."""

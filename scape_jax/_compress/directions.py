@@ -103,11 +103,9 @@ def flips(count: jax.Array, stack: Stack) -> jax.Array:
 
 def _factors(of_rows: jax.Array, of_columns: jax.Array, frame: Frame) -> tuple[jax.Array, ...]:
     """A V^T + U B^T as the two factors of one product, and the sizes of the rest."""
-    return (
-        jnp.concatenate([of_rows, frame.down], 2),
-        jnp.concatenate([frame.across, of_columns], 2),
-        frame.columns,
-    )
+    left = jnp.concatenate([of_rows, frame.down], 2)
+    right = jnp.concatenate([frame.across, of_columns], 2)
+    return left, right, frame.columns
 
 
 def apart(

@@ -79,11 +79,9 @@ def _stack(shape: tuple[int, ...], kind: Matrices | None) -> Stack | None:
         # Heads under unknown names, or the window of a thin convolution: one matrix, as square as the axes allow.
         rows = max((math.prod(shape[:i]) for i in range(1, len(shape))), key=lambda n: min(n, size // n))
         kind = Matrices(1, rows, size // rows, is_embedding=False)
-    return (
-        Stack(kind.count, kind.long, kind.short, kind.rows < kind.columns)
-        if kind.short >= NARROWEST
-        else None
-    )
+    if kind.short < NARROWEST:
+        return None
+    return Stack(kind.count, kind.long, kind.short, kind.rows < kind.columns)
 
 
 def groups_of(stacks: list[Stack | None]) -> list[tuple[Stack, list[int]]]:

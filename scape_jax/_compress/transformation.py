@@ -133,11 +133,8 @@ def _step(
     residuals = [jnp.where(norm > limit, 0.0, e) for e in residuals]
     usual = jnp.where(norm > 0, jnp.maximum(directions.DECAY * usual, jnp.minimum(norm, limit)), usual)
     new = {"residual": residuals, "memory": memories, "usual_norm": [usual]}
-    return (
-        treedef.unflatten(means),
-        {k: jax.tree.structure(fields[k]).unflatten(x) for k, x in new.items()},
-        note,
-    )
+    trees = {k: jax.tree.structure(fields[k]).unflatten(x) for k, x in new.items()}
+    return treedef.unflatten(means), trees, note
 
 
 def _chosen(implementation: Implementation) -> Implementation:

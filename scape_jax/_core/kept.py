@@ -106,12 +106,11 @@ def located(
 
 def _rows_of(masks: Sequence[Kept], layouts: Sequence[LeafLayout]) -> jax.Array:
     """uint32 (rows of all leaves, words of a row)."""
-    return jnp.concatenate(
-        [
-            jnp.pad(kept.packed(lay), (0, lay.rows * lay.row_words - lay.mask_words)).reshape(lay.rows, -1)
-            for kept, lay in zip(masks, layouts, strict=True)
-        ]
-    )
+    rows = [
+        jnp.pad(kept.packed(lay), (0, lay.rows * lay.row_words - lay.mask_words)).reshape(lay.rows, -1)
+        for kept, lay in zip(masks, layouts, strict=True)
+    ]
+    return jnp.concatenate(rows)
 
 
 def _starts(layouts: Sequence[LeafLayout], density: float, masks: Sequence[Kept]) -> list[jax.Array]:

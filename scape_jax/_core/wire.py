@@ -79,12 +79,7 @@ def ring_reduce_scatter_bytes(operand_bytes: int, num_workers: int) -> int:
 
 
 def wire_bytes(
-    params: Any,
-    *,
-    num_workers: int,
-    step: int | None = None,
-    method: str = "scape",
-    **options: Any,
+    params: Any, *, num_workers: int, step: int | None = None, method: str = "scape", **options: Any
 ) -> WireBytes:
     """Bytes that one worker sends in a step, in closed form; nothing is run.
 

@@ -207,11 +207,9 @@ class Entry:
         params: Any,
         numbers: dict[str, Any],
     ) -> Any:
-        like = (
-            jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[own:], g.dtype), grads)
-            if params is None
-            else params
-        )
+        like = params
+        if params is None:
+            like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[own:], g.dtype), grads)
         kind = self._own_state(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
         # Inside, the boxes of Flax are those of the parameters again.
@@ -230,16 +228,11 @@ class Entry:
             return jax.tree.map(lambda x: x[None] if stay_own else x, results), state
 
         of_grads = jax.tree.map(lambda spec: PartitionSpec(self.workers, *spec) if own else spec, specs)
-        in_specs = (
-            of_grads,
-            kind.specs,
-            None if params is None else specs,
-            dict.fromkeys(numbers, PartitionSpec()),
-        )
+        of_params = None if params is None else specs
+        in_specs = of_grads, kind.specs, of_params, dict.fromkeys(numbers, PartitionSpec())
         grads, params = placement.shielded((grads, params))
-        results, state = placement.mapped(on_device, in_specs, (of_grads if stay_own else specs, kind.specs))(
-            grads, state, params, numbers
-        )
+        mapped = placement.mapped(on_device, in_specs, (of_grads if stay_own else specs, kind.specs))
+        results, state = mapped(grads, state, params, numbers)
         if any(placement.mesh.shape[a] > 1 for a in self.workers):
             state = slips.watch_state(state, self.workers, kind.specs)
         return placement.shielded(results), treedef.unflatten(jax.tree.leaves(state))

@@ -36,11 +36,7 @@ def in_pmap(axis_name: Any) -> str:
 def no_mesh(axis_name: Any) -> ValueError:
     """The error for an axis that neither a mesh nor a surrounding map has."""
     mesh = jax.sharding.get_abstract_mesh()
-    found = (
-        "which is not bound here"
-        if mesh.empty
-        else f"which is not bound here; the mesh has {mesh.axis_names}"
-    )
+    found = "which is not bound here" + ("" if mesh.empty else f"; the mesh has {mesh.axis_names}")
     return ValueError(
         f"axis_name must name an axis of the mesh, got {axis_name!r}, {found}. Make the optimizer's state and take the "
         f"steps under `with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ({axis_name!r},))):`, also on one device, or "
@@ -131,11 +127,8 @@ def _kept_lowered(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
             "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
             "Give the state in_axes=0 and out_axes=0 in pmap, also in its init, or scape_jax.state_specs in shard_map."
         )
-    if (
-        not inside
-        and shardings
-        and not any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
-    ):
+    may_be_split = any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
+    if not inside and shardings and not may_be_split:
         warn(
             f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every worker's "
             "own buffers, more than dense training sends. Leave the state's shardings out, or take them from "

@@ -38,15 +38,8 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     def of_leaf(leaf: Leaf, keep: jax.Array) -> jax.Array:
         lay, opts = leaf.layout, step.opts
         window = owned_rows(lay, keep, worker)[1], worker * lay.owned_rows
-        return masked.select(
-            leaf.h,
-            leaf.g,
-            leaf.mask,
-            *window,
-            Rows(lay.size, lay.row),
-            b1=opts.b1,
-            finite=opts.drops_nonfinite,
-        )
+        rows, finite = Rows(lay.size, lay.row), opts.drops_nonfinite
+        return masked.select(leaf.h, leaf.g, leaf.mask, *window, rows, b1=opts.b1, finite=finite)
 
     return [of_leaf(*pair)[None] for pair in zip(step.sparse, keeps, strict=True)]
 

@@ -43,13 +43,11 @@ def passes(scale: Any, step: Step, index: int, masks: list[Kept], selected: list
         flag = any_nonfinite([leaf.g for leaf in step.leaves if checks])
         return form_owners.passes(scale, _flagged(step, flag), index, masks, selected)
     rows = [form_cpu.rows_of(step, index, leaf) for leaf in step.sparse]
-    _, unsent, squares = zip(
-        *(
-            masked.take(leaf.h, leaf.g, _no_moment(leaf), kept.words, of_leaf, b1=step.opts.b1, checks=checks)
-            for leaf, kept, of_leaf in zip(step.sparse, masks, rows, strict=True)
-        ),
-        strict=True,
-    )
+    taken = [
+        masked.take(leaf.h, leaf.g, _no_moment(leaf), kept.words, of_leaf, b1=step.opts.b1, checks=checks)
+        for leaf, kept, of_leaf in zip(step.sparse, masks, rows, strict=True)
+    ]
+    _, unsent, squares = zip(*taken, strict=True)
     dense = [jnp.sum(leaf.g * leaf.g)[None] for leaf in step.leaves if checks and not leaf.layout.sparse]
     step = _flagged(step, flag_of_squares(jnp.concatenate([*squares, *dense]).sum()))
     owned = form_owners.owned_entries(step, index, [*map(_own_columns, step.sparse, rows)])
@@ -89,8 +87,5 @@ def _written(
     else:
         out = masked.replace(step.emit.theta[i], kept.words, new, rows, ok=write)
     rule = {"b1": opts.b1, "finite": opts.drops_nonfinite}
-    return (
-        out,
-        masked.put(leaf.h, leaf.g, _no_moment(leaf), kept.words, nothing, rows, ok=write, **rule),
-        kept.words,
-    )
+    h = masked.put(leaf.h, leaf.g, _no_moment(leaf), kept.words, nothing, rows, ok=write, **rule)
+    return out, h, kept.words

@@ -82,12 +82,6 @@ def _sums(
     moments = 0.0
     if moment is not None:
         moments = jnp.sum(jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0))
-    return (
-        (x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))),
-        (
-            jnp.sum(jnp.where(kept, 0.0, jnp.square(x))),
-            popcount(own & owned),
-            popcount(own),
-            moments,
-        ),
-    )
+    common = x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))
+    residual = jnp.sum(jnp.where(kept, 0.0, jnp.square(x)))
+    return common, (residual, popcount(own & owned), popcount(own), moments)

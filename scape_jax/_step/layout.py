@@ -133,12 +133,8 @@ class StepLayout:
         state, specs = self._unchecked, self.param_specs
 
         def trace(fn: Callable[..., None]) -> None:
-            jax.eval_shape(
-                self.traceable(fn, (specs, state.specs, specs), PartitionSpec()),
-                self._given,
-                state.like,
-                self._given,
-            )
+            traceable = self.traceable(fn, (specs, state.specs, specs), PartitionSpec())
+            jax.eval_shape(traceable, self._given, state.like, self._given)
 
         return unwrapped(self._tx, self.axis_name, self.replica, trace)
 

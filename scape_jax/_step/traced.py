@@ -96,11 +96,9 @@ class Trace:
         """Which of "max" and "min" over the rows it is, if any."""
 
         def made_by(flow: Flow | None) -> Any:
-            return (
-                None
-                if flow is None or (step := flow.results[result].step) is None
-                else flow.operations[step].eqn
-            )
+            if flow is None or (step := flow.results[result].step) is None:
+                return None
+            return flow.operations[step].eqn
 
         eqn = made_by(self.flow)
         if eqn is None or eqn.primitive.name not in ("reduce_max", "reduce_min"):

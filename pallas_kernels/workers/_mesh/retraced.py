@@ -57,14 +57,10 @@ def in_workers(
 def _check_constraints(jaxpr: Any, axes: tuple[str, ...]) -> None:
     """Raises ValueError if a sharding constraint names the workers' axis. Of a NamedSharding JAX says so only later."""
     for eqn in jaxpr.eqns:
-        spec = (
-            getattr(eqn.params.get("sharding"), "spec", ())
-            if eqn.primitive.name == "sharding_constraint"
-            else ()
-        )
-        if set(axes_in(PartitionSpec(*(x for x in spec if x is not PartitionSpec.UNCONSTRAINED)))) & set(
-            axes
-        ):
+        is_constraint = eqn.primitive.name == "sharding_constraint"
+        spec = getattr(eqn.params.get("sharding"), "spec", ()) if is_constraint else ()
+        named = axes_in(PartitionSpec(*(x for x in spec if x is not PartitionSpec.UNCONSTRAINED)))
+        if set(named) & set(axes):
             raise ValueError(f"a sharding constraint inside a worker names the workers' axis: {spec}.")
         for called in jaxprs_in_params(eqn.params):
             _check_constraints(called, axes)

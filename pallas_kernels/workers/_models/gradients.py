@@ -105,10 +105,8 @@ def _over_parts(
         else:
             new, aux = weighted((new, aux), share(part))
             total = jax.tree.map(jnp.add, total, new)
-        return (total, [old if x is None else x for old, x in zip(held, changes, strict=True)]), (
-            aux,
-            unweighted,
-        )
+        held = [old if x is None else x for old, x in zip(held, changes, strict=True)]
+        return (total, held), (aux, unweighted)
 
     zeros = jax.tree.map(lambda p: jnp.zeros_like(p, jnp.float32), params)
     start = (jnp.zeros((), jnp.float32), zeros), _that_change(run, params, rest, micro)
