@@ -164,10 +164,9 @@ class BucketPath:
             return {"driver": "gcs", "gcs_request_retries": retries, **spec}
         variables = os.environ
         region = variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
+        endpoint = variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL", "")
         options = {
-            "endpoint": (
-                variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL", "")
-            ).rstrip("/"),
+            "endpoint": endpoint.rstrip("/"),
             "aws_region": self.bucket not in _elsewhere and region,  # without one TensorStore looks it up
             "aws_credentials": variables.get("AWS_ACCESS_KEY_ID") and {"type": "environment"},
         }
@@ -219,11 +218,9 @@ class BucketPath:
 
     def _refusal(self, code: str, reason: str, status: str) -> BucketError:
         if code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
-            keys = (
-                "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-                if self.scheme == "s3"
-                else "GOOGLE_APPLICATION_CREDENTIALS"
-            )
+            keys = "GOOGLE_APPLICATION_CREDENTIALS"
+            if self.scheme == "s3":
+                keys = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             text = f"access to {self} was denied: {reason}. Set {keys} to keys that may read and write there"
             return BucketError(errno.EACCES, text)
         if self.scheme == "s3" and status in ("301", "307", "400"):

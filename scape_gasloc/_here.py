@@ -29,11 +29,8 @@ def here(text: str) -> str:
     """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
     installed = shutil.which("scape-gasloc")
     if installed is None or Path(installed).parent != Path(sys.executable).parent:
-        text = re.sub(
-            rf"\bscape-gasloc(?= ({'|'.join(NAMES.values())})\b)",
-            lambda _: f"{_python()} -m scape_gasloc",
-            text,
-        )
+        program = rf"\bscape-gasloc(?= ({'|'.join(NAMES.values())})\b)"
+        text = re.sub(program, lambda _: f"{_python()} -m scape_gasloc", text)
     if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
         return text
     return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)

@@ -19,11 +19,9 @@ class _Finder:
     def find_spec(
         fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return (
-            PathFinder.find_spec(fullname, [str(Path(__file__).with_name(FOLDER))])
-            if fullname in PACKAGES
-            else None
-        )
+        if fullname not in PACKAGES:
+            return None
+        return PathFinder.find_spec(fullname, [str(Path(__file__).with_name(FOLDER))])
 
 
 sys.meta_path.append(_Finder)

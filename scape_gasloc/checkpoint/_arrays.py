@@ -45,9 +45,8 @@ def read(item: Place, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
 def _array(item: Place, database: ts.KvStore, path: str, leaf: Any) -> jax.Array:
     if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):  # stored as its numbers
         data = jax.eval_shape(jax.random.key_data, leaf)
-        numbers = _array(
-            item, database, path, jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=leaf.sharding)
-        )
+        like = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=leaf.sharding)
+        numbers = _array(item, database, path, like)
         return jax.random.wrap_key_data(numbers, dtype=leaf.dtype)
     spec = {"driver": "zarr", "fill_missing_data_reads": False}  # what is missing would be zeros
     options: dict[str, Any] = {

@@ -320,11 +320,9 @@ class Checkpoints:
             raise
         except Exception as error:  # a damaged file can make the layers below raise anything
             others = [other for other in self.steps if other != step]
-            advice = (
-                f"Move that folder away to resume from step {others[-1]}."
-                if others
-                else "There is no other one."
-            )
+            advice = "There is no other one."
+            if others:
+                advice = f"Move that folder away to resume from step {others[-1]}."
             raise ValueError(
                 f"the checkpoint in {self.folder / str(step)} must be whole, but it cannot be read "
                 f"(nothing was loaded): {str(error).splitlines()[0][:300]}. {advice}"

@@ -44,9 +44,8 @@ def description(saved: Saved, config: Config) -> str:
     source = f"step {saved.step} of {saved.run}"
     if not workers:
         return source
-    return (
-        f"{f'the mean of {workers} workers' if worker is None else f'worker {worker} of {workers}'}, {source}"
-    )
+    whose = f"the mean of {workers} workers" if worker is None else f"worker {worker} of {workers}"
+    return f"{whose}, {source}"
 
 
 def _of_all_workers(leaf: Any, workers: int) -> jax.ShapeDtypeStruct:

@@ -40,9 +40,8 @@ def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Map
         usable_name(folder.parent) as parent,
         ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
     ):
-        checkpointer.save(
-            parent / folder.name, ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
-        )
+        everything = ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
+        checkpointer.save(parent / folder.name, everything)
 
 
 def _array_handler(

@@ -78,9 +78,8 @@ def _problem(folder: Place, name: str) -> str:
         if isinstance(folder, BucketPath):
             is_seen = (folder / name).is_file()
         else:
-            is_seen = (
-                unseen(folder, {name: 0}, _OWN_DISK_SECS if _on_own_disk(folder) else _LATE_SECS) is None
-            )
+            secs = _OWN_DISK_SECS if _on_own_disk(folder) else _LATE_SECS
+            is_seen = unseen(folder, {name: 0}, secs) is None
         if not is_seen:
             return "a file that process 0 wrote there does not appear"
         own = folder / f"{name}-{jax.process_index()}"

@@ -183,9 +183,8 @@ class Writer:
         try:
             part = store.part(step, process)
             _part.write(part, arrays, meta)
-            sums = _integrity.sums_of(
-                part, (name for name in names_below(part) if not process or f"/{PART}" in name)
-            )
+            names = (name for name in names_below(part) if not process or f"/{PART}" in name)
+            sums = _integrity.sums_of(part, names)
             store.deliver(step, process, sums)
             parts = [json.loads(text) for text in to_first("checkpoint", json.dumps(sums))]
             if is_first():

@@ -131,6 +131,5 @@ def load_config(folder: str | Place) -> Config:
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     config = _stored_settings.read(folder / CONFIG_FILE)
-    return update(
-        config, {"run.folder": str(folder), "data.source": _run_data.find(folder, config.data.source)}
-    )
+    source = _run_data.find(folder, config.data.source)
+    return update(config, {"run.folder": str(folder), "data.source": source})

@@ -29,9 +29,8 @@ def run(main: Callable[[Any], Any], settings: type, description: str | None) -> 
     arguments, description = respelled(settings, sys.argv[1:]), description and here(description)
     try:
         with until_closed():
-            return main(
-                with_paths(tyro.cli(settings, args=arguments, prog=program(), description=description))
-            )
+            given: Any = tyro.cli(settings, args=arguments, prog=program(), description=description)
+            return main(with_paths(given))
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)

@@ -66,9 +66,8 @@ def before_devices(
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
         try:
-            trained.check_tokens(
-                place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
-            )
+            tokens = open_tokens(os.path.join(folder, "train.tokens"), verify=False)
+            trained.check_tokens(place(source), tokens)
         except ValueError as error:
             if chosen is not None or trained.is_hf(source):
                 raise
@@ -120,12 +119,8 @@ def with_tokens(
 
     sources = []
     for source in config.data.sources:
-        if (
-            must_exist
-            and source != "stdlib"
-            and isinstance(path := place(source), Path)
-            and not path.exists()
-        ):
+        path = place(source) if must_exist and source != "stdlib" else None
+        if isinstance(path, Path) and not path.exists():
             raise not_found(path)
         found = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
         if found is None or (source == "stdlib" and get_tokenizer(found).name == "byte"):

@@ -96,12 +96,8 @@ class Settings:
             )
         if self.out is not None and self.out.is_dir():
             raise ValueError(f"--out must be a file, got {self.out}, which is a folder. Name one in it.")
-        if (
-            self.batch_tokens < 1
-            or self.most_tokens < 0
-            or self.examples < 0
-            or (self.limit is not None and self.limit < 1)
-        ):
+        is_limit_low = self.limit is not None and self.limit < 1
+        if self.batch_tokens < 1 or self.most_tokens < 0 or self.examples < 0 or is_limit_low:
             raise ValueError(
                 "--batch-tokens and --limit must be at least 1, --most-tokens and --examples not negative, got "
                 f"{self.batch_tokens}, {self.limit}, {self.most_tokens} and {self.examples}."

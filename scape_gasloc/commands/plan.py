@@ -151,9 +151,8 @@ def _memory(flags: list[str], options: Settings, config: settings.Config, added:
         return run, more | changes
 
     gpu, estimate = _card(options), estimate_memory(config, on_gpu=True)
-    yield f"Memory as configured: {estimate}." + f" For this run, also give train {as_flags(added)}." * bool(
-        added
-    )
+    flags_for_train = f" For this run, also give train {as_flags(added)}." * bool(added)
+    yield f"Memory as configured: {estimate}.{flags_for_train}"
     if gpu is None:
         yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."
         return

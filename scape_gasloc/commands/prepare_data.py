@@ -44,12 +44,8 @@ class ProgressLine:
     """Shows the progress: a live line in a terminal, otherwise a new line every ten seconds."""
 
     def __init__(self, console: Console):
-        self._bar = Progress(
-            TextColumn("{task.description}"),
-            BarColumn(20),
-            TextColumn("{task.fields[text]}"),
-            console=console,
-        )
+        columns = TextColumn("{task.description}"), BarColumn(20), TextColumn("{task.fields[text]}")
+        self._bar = Progress(*columns, console=console)
         self._console = console
         self._task: TaskID | None = None
         self._doing, self._start, self._last = "", (0.0, 0, 0), 0.0
@@ -97,17 +93,11 @@ def show_result(manifest: dict[str, Any], console: Console) -> None:
     for remark in manifest.get("remarks", ()):
         console.print(remark, soft_wrap=True)
     for split, part in manifest["parts"].items():
-        answers = part.get("answer_tokens")
-        console.print(
-            f"{split}: {quantity(part['tokens'])} tokens of {quantity(part['documents'])} documents, "
-            f"{amount(part['text_bytes'])} of text"
-            + (
-                ""
-                if answers is None
-                else f"; the loss is on {quantity(answers)} tokens, without the chats' prompts"
-            ),
-            soft_wrap=True,
-        )
+        line = f"{split}: {quantity(part['tokens'])} tokens of {quantity(part['documents'])} documents, "
+        line += f"{amount(part['text_bytes'])} of text"
+        if (answers := part.get("answer_tokens")) is not None:
+            line += f"; the loss is on {quantity(answers)} tokens, without the chats' prompts"
+        console.print(line, soft_wrap=True)
     for line in warnings(manifest["notes"]):
         console.print(line, soft_wrap=True)
     if notes := {reason: note for reason, note in manifest["notes"].items() if reason not in WARNED}:

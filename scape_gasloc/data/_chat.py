@@ -46,9 +46,8 @@ class ChatTemplate:
     def render(self, messages: Sequence[Message], *, answer_next: bool = False, tools: Any = None) -> str:
         """Returns the text of a chat today. With `answer_next` it ends where the assistant's next turn begins."""
         now = datetime.datetime.now().strftime
-        return self._text(
-            {"tools": tools, "add_generation_prompt": answer_next, "strftime_now": now}, messages
-        )
+        values = {"tools": tools, "add_generation_prompt": answer_next, "strftime_now": now}
+        return self._text(values, messages)
 
     def with_answers(
         self, messages: Sequence[Message], tools: Any = None, variables: Mapping[str, Any] | None = None
@@ -181,11 +180,8 @@ class ChatTemplate:
     def _turn(self, message: Message) -> Message:
         """A tool's result that is an object becomes JSON, unless the template writes such objects."""
         content = message.get("content")
-        if (
-            message.get("role") in ("tool", "ipython")
-            and isinstance(content, dict | list)
-            and not self._writes(type(content))
-        ):
+        is_result = message.get("role") in ("tool", "ipython")
+        if is_result and isinstance(content, dict | list) and not self._writes(type(content)):
             return {**message, "content": json.dumps(content, ensure_ascii=False)}
         return with_reasoning(message)
 
@@ -193,14 +189,10 @@ class ChatTemplate:
         if kind not in self._written:
             self._written[kind], result, id = True, {"value": _tracers.FENCE}, "a" * 9
             call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}
+            content = result if kind is dict else [result]
             turns: list[Message] = [
                 {"role": "assistant", "content": "", "tool_calls": [call]},
-                {
-                    "role": "tool",
-                    "tool_call_id": id,
-                    "name": "f",
-                    "content": result if kind is dict else [result],
-                },
+                {"role": "tool", "tool_call_id": id, "name": "f", "content": content},
             ]
             try:
                 self._written[kind] = _tracers.FENCE in self._text({}, [_EXCHANGE[0], *turns, _EXCHANGE[1]])

@@ -54,9 +54,8 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
         except (OSError, ValueError):
             versions = {}
         for old in copy.iterdir():
-            if old.name.endswith(".tmp") or (
-                old.name in versions and is_wanted(old.name) and old.name not in names
-            ):
+            is_gone = old.name in versions and is_wanted(old.name) and old.name not in names
+            if old.name.endswith(".tmp") or is_gone:
                 old.unlink()
         for name in names:
             version = (folder / name).version()

@@ -144,13 +144,10 @@ class FastTokenizer:
         tokenizer = self._special.tokenizer_for(text, special_tokens)
         if tokenizer is None and self._byte_level and (ids := self._byte_level.encode(text)) is not None:
             return ids
+        tokenizer = tokenizer or self._tokenizer
         if len(text) <= WINDOW:  # without the time for the offsets
-            return np.array(
-                (tokenizer or self._tokenizer).encode(text, add_special_tokens=False).ids, self._dtype
-            )
-        return np.concatenate(
-            [x[0].astype(self._dtype) for x in in_windows(tokenizer or self._tokenizer, text)]
-        )
+            return np.array(tokenizer.encode(text, add_special_tokens=False).ids, self._dtype)
+        return np.concatenate([x[0].astype(self._dtype) for x in in_windows(tokenizer, text)])
 
     def spells_end(self, text: str) -> bool:
         """Whether `encode` spells out the end-of-text token's string, `end`, in this document."""

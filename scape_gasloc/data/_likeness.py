@@ -25,9 +25,8 @@ def difference(one: Tokenizer, other: Tokenizer, *, any_end: bool = False) -> st
     # Normalizers and splitting can be written in many ways, so they are compared by their effect.
     words = one.decode(np.linspace(0, one.vocab_size - 1, _SAMPLE).astype(int))
     texts = PROBE, "The year 2024, Über-Café ﬁ", words
-    if _merges(one) != _merges(other) or any(
-        not np.array_equal(one.encode(x), other.encode(x)) for x in texts
-    ):
+    are_cut_alike = (np.array_equal(one.encode(x), other.encode(x)) for x in texts)
+    if _merges(one) != _merges(other) or not all(are_cut_alike):
         return "they cut text differently"
     if one.end_of_text != other.end_of_text and not any_end:
         ends = (x.decode([x.end_of_text], special_tokens=True) for x in (one, other))

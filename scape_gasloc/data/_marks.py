@@ -53,9 +53,8 @@ def chat_rows(tokens: TokenFile, length: int) -> NDArray[np.int64]:
 def _chat_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
     starts, prompts = (_index(path, suffix).astype(np.int64) for suffix in (".documents", PROMPTS))
     answers = prompts.reshape(-1, 2)  # the first target of each, and one after the last
-    answers = np.minimum(
-        answers[(answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)], header.count
-    )
+    has_targets = (answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)
+    answers = np.minimum(answers[has_targets], header.count)
     begins = np.ascontiguousarray(answers[:, 0])
     fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
     rows, chat = [], 0
@@ -85,11 +84,12 @@ class Marks:
         }
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
         self._documents = {i: _index(files[i].path, ".documents") for i in self._chats}
-        for i, file in enumerate(files if end_of_text is not None else ()):
-            if i in self._chats:
-                continue
-            with contextlib.suppress(FileNotFoundError, ValueError):  # Tokens from `write_tokens` have none.
-                self._documents[i] = _index(file.path, ".documents")
+        for i, file in enumerate(files):
+            if end_of_text is not None and i not in self._chats:
+                with contextlib.suppress(
+                    FileNotFoundError, ValueError
+                ):  # Tokens from `write_tokens` have none.
+                    self._documents[i] = _index(file.path, ".documents")
 
     def sizes(self, *, short_rows: bool) -> list[int]:
         """The number of rows in each file. With `short_rows`, the last of a file need not be full."""

@@ -19,9 +19,8 @@ def in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
 
     def encoded(start: int, end: int) -> NDArray[np.int64]:
         found = tokenizer.encode(text[start:end], add_special_tokens=False)
-        return np.vstack(
-            [np.array(found.ids, np.int64), np.array(found.offsets, np.int64).reshape(-1, 2).T + start]
-        )
+        offsets = np.array(found.offsets, np.int64).reshape(-1, 2).T + start
+        return np.vstack([np.array(found.ids, np.int64), offsets])
 
     def between(tokens: NDArray[np.int64], start: float, end: float) -> NDArray[np.int64]:
         return tokens[:, (start <= tokens[1]) & (tokens[1] < end)]

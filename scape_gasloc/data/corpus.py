@@ -158,9 +158,8 @@ def prepare_stdlib(
     """
     tokenizer = ByteTokenizer() if tokenizer is None else tokenizer
     source = pathlib.Path(sysconfig.get_path("stdlib") if folder is None else folder)
-    cache = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache") / _key(
-        source, tokenizer
-    )
+    root = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache")
+    cache = root / _key(source, tokenizer)
     try:
         return _open_corpus(cache)
     except FileNotFoundError:
@@ -172,12 +171,8 @@ def prepare_stdlib(
     for split in SPLITS:  # The text is small, so reading it once for each part is fast enough.
         counts = CorpusCounts()
         documents = (text for path, text in stdlib_documents(source, counts) if split_of(path) == split)
-        header = write_tokens(
-            cache / f"{split}.tokens",
-            encode_documents(documents, tokenizer),
-            tokenizer.vocab_size,
-            tokenizer.name,
-        )
+        ids = encode_documents(documents, tokenizer)
+        header = write_tokens(cache / f"{split}.tokens", ids, tokenizer.vocab_size, tokenizer.name)
         parts[f"{split}_tokens"] = header.count
     with replace_atomically(cache / "counts.json") as file:
         file.write(json.dumps(dataclasses.asdict(counts) | parts, indent=1).encode())

@@ -117,9 +117,8 @@ class ByteTokenizer:
         }
         folder = pathlib.Path(folder)
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / FILE).write_text(
-            json.dumps(settings, indent=1, ensure_ascii=False) + "\n", encoding="utf-8"
-        )
+        text = json.dumps(settings, indent=1, ensure_ascii=False) + "\n"
+        (folder / FILE).write_text(text, encoding="utf-8")
         # With split_special_tokens, <|endoftext|> in a text is text.
         (folder / CONFIG).write_bytes(config_of(end, **{_OURS: self.name, "split_special_tokens": True}))
 

@@ -93,16 +93,11 @@ def _slurm(environment: Mapping[str, str]) -> Launcher | None:
     hosts = hosts_of(environment["SLURM_STEP_NODELIST"])
     # Jobs that share a node get ports of their own, and so do the steps of a job.
     port = _FIRST_PORT + (job + 101 * int(step if step.isdecimal() else 0)) % _PORTS
+    device = _own_device(environment, "SLURM_LOCALID", tasks > len(hosts))
+    own_hosts = hosts if len(hosts) == tasks else ()
+    group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=own_hosts)
     return Launcher(
-        (name, tasks),
-        ("SLURM_PROCID", index),
-        f"{hosts[0]}:{environment.get(PORT) or port}",
-        Group(
-            source="Slurm",
-            name=f"Slurm step {job}.{step}",
-            local_device_ids=_own_device(environment, "SLURM_LOCALID", tasks > len(hosts)),
-            hosts=hosts if len(hosts) == tasks else (),
-        ),
+        (name, tasks), ("SLURM_PROCID", index), f"{hosts[0]}:{environment.get(PORT) or port}", group
     )
 
 
@@ -162,16 +157,9 @@ def _open_mpi(environment: Mapping[str, str]) -> Launcher | None:
     job = environment.get("OMPI_MCA_orte_hnp_uri") or environment.get("PMIX_NAMESPACE", "")
     port = environment.get(PORT) or _FIRST_PORT + zlib.crc32(job.partition(";")[0].encode()) % _PORTS
     host = "127.0.0.1" if local_size == size else _host_of(job)
-    return Launcher(
-        (_MPI[0], size),
-        (_MPI[1], rank),
-        f"{host}:{port}" if job and host else None,
-        Group(
-            source="Open MPI",
-            name=f"Open MPI job {job.partition(';')[0]}",
-            local_device_ids=_own_device(environment, _MPI[2], local_size > 1),
-        ),
-    )
+    device = _own_device(environment, _MPI[2], local_size > 1)
+    group = Group(source="Open MPI", name=f"Open MPI job {job.partition(';')[0]}", local_device_ids=device)
+    return Launcher((_MPI[0], size), (_MPI[1], rank), f"{host}:{port}" if job and host else None, group)
 
 
 def _host_of(job: str) -> str | None:

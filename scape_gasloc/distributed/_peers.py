@@ -257,11 +257,8 @@ def end(text: str, code: int = EXIT_CODE) -> None:
     """Ends this process at once, even inside an exchange that would never end."""
     when = "Start all again" if code == EXIT_CODE else "Start all again when that is mended"
     try:
-        print(
-            f"error: {text}. {when}: --resume continues from the last checkpoint.",
-            file=sys.stderr,
-            flush=True,
-        )
+        advice = f"{when}: --resume continues from the last checkpoint."
+        print(f"error: {text}. {advice}", file=sys.stderr, flush=True)
     finally:
         os._exit(code)
 

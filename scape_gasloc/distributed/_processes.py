@@ -91,6 +91,5 @@ def _gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
     mesh = Mesh(np.array(devices).reshape(jax.process_count(), -1), ("process", "device"))
     gather = functools.partial(few_trips.all_gather, axis_name="process")
     rows, whole = PartitionSpec("process"), PartitionSpec()
-    return NamedSharding(mesh, rows), jax.jit(
-        jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=whole, check_vma=False)
-    )
+    mapped = jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=whole, check_vma=False)
+    return NamedSharding(mesh, rows), jax.jit(mapped)

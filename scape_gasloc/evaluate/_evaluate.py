@@ -139,11 +139,7 @@ def _replicate(rows: np.ndarray, sharding: NamedSharding) -> jax.Array:
 
 @functools.lru_cache(maxsize=16)
 def _sums_of_each(
-    config: models.Config,
-    mesh: Workers,
-    worker_axis: str,
-    axis_name: str,
-    division: models.Division | None,
+    config: models.Config, mesh: Workers, worker_axis: str, axis_name: str, division: models.Division | None
 ) -> Callable[[Any, Any], jax.Array]:
     """Returns the compiled function for the sums of losses and weights of each worker: (2, W)."""
     sums = models.loss_sums_fn(config, division)

@@ -127,7 +127,5 @@ def _lines(text: str) -> Iterator[dict[str, Any]]:
         first, _, rest = line.strip().partition(" ")
         if number >= _CONTEXT_LINES and first in ("return", "import", "from", "raise") and 2 < len(rest) < 40:
             before = "\n".join(lines[number - _CONTEXT_LINES : number])
-            yield {
-                "prompt": f"{before}\n{line[: len(line) - len(line.lstrip())]}{first}",
-                "answer": f" {rest}",
-            }
+            indent = line[: len(line) - len(line.lstrip())]
+            yield {"prompt": f"{before}\n{indent}{first}", "answer": f" {rest}"}

@@ -117,10 +117,7 @@ class Links:
             if not self._cables:
                 there = f"/proc/{os.getpid()}/fd/{network}"
                 ports.append(f"link add port{worker} type veth peer name net0 netns {there}")
-            ports += [
-                f"link set port{worker} {sizes} master bridge0",
-                f"link set port{worker} up",
-            ]
+            ports += [f"link set port{worker} {sizes} master bridge0", f"link set port{worker} up"]
         self._batch(self._ip, ports)
         for worker in range(workers):
             with self._inside(worker):

@@ -70,13 +70,10 @@ def _known_fields(cls: type[Any], values: dict[str, Any], where: str) -> dict[st
             raise ValueError(
                 f"{where} must hold only fields of {cls.__name__}, got the unknown key {key!r}. {hint}"
             )
-    missing = [
-        f.name
-        for f in dataclasses.fields(cls)
-        if f.default is dataclasses.MISSING
-        and f.default_factory is dataclasses.MISSING
-        and f.name not in values
+    required = [
+        f.name for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING
     ]
+    missing = [name for name in required if name not in values]
     if missing:
         raise ValueError(
             f"{where} must give every required field of {cls.__name__}, got none for {missing}. Add them."

@@ -167,11 +167,9 @@ def _programs(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
 
     def next_token(params: Params, last_BxD: Array, key: Array, settings: tuple[Array, ...]) -> Array:
         logits_BxV = merge(config, params).logits(last_BxD[:, None])[:, 0]
-        return (
-            jnp.argmax(logits_BxV, axis=-1).astype(jnp.int32)
-            if greedy
-            else sample(logits_BxV, key, *settings)
-        )
+        if greedy:
+            return jnp.argmax(logits_BxV, axis=-1).astype(jnp.int32)
+        return sample(logits_BxV, key, *settings)
 
     @functools.partial(jax.jit, donate_argnums=1)
     def step(

@@ -109,13 +109,8 @@ def config_to_hf(config: Config) -> dict[str, Any]:
     if isinstance(config, WindowedConfig):
         fields |= _window_to_hf(config)
     family = _LIKE_LLAMA[config.family]
-    return {
-        "architectures": [family.architecture],
-        "model_type": config.family,
-        **family.fixed,
-        **fields,
-        **compute,
-    }
+    names = {"architectures": [family.architecture], "model_type": config.family}
+    return {**names, **family.fixed, **fields, **compute}
 
 
 def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:

@@ -128,11 +128,9 @@ def by_cpu_kernel(config: Config, otherwise: Attend, documents_BxL: Array | None
     """Causal attention by the CPU kernel, if that can run and the config names no implementation."""
 
     def attend(q: Array, k: Array, v: Array) -> Array:
-        return (
-            decoder.attention(q, k, v, documents_BxL, window=config.window_in(q.shape[1]))
-            if decoder.has_kernels_for(q, k, v)
-            else otherwise(q, k, v)
-        )
+        if decoder.has_kernels_for(q, k, v):
+            return decoder.attention(q, k, v, documents_BxL, window=config.window_in(q.shape[1]))
+        return otherwise(q, k, v)
 
     return attend if config.attention is None else otherwise
 
@@ -154,9 +152,8 @@ class Linear(nnx.Module):
         self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if has_bias else None
 
     def __call__(self, x: Array) -> Array:
-        y = decoder.product(
-            x.reshape(-1, x.shape[-1]).astype(self.dtype), self.kernel[...].astype(self.dtype)
-        )
+        rows = x.reshape(-1, x.shape[-1]).astype(self.dtype)
+        y = decoder.product(rows, self.kernel[...].astype(self.dtype))
         if self.bias is not None:
             y = y + self.bias[...].astype(self.dtype)[None]
         return y.reshape(*x.shape[:-1], -1)

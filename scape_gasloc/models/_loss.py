@@ -42,9 +42,8 @@ def loss_sums(
     tokens_BxL1 = widened(jnp.asarray(tokens_BxL1))
     weight_BxL = target_weights(tokens_BxL1, weight)
     vocab_size, total = model.config.vocab_size, jnp.sum(weight_BxL)
-    weight_BxL = jnp.where(
-        unlearnable(tokens_BxL1, weight_BxL, documents_BxL, vocab_size), jnp.nan, weight_BxL
-    )
+    is_unlearnable_BxL = unlearnable(tokens_BxL1, weight_BxL, documents_BxL, vocab_size)
+    weight_BxL = jnp.where(is_unlearnable_BxL, jnp.nan, weight_BxL)
     # Other ids are read as token 0. A NaN embedding would spread to targets that do not depend on it.
     tokens_BxL1 = jnp.where(is_token(tokens_BxL1, vocab_size), tokens_BxL1, 0)
     targets_BxL = tokens_BxL1[:, 1:]

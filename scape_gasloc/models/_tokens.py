@@ -60,12 +60,9 @@ def batch_on_host(
     check_is_batch(batch)
     on_host = {name: _in_host_memory(batch.get(name)) for name in ("tokens", "weight", "documents")}
     tokens, weight = on_host["tokens"], on_host["weight"]
-    if (
-        tokens is None
-        or tokens.ndim < 2
-        or not tokens.size
-        or (tokens.min() >= 0 and tokens.max() < vocab_size)
-    ):
+    if tokens is None or tokens.ndim < 2 or not tokens.size:
+        return batch
+    if tokens.min() >= 0 and tokens.max() < vocab_size:
         return batch
     if any(on_host[name] is None for name in batch if name in on_host):
         return batch

@@ -146,10 +146,8 @@ def _in_folder(folder: pathlib.Path, bins: Sequence[str], settings: Settings) ->
     if chosen:
         # Records are read as ever: no script gets among them, and they can be encoded with any tokenizer.
         has_records = has_corpus and _tree.is_records(text[0]) and _PACKING * size(text) > size(chosen)
-        is_text = has_records or (
-            has_corpus and all("/" in name for name in chosen) and size(text) > size(chosen)
-        )
-        if is_text:
+        is_elsewhere = all("/" in name for name in chosen)
+        if has_records or (has_corpus and is_elsewhere and size(text) > size(chosen)):
             remark = f"The text was read, and not the token files {listed(chosen)}. To convert those, add --files '*.bin'."
             return Choice(folder, remarks=(remark,))
         chosen += [
@@ -222,13 +220,6 @@ def _split(folder: pathlib.Path, files: dict[str, BinFile]) -> Choice:
     if not train:
         train, validation = validation, []
     unread = [name for name in held_out if name not in validation]
-    remarks = (
-        (f"Not read, since it is neither for training nor for validation: {listed(unread)}.",)
-        if unread
-        else ()
-    )
-    return Choice(
-        folder,
-        {"train": {x: files[x] for x in train}, "validation": {x: files[x] for x in validation}},
-        remarks,
-    )
+    remark = f"Not read, since it is neither for training nor for validation: {listed(unread)}."
+    of_train, of_validation = ({x: files[x] for x in names} for names in (train, validation))
+    return Choice(folder, {"train": of_train, "validation": of_validation}, (remark,) if unread else ())

@@ -166,9 +166,8 @@ def _cell(data: bytes, place: str, column: str, limit: int, notes: Notes) -> Ite
         yield from _parsed(data, column, place, notes)
     else:
         text, broken = _decoded(data)
-        yield from _in_record(
-            {"": text}, "", False, Found(place, "", broken, getattr(data, "use", None)), notes
-        )
+        found = Found(place, "", broken, getattr(data, "use", None))
+        yield from _in_record({"": text}, "", False, found, notes)
 
 
 def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Found]:

@@ -141,11 +141,8 @@ class Encoder:
             if self._by_names and use == "test":
                 notes.add(_documents.HELD_OUT, place)
             else:
-                yield (
-                    place,
-                    "validation" if self._by_names and use in ("validation", "dev") else block.split,
-                    text,
-                )
+                is_held_out = self._by_names and use in ("validation", "dev")
+                yield place, "validation" if is_held_out else block.split, text
 
     def _documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         fraction = self._validation_fraction
@@ -188,12 +185,8 @@ class Encoder:
     def _chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
         """Returns None, with a note, for a chat from which nothing can be learned."""
         tokenizer, template = self.tokenizer, getattr(self.tokenizer, "template", None)
-        is_formatted = (
-            chat.is_pair
-            and template
-            and template.turn_change
-            and template.turn_change in chat.messages[-2]["content"]
-        )
+        turn_change = chat.is_pair and template and template.turn_change
+        is_formatted = turn_change and turn_change in chat.messages[-2]["content"]
         if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
             return self._pair(chat, place, notes)
         *before, last = chat.messages
@@ -238,9 +231,8 @@ class Encoder:
             ids = np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)])
             counted = np.arange(len(ids)) >= len(asked)
         first = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
-        return _Document(
-            text, np.concatenate([first, ids]), np.concatenate([np.zeros(len(first), bool), counted, [True]])
-        )
+        counted = np.concatenate([np.zeros(len(first), bool), counted, [True]])
+        return _Document(text, np.concatenate([first, ids]), counted)
 
 
 def _note_unread(chat: Chat, text: str, place: str, notes: Notes) -> None:

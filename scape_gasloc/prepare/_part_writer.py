@@ -85,9 +85,8 @@ class PartWriter:
         self._dtype, self._vocab_size = token_dtype(vocab_size), vocab_size
         self.tokens, self.documents = tokens, documents
         self._tokens = _Growing(folder / f"{name}.tokens", TOKENS_OFFSET, tokens * self._dtype.itemsize)
-        self._starts = _Growing(
-            folder / f"{name}.documents", HEADER_BYTES, 8 * (documents + 1) if documents else 0
-        )
+        starts_bytes = 8 * (documents + 1) if documents else 0
+        self._starts = _Growing(folder / f"{name}.documents", HEADER_BYTES, starts_bytes)
         if not documents:
             self._starts.add(bytes(8))
         self._prompts_path, self._prompt_count = folder / f"{name}{PROMPTS}", prompts
@@ -122,9 +121,8 @@ class PartWriter:
         if self._prompts is not None:
             self._prompts.add(self.tokens.to_bytes(8, "little"))
             checksums["prompts"] = self._prompts.checksum.hexdigest()
-            self._prompts.finish(
-                IndexHeader(2 * self._prompt_count + 1, checksums["prompts"], checksum).pack()
-            )
+            index = IndexHeader(2 * self._prompt_count + 1, checksums["prompts"], checksum)
+            self._prompts.finish(index.pack())
         return checksums
 
     def close(self) -> None:

@@ -235,21 +235,15 @@ def _finish(
     tokenizer: Tokenizer, state: State, writers: dict[Split, PartWriter], work: pathlib.Path
 ) -> dict[str, Any]:
     """Completes the files. Returns the part of the manifest that describes them."""
-    parts = {
-        split: {
-            "documents": state.documents[split],
-            "tokens": state.tokens[split],
-            "text_bytes": state.text_bytes[split],
-            **(
-                {"answer_tokens": state.tokens[split] - state.prompt_tokens[split]}
-                if state.prompts[split]
-                else {}
-            ),
-            **({"lost_bytes": state.lost_bytes[split]} if state.lost_bytes[split] else {}),
-            "blake2b": writer.finish(tokenizer.name),
-        }
-        for split, writer in writers.items()
-    }
+    parts = {}
+    for split, writer in writers.items():
+        tokens = state.tokens[split]
+        part = {"documents": state.documents[split], "tokens": tokens, "text_bytes": state.text_bytes[split]}
+        if state.prompts[split]:
+            part["answer_tokens"] = tokens - state.prompt_tokens[split]
+        if state.lost_bytes[split]:
+            part["lost_bytes"] = state.lost_bytes[split]
+        parts[split] = {**part, "blake2b": writer.finish(tokenizer.name)}
     digests = {}
     for file in sorted((work / TOKENIZER).iterdir()):
         shutil.copyfile(file, work / file.name)

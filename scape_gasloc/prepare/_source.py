@@ -56,14 +56,9 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
         return _sources.stdlib(settings.limit_bytes)
     if path.exists():
         column, separator, limit_bytes, *_ = settings.for_encoder
+        by_names = settings.split != _splits.ALL
         return _sources.local(
-            path,
-            column,
-            separator,
-            limit_bytes,
-            settings.files,
-            settings.encoding,
-            settings.split != _splits.ALL,
+            path, column, separator, limit_bytes, settings.files, settings.encoding, by_names
         )
     if _is_path(settings.source):
         raise not_found(path)

@@ -75,11 +75,8 @@ class Progress:
     def line(self, record: Mapping[str, Any]) -> str:
         """The text of the line."""
         step = record["step"]
-        parts = [
-            f"step {step}/{self.total_steps}",
-            f"mean loss {record.get('loss_mean', record['loss']):.3f}",
-        ]
-        parts.append(f"{quantity(record['tokens_per_sec'])} tokens/s")
+        loss, speed = record.get("loss_mean", record["loss"]), quantity(record["tokens_per_sec"])
+        parts = [f"step {step}/{self.total_steps}", f"mean loss {loss:.3f}", f"{speed} tokens/s"]
         sent, dense = record["bytes_sent_total"], record["dense_bytes_total"]
         if dense and sent:
             parts.append(f"sent {amount(sent)} ({dense / sent:.1f}x fewer)")

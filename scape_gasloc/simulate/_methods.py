@@ -73,23 +73,15 @@ def exchange_of(method: Method, params: Any, workers: int) -> Exchange:
     if not method.in_rounds:
         wire = optimizer.wire(params, num_workers=workers, step=None)
         masks = wire.mask_bytes // max(workers - 1, 1)
-        return Exchange(
-            wire.total_bytes,
-            wire.all_reduce_operand,
-            masks,
-            wire.all_gather_operand - masks,
-            scattered_bytes=wire.reduce_scatter_operand,
-        )
+        late, scattered = wire.all_gather_operand - masks, wire.reduce_scatter_operand
+        return Exchange(wire.total_bytes, wire.all_reduce_operand, masks, late, scattered_bytes=scattered)
     part = params
     if method.fragments > 1:
         fragments = Fragments(method.fragments)
         fragments.check(params)
         part = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
-    return Exchange(
-        optimizer.bytes_per_round(part, workers),
-        pool=optimizer.pool(workers),
-        halves=not optimizer.mixer.payload.lossless,
-    )
+    sent_bytes = optimizer.bytes_per_round(part, workers)
+    return Exchange(sent_bytes, pool=optimizer.pool(workers), halves=not optimizer.mixer.payload.lossless)
 
 
 def scape_method(name: str, density: float, **options: Any) -> Method:

@@ -108,14 +108,10 @@ def figures() -> list[Figure]:
         Figure(f"{name}, d={density:g}, {MANY} GPUs, secs", published, step_secs(name, MANY, density))
         for (name, density), published in PUBLISHED.items()
     ]
-    scaling = [
-        Figure(
-            f"{_LARGER}, d={density:g}, scaling {FEW} to {MANY}",
-            published,
-            step_secs(_LARGER, FEW, density) / (step_secs(_LARGER, MANY, density) * MANY / FEW),
-        )
-        for density, published in PUBLISHED_SCALING.items()
-    ]
+    scaling = []
+    for density, published in PUBLISHED_SCALING.items():
+        predicted = step_secs(_LARGER, FEW, density) / (step_secs(_LARGER, MANY, density) * MANY / FEW)
+        scaling.append(Figure(f"{_LARGER}, d={density:g}, scaling {FEW} to {MANY}", published, predicted))
     return times + scaling
 
 

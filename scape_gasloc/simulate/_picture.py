@@ -31,11 +31,8 @@ def scaling_figure(
         style = {"color": f"C{number}", "marker": "o", "ms": 3}
         at = [row.workers for row in rows]
         left.plot(at, [tokens_per_step / row.step_secs for row in rows], label=name, **style)
-        right.plot(
-            [row.workers for row in weak[name]],
-            [(row.compute_secs + row.update_secs) / row.step_secs for row in weak[name]],
-            **style,
-        )
+        useful = [(row.compute_secs + row.update_secs) / row.step_secs for row in weak[name]]
+        right.plot([row.workers for row in weak[name]], useful, **style)
     left.set(xscale="log", yscale="log", xlabel="workers", ylabel="tokens/s, all workers")
     left.set_title(f"strong scaling: {tokens_per_step:,} tokens a step of all")
     left.yaxis.set_major_formatter(EngFormatter())

@@ -70,9 +70,8 @@ class Plan:
     def predict(self, method: Method, workers: int | None = None, tokens: float | None = None) -> Prediction:
         """Predicts a step with `workers` workers and `tokens` tokens on each, by default those of the plan."""
         inner = "adamw" if method.in_rounds else method.name.partition("_")[0]
-        return self._predict(
-            method, self.machine(inner, tokens or self.tokens(workers)), workers or self.workers
-        )
+        machine = self.machine(inner, tokens or self.tokens(workers))
+        return self._predict(method, machine, workers or self.workers)
 
     def predict_own(self) -> Prediction:
         """Predicts a step by the method that the settings name."""
@@ -116,11 +115,8 @@ def configured(config: Config) -> Method:
         return Method(f"config: {config.outer.name}", lambda: make_outer(config), config.outer.fragments)
     optimizer = config.optimizer
     density = f" d={optimizer.density:g}" if optimizer.has_density else ""
-    return Method(
-        f"config: {optimizer._title}{density}",
-        lambda: make_optimizer(config, lambda step: 0.0, "data"),
-        bits=optimizer.bits,
-    )
+    name = f"config: {optimizer._title}{density}"
+    return Method(name, lambda: make_optimizer(config, lambda step: 0.0, "data"), bits=optimizer.bits)
 
 
 def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:

@@ -65,11 +65,8 @@ def triton_folder() -> Path:
 
 def missing() -> list[str]:
     """Parts of the compiler that `folder` lacks."""
-    parts = (
-        folder() / x
-        for x in ("jax_plugins/xla_cuda13", "nvidia/cu13/bin/ptxas", "nvidia/cu13/nvvm/libdevice")
-    )
-    return [str(part) for part in parts if not part.exists()]
+    parts = ("jax_plugins/xla_cuda13", "nvidia/cu13/bin/ptxas", "nvidia/cu13/nvvm/libdevice")
+    return [str(folder() / part) for part in parts if not (folder() / part).exists()]
 
 
 def installed() -> bool:

@@ -111,9 +111,8 @@ def pair_of(names: Iterable[str]) -> list[str]:
 
 def may_be_whole(name: str) -> bool:
     """Whether a column of this name may have documents, and not just a part of an exchange."""
-    return bare_name(name) not in (*_CONTEXTS, *ANSWERS[:-1], *BESIDE, "rejected") and not _ABOUT.fullmatch(
-        bare_name(name)
-    )
+    bare = bare_name(name)
+    return bare not in (*_CONTEXTS, *ANSWERS[:-1], *BESIDE, "rejected") and not _ABOUT.fullmatch(bare)
 
 
 def chat_column(record: Mapping[str, Any], column: str) -> str | None:
@@ -157,11 +156,8 @@ def chat_of(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     if isinstance(left.get("documents"), list):
         variables["documents"] = left.pop("documents")
     unread = {key: x for key, x in left.items() if x not in ("", [], {}) and not _ABOUT.fullmatch(key)}
-    is_pair = (
-        as_answer
-        and not tools
-        and [x["role"] for x in messages if x["role"] != "system"] == ["user", "assistant"]
-    )
+    roles = [x["role"] for x in messages if x["role"] != "system"]
+    is_pair = as_answer and not tools and roles == ["user", "assistant"]
     written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
     return Chat(messages, tools, variables, is_pair, written, unread)
 
@@ -171,18 +167,16 @@ def _of_pair(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
     earlier = _parsed(left.pop("history", None), "history") or []
     if not isinstance(earlier, list) or not all(isinstance(x, list) and len(x) == 2 for x in earlier):
         raise Broken("history is no list of questions with their answers")
-    turns = [
-        {"role": role, "content": x}
-        for two in earlier
-        for role, x in zip(("user", "assistant"), two, strict=True)
-    ]
+    turns = []
+    for earlier_question, earlier_answer in earlier:
+        turns += [{"role": "user", "content": earlier_question}]
+        turns += [{"role": "assistant", "content": earlier_answer}]
     if answer in (None, ""):
         raise Broken("it has no answer")
-    answers = (
-        _parsed(answer, "the answer")
-        if is_chat(answer)
-        else [{"role": "assistant", "content": _text(answer)}]
-    )
+    if is_chat(answer):
+        answers = _parsed(answer, "the answer")
+    else:
+        answers = [{"role": "assistant", "content": _text(answer)}]
     # Data of preferences repeat the question there.
     if any(_message(x)["role"] == "user" for x in answers[:2]):
         return answers

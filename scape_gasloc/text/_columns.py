@@ -30,10 +30,7 @@ def text_column(record: dict[str, Any], column: str) -> str | None:
     return _chats.chat_column(record, column) if name is None else name
 
 
-def is_of_chats(
-    name: str,
-    names: Collection[str],
-) -> bool:
+def is_of_chats(name: str, names: Collection[str]) -> bool:
     """Whether this column of a table has chats, questions or answers, so that the other columns count too."""
     return bare_name(name) in _chats.COLUMNS or name in _chats.pair_of(names)
 
@@ -60,9 +57,8 @@ def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
     """Returns the column of text and that of its split, or all that a chat may need. Raises as `check_column` does."""
     name = check_column(schema, column, source)
     others = [x for x in schema if x.name != name and "binary" not in str(x.type)]  # not pictures
-    hides_chats = column == _chats.DEFAULT_COLUMN and any(
-        _is_chat(x.type) and x.name in _chats.COLUMNS for x in others
-    )
+    has_chats = any(_is_chat(x.type) and x.name in _chats.COLUMNS for x in others)
+    hides_chats = column == _chats.DEFAULT_COLUMN and has_chats
     if _is_chat(schema.field(name).type) or is_of_chats(name, schema.names) or hides_chats:
         return [name, *(x.name for x in others)]
     return [name, *(x.name for x in others if bare_name(x.name) == _splits.COLUMN and _is_text(x.type))]
@@ -98,25 +94,19 @@ def texts_of(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) ->
 
 def _values(rows: Any, limit: int) -> Iterator[bytes | None]:
     arrow, (name, *others), texts = arrow_library(), rows.schema.names, rows.column(0)
-    is_record = (
-        _is_chat(texts.type)
-        or bare_name(name) in _chats.COLUMNS
-        or bool({*map(bare_name, others)} - {_splits.COLUMN})
-    )
+    has_more = bool({*map(bare_name, others)} - {_splits.COLUMN})
+    is_record = _is_chat(texts.type) or bare_name(name) in _chats.COLUMNS or has_more
     splits = iter(rows.column(1).to_pylist() if others and not is_record else ())
     if not is_record:
-        rows = (texts.dictionary_decode() if arrow.types.is_dictionary(texts.type) else texts).cast(
-            arrow.large_binary()
-        )
+        plain = texts.dictionary_decode() if arrow.types.is_dictionary(texts.type) else texts
+        rows = plain.cast(arrow.large_binary())
     for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
         if part.nbytes > limit:
             yield TooLong()
             next(splits, None)
         elif is_record:
-            yield from (
-                _chats.record_of({k: _chats.without_none(x) for k, x in row.items()})
-                for row in part.to_pylist()
-            )
+            for row in part.to_pylist():
+                yield _chats.record_of({k: _chats.without_none(x) for k, x in row.items()})
         else:
             yield from (_splits.named(x, next(splits, None)) for x in part.to_pylist())
 

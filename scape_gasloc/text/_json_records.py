@@ -116,11 +116,10 @@ def records(file: TextIO, name: str, column: str, limit: int) -> Iterator[bytes]
     finder, count = _Finder(Cursor(file, name, limit), column), 0
     for record in finder.records(top=True):
         count += 1
-        yield (
-            TooLong()
-            if record is None
-            else _splits.named(record.encode("utf-8", "surrogateescape"), finder.split)
-        )
+        if record is None:
+            yield TooLong()
+        else:
+            yield _splits.named(record.encode("utf-8", "surrogateescape"), finder.split)
     if not count and finder.others:
         raise Refused(
             f"JSON must have objects with the text in {column!r}, got {', '.join(finder.others)[:200]} in {name}. "
@@ -208,11 +207,10 @@ class _Finder:
                     self._pass(items)
                     yield None
                     return
-                are_records = (
-                    text_column(value, self._column) is not None
-                    if written
-                    else any(map(self._may_be_column, value))
-                )
+                if written:
+                    are_records = text_column(value, self._column) is not None
+                else:
+                    are_records = any(map(self._may_be_column, value))
                 if not are_records:
                     self._note(value)
                     skipped = skipped or [written]
@@ -335,9 +333,8 @@ class _Finder:
         """Passes a list of names that has the column, or those of a chat, and returns it. Stays before any other value."""
         written, found = self._cursor.value() or ("", None)
         names = [*map(str, found)] if isinstance(found, list) else []
-        if find_column(names, self._column) is not None or (
-            self._column == DEFAULT_COLUMN and columns_of(names)
-        ):
+        has_chats = self._column == DEFAULT_COLUMN and columns_of(names)
+        if find_column(names, self._column) is not None or has_chats:
             return names
         if isinstance(found, list):
             self._note(dict.fromkeys(name for name in found if isinstance(name, str)))

@@ -170,9 +170,8 @@ class Files:
         Returns None where that version misread the files: it took arrays and tables for lines and text.
         """
         index, offset, line = before
-        if any(
-            self.kind(done) in ("json", "table", "arrow") for done in range(min(index + 1, len(self.names)))
-        ):
+        begun = range(min(index + 1, len(self.names)))
+        if any(self.kind(done) in ("json", "table", "arrow") for done in begun):
             return None
         if not offset or self.kind(index) == "parquet":
             return before
@@ -302,9 +301,8 @@ def local(
         return []
 
     train, any_records = chosen("train"), any(map(is_records, held_out))
-    if not train or (
-        any_records and all(is_accessory(x) and not is_records(x) for x in train) and len(train) < 3
-    ):
+    is_no_corpus = all(is_accessory(x) and not is_records(x) for x in train) and len(train) < 3
+    if not train or (any_records and is_no_corpus):
         raise ValueError(
             f"{path} has nothing to train on, only files that are named for validation or testing, such as {held_out[0]}. "
             f"To read them all the same, add --split {_splits.ALL}."

@@ -75,12 +75,8 @@ def uses_of(
 
     def others(path: list[list[str]], depth: int, place: int) -> tuple[str, ...]:
         """The words up to the end of this folder's or file's name, without the one in this place."""
-        return (
-            *(word for words in path[:depth] for word in words),
-            "/",
-            *path[depth][:place],
-            *path[depth][place + 1 :],
-        )
+        above = [word for words in path[:depth] for word in words]
+        return *above, "/", *path[depth][:place], *path[depth][place + 1 :]
 
     paths = {name: path_of(name) for name in names}
     places = {

@@ -106,10 +106,8 @@ def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[i
             if not _fits(row, len(names)):
                 yield lines[0], None
             elif table.has_chats:
-                yield (
-                    lines[0],
-                    _chats.record_of({names[table.column]: ""} | dict(zip(names, row, strict=False))),
-                )
+                record = {names[table.column]: ""} | dict(zip(names, row, strict=False))
+                yield lines[0], _chats.record_of(record)
             else:
                 text = row[table.column].encode("utf-8", "surrogateescape")
                 yield lines[0], _splits.named(text, split and row[names.index(split)])
@@ -159,9 +157,8 @@ def _parsed(head: str, complete: bool, dialect: dict[str, Any]) -> tuple[list[li
 def _table(rows: list[list[str]], dialect: dict[str, Any], column: str) -> Table | None:
     """Returns the layout of the table with these first rows, or None if it has no such column."""
     filled = [row for row in rows if not _blank(row)]
-    usual_width = max(
-        collections.Counter(map(len, filled)).items(), key=lambda item: item[::-1], default=(0, 0)
-    )[0]
+    widths = collections.Counter(map(len, filled))
+    usual_width = max(widths, key=lambda width: (widths[width], width), default=0)
     # The names of the columns fill more cells than the rows above them: titles and comments. A title may have more commas
     # than the table, so rows that do not fit do not count.
     cells_above = 0

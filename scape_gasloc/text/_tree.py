@@ -79,9 +79,8 @@ def names_below(
     if not chosen:
         missing = f"a file {pattern}" if pattern else "parquet, JSON, text or a table with the column"
         common = collections.Counter(suffixes(name)[0] or "no suffix" for name in names).most_common(3)
-        others = (
-            f" (it has {', '.join(f'{count} of {suffix}' for suffix, count in common)})" if common else ""
-        )
+        kinds = ", ".join(f"{count} of {suffix}" for suffix, count in common)
+        others = f" (it has {kinds})" if common else ""
         raise NoText(
             f"no text was found in {folder}, which is without {missing}{others}. Choose files by --files '*.log'."
         )
@@ -100,9 +99,8 @@ def passed_over(folder: pathlib.Path, read: Collection[str]) -> str | None:
     if not others:
         return None
     first = ", ".join([*read][:3]) + ", ..." * (len(read) > 3)
-    kinds = ", ".join(
-        f"{count} of {suffix}" for suffix, count in sorted(others.items(), key=lambda x: (-x[1], x[0]))[:5]
-    )
+    commonest = sorted(others.items(), key=lambda x: (-x[1], x[0]))[:5]
+    kinds = ", ".join(f"{count} of {suffix}" for suffix, count in commonest)
     return f"Read {len(read)} of {len(read) + others.total()} files ({first}). Passed over: {kinds}."
 
 
@@ -127,11 +125,8 @@ def _files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
             seen.add(os.path.realpath(parent))
             folders[:] = sorted(name for name in folders if name[0] != "." and name not in _SKIPPED_FOLDERS)
             # The folders of runs and models have files that look like text.
-            if (
-                parent != str(folder)
-                and "config.json" in files
-                and {"metrics.jsonl", "model.safetensors"} & {*files}
-            ):
+            is_of_model = "config.json" in files and {"metrics.jsonl", "model.safetensors"} & {*files}
+            if parent != str(folder) and is_of_model:
                 folders.clear()
                 continue
             # Links come last. A file that is also in a real folder then gets its name there.

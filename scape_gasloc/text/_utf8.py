@@ -260,10 +260,8 @@ def _likely(data: bytes) -> list[str]:
     except ImportError:
         pass
     else:
-        guesses = [
-            guess["encoding"] for guess in chardet.detect_all(data, encoding_era=chardet.EncodingEra.ALL)
-        ]
-        for name in filter(None, guesses):
+        guesses = chardet.detect_all(data, encoding_era=chardet.EncodingEra.ALL)
+        for name in filter(None, (guess["encoding"] for guess in guesses)):
             with contextlib.suppress(LookupError):  # Python does not know all of them.
                 names.append(codecs.lookup(name).name)
     return [*names, *_USUAL]

@@ -95,9 +95,8 @@ def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Pairs]]) -
     found: dict[Partition, None] = {}  # in order, without repetition
     for count in range(len(wide) + 1):
         for chosen in itertools.combinations(wide, count):
-            rows = np.moveaxis(places, chosen, range(-count, 0)).reshape(
-                -1, math.prod(sizes[axis] for axis in chosen)
-            )
+            size = math.prod(sizes[axis] for axis in chosen)
+            rows = np.moveaxis(places, chosen, range(-count, 0)).reshape(-1, size)
             found[tuple(map(tuple, rows.tolist()))] = None
     for name, matchings in pairs.items():
         rows = np.moveaxis(places, names.index(name), -1).reshape(-1, shape[name])
@@ -117,10 +116,9 @@ def _program(devices: Sequence[Any], groups: Sequence[Partition]) -> tuple[Any, 
             number = lax.psum(number % 7 + 1, "all", axis_index_groups=[list(group) for group in partition])
         return number
 
+    places = np.arange(len(devices), dtype=np.int32)
     numbers = jax.make_array_from_callback(
-        (len(devices),),
-        NamedSharding(mesh, spec),
-        lambda index: np.arange(len(devices), dtype=np.int32)[index],
+        places.shape, NamedSharding(mesh, spec), lambda index: places[index]
     )
     mapped = jax.shard_map(exchange, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
     return jax.jit(mapped).lower(numbers).compile(), numbers

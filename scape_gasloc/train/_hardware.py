@@ -128,9 +128,8 @@ def compression_secs(device: Device, model: models.Config) -> float:
     # Five products with the strong directions and three rotations, in full precision: at a sixteenth of the peak.
     operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * BLOCK) for x in stacks)
     moved = _COMPRESS_BYTES * models.num_params(model)
-    return 16 * operations / (UTILISATION * device.flops) + moved / (
-        _MEMORY_SHARE * device.memory_bytes_per_sec
-    )
+    products = 16 * operations / (UTILISATION * device.flops)
+    return products + moved / (_MEMORY_SHARE * device.memory_bytes_per_sec)
 
 
 def whitening_secs(device: Device, model: models.Config) -> float:

@@ -26,13 +26,10 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
         command = here(f"scape-gasloc prepare --source {text} --tokenizer {tokenizer} --out {source}")
         if not all(map(importlib.util.find_spec, ("datasets", "tokenizers"))):
             command = f"{quoted(sys.executable)} -m {install('data')} && {command}"
-        lines += [
-            "To prepare the data, which downloads the text and takes an hour or more:",
-            f"    {command}",
-        ]
-    trial = next(
-        (x for x in _trials(config, source is None) if fits_with_checkpoint(update(config, x))), None
-    )
+        lines.append("To prepare the data, which downloads the text and takes an hour or more:")
+        lines.append(f"    {command}")
+    trials = _trials(config, source is None)
+    trial = next((x for x in trials if fits_with_checkpoint(update(config, x))), None)
     if trial is not None:
         now = dotted(config)
         flags = [

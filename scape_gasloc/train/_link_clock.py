@@ -36,9 +36,8 @@ class LinkClock:
         link, outer, workers = config.link, config.outer, config.linked_workers
         self._outer, self._given_secs = outer, link.step_secs
         self._sharing, self._totals = workers_per_device, totals
-        self._links = Links(
-            Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs), workers
-        )
+        network = Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs)
+        self._links = Links(network, workers)
         self._pool = (
             gasloc_jax.complete().build(workers) if outer.name == "none" else make_outer(config).pool(workers)
         )

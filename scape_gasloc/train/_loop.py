@@ -39,6 +39,8 @@ class Loop:
         self._first_step = state.step
         self._guard = Guard(run.setup.mesh)
         self._report = LiveReport(run.held.files) if is_first() else None
+        mesh = run.setup.mesh
+        kind = mesh.devices.flat[0].device_kind
         self._log = RunLog(
             writer,
             run.progress,
@@ -49,12 +51,7 @@ class Loop:
             in_flight=self._method.in_flight,
             collect=self._method.collect,
             clock=self._link_clock(),
-            peak_share=peak_share(
-                run.setup.model,
-                self._config.data.length,
-                run.setup.mesh.devices.flat[0].device_kind,
-                run.setup.mesh.size,
-            ),
+            peak_share=peak_share(run.setup.model, self._config.data.length, kind, mesh.size),
         )
         run.progress.note(startup_text(run.setup, run.folder, state))
         if state.told:

@@ -118,9 +118,8 @@ class MemberRounds(Rounds):
         ordinary, me = super().sent(step, steps), self._swarm.status
         total = 0 if me is None else me.bytes_sent
         sent, self._bytes_told = total - self._bytes_told, total
-        dense = scape_jax.wire_bytes(
-            self._params, num_workers=len(self._swarm.members()) or 1, method="all_reduce"
-        )
+        members = len(self._swarm.members()) or 1
+        dense = scape_jax.wire_bytes(self._params, num_workers=members, method="all_reduce")
         self._dense_bytes = dense.dense_total_bytes
         return Sent(sent, steps * self._dense_bytes, ordinary.line)
 
@@ -134,11 +133,8 @@ class MemberRounds(Rounds):
         }
 
     def get_state(self) -> dict[str, Any]:
-        return super().get_state() | {
-            "slot": self._swarm.slot,
-            "lineage": self._swarm.lineage,
-            "proposals": dict(self._fates),
-        }
+        own = {"slot": self._swarm.slot, "lineage": self._swarm.lineage, "proposals": dict(self._fates)}
+        return super().get_state() | own
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         super().set_state(state)

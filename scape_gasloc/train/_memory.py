@@ -69,9 +69,8 @@ def estimate_memory(
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
-    has_zeros = (
-        on_gpu and optimizer.name != "scape" and (config.data.accumulate > 1 or model.scan_unroll == 1)
-    )
+    has_loop = config.data.accumulate > 1 or model.scan_unroll == 1
+    has_zeros = on_gpu and optimizer.name != "scape" and has_loop
     zeros = has_zeros * 4 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_part(config))}))
     gradients = parameters * 4 * (2 if config.data.accumulate > 1 else 1) + zeros
     fetched = int(parameters * max(offloaded, outer_offloaded))
@@ -143,9 +142,8 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     elif not on_gpu:
         kept = fused + 16 * scores
     elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and grouped heads' scores once.
-        kept = size * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed) + scores * (
-            4 if keys < queries else 8
-        )
+        kept = size * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
+        kept += scores * (4 if keys < queries else 8)
     else:
         # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
         # and the scores before and after the softmax, which for grouped heads are also transposed.
@@ -277,13 +275,9 @@ def _on_cpu(gpu: Device | None) -> bool:
 
 
 def _available(gpu: Device | None) -> int | None:
-    return (
-        int(usable_share() * gpu.memory_bytes)
-        if gpu
-        else available_bytes()
-        if _on_cpu(gpu)
-        else device_bytes()
-    )
+    if gpu:
+        return int(usable_share() * gpu.memory_bytes)
+    return available_bytes() if _on_cpu(gpu) else device_bytes()
 
 
 def _devices(config: Config, gpu: Device | None) -> int:

@@ -46,22 +46,16 @@ def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Workers:
             )
         shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
         return shared_mesh(shape, devices, together=works_together(config, devices[0].platform != "cpu"))
-    return make_mesh(
-        mesh.data,
-        islands=mesh.worker if in_rounds else None,
-        fsdp=mesh.fsdp,
-        tensor=mesh.tensor,
-        devices=devices,
-    )
+    islands = mesh.worker if in_rounds else None
+    return make_mesh(mesh.data, islands=islands, fsdp=mesh.fsdp, tensor=mesh.tensor, devices=devices)
 
 
 def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
     """`tx` and `step` of a Setup: an optimizer, and the step or round that applies it."""
-    tx = (
-        clocked_optimizer(config, schedule)
-        if config.swarm.is_on
-        else make_optimizer(config, schedule, AXIS_NAME)
-    )
+    if config.swarm.is_on:
+        tx = clocked_optimizer(config, schedule)
+    else:
+        tx = make_optimizer(config, schedule, AXIS_NAME)
     if config.outer.name != "none":
         tx = inner_optimizer(config, tx, mesh)
         return tx, make_round(config, tx, mesh)

@@ -140,24 +140,20 @@ def _dealt(config: Config) -> tuple[str, int]:
 
 def _needs_own_devices(config: Config, processes: int) -> str | None:
     """The setting with which workers cannot share devices, if there is one."""
-    optimizer = config.optimizer
+    implementation = config.optimizer.implementation
     reasons = {
         "several processes": processes > 1,
         "mesh.fsdp or mesh.tensor above 1": config.mesh.devices_of_worker > 1,
-        "optimizer.offload on": optimizer.offload == "on",
-        f"optimizer.implementation {optimizer.implementation}": optimizer.implementation
-        not in ("auto", "xla"),
+        "optimizer.offload on": config.optimizer.offload == "on",
+        f"optimizer.implementation {implementation}": implementation not in ("auto", "xla"),
     }
     return next((reason for reason, holds in reasons.items() if holds), None)
 
 
 def _why_not_shared(config: Config, processes: int) -> str:
-    reason = _needs_own_devices(config, processes)
-    return (
-        f"Workers cannot share devices with {reason}."
-        if reason
-        else "--mesh.workers_per_device 0 shares the devices."
-    )
+    if reason := _needs_own_devices(config, processes):
+        return f"Workers cannot share devices with {reason}."
+    return "--mesh.workers_per_device 0 shares the devices."
 
 
 def _check_may_share(config: Config, processes: int) -> None:

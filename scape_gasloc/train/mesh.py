@@ -140,11 +140,8 @@ def make_mesh(
     if devices is None:
         by_process = [[d for d in jax.devices() if d.process_index == p] for p in range(processes)]
         if needed > processes * min(map(len, by_process)):
-            raise ValueError(
-                _too_few(
-                    workers, islands or 1, fsdp * tensor, "Call prepare_devices before the first use of JAX."
-                )
-            )
+            advice = "Call prepare_devices before the first use of JAX."
+            raise ValueError(_too_few(workers, islands or 1, fsdp * tensor, advice))
         devices = [d for own in by_process for d in own[: -(-needed // processes)]][:needed]
     sizes = {axis_name: workers}
     if islands is not None:
