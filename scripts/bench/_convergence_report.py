@@ -87,9 +87,8 @@ def picture(methods: dict[str, dict[str, Any]], step_secs: float, bits_per_sec: 
             for method, best in methods.items()
             if _family(method) == family
         )
-        pareto.errorbar(
-            *np.array(points).T[:2], yerr=np.array(points).T[2], marker="o", color=f"C{number % 10}"
-        )
+        sent, losses, errors = np.array(points).T
+        pareto.errorbar(sent, losses, yerr=errors, marker="o", color=f"C{number % 10}")
         pareto.annotate(family, points[0][:2], xytext=(4, 6), textcoords="offset points", fontsize=8)
     by_tokens.set(title="the same tokens", xlabel="tokens", ylabel="training loss, nats a token")
     by_bytes.set(title="the same bytes", xlabel="bytes sent by a worker", xscale="log")

@@ -209,9 +209,8 @@ def disturbed(settings: Settings, folder: pathlib.Path, console: Console) -> tup
         if not faults[-1]["as_documented"]:
             console.print(output, markup=False)
     steps = (last_step(run) + settings.checkpoint_every) // 2 * 2
-    with Group(
-        folder, ("--resume", "run", "--run.steps", str(steps)), settings.processes, environment
-    ) as group:
+    arguments = ("--resume", "run", "--run.steps", str(steps))
+    with Group(folder, arguments, settings.processes, environment) as group:
         codes = group.codes(settings.start_secs + steps)
         if codes != [0] * settings.processes:
             raise RuntimeError(f"the run must end with 0, got {codes}:\n{group.told(0)[-3000:]}")

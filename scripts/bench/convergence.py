@@ -198,10 +198,8 @@ def common_settings(settings: Settings) -> dict[str, Any]:
 
 def stored(out: pathlib.Path) -> list[dict[str, Any]]:
     """The runs in a folder. The releases wrote a file for each."""
-    return [
-        *(_json.loads(path.read_text()) for path in out.glob("runs/*.json")),
-        *journal.read(out / "runs.jsonl"),
-    ]
+    of_releases = [_json.loads(path.read_text()) for path in out.glob("runs/*.json")]
+    return of_releases + journal.read(out / "runs.jsonl")
 
 
 def all_runs(settings: Settings) -> dict[str, list[dict[str, Any]]]:
@@ -241,11 +239,8 @@ def main(settings: Settings) -> None:
     console = console_on()
     run_all(settings, console)
     best = {method: report.best(runs) for method, runs in all_runs(settings).items()}
-    console.print(
-        report.write(settings.out, best, settings, bits_per_sec, settings.global_batch * LENGTH),
-        soft_wrap=True,
-        highlight=False,
-    )
+    text = report.write(settings.out, best, settings, bits_per_sec, settings.global_batch * LENGTH)
+    console.print(text, soft_wrap=True, highlight=False)
 
 
 if __name__ == "__main__":

@@ -166,10 +166,8 @@ def main(settings: Settings) -> None:
     if settings.text:
         work.mkdir(parents=True, exist_ok=True)
         study = Study(journal, functools.partial(train, settings.text, work))
-        for run in (
-            Run(settings.model),
-            *(run for name in settings.methods for run in _runs(settings, name)),
-        ):
+        runs = [run for name in settings.methods for run in _runs(settings, name)]
+        for run in (Run(settings.model), *runs):
             with claim(work / f"{key_of(run)}.lock", wait=not run.method) as is_ours:
                 if is_ours:
                     study.result(run)

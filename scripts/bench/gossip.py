@@ -231,9 +231,8 @@ def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
         ]
     points: dict[str, Any] = {}
     for run in sorted(runs, key=lambda run: parse(run["point"])[::-1]):
-        if other := [
-            f"{k} was {v}, is {settings[k]}" for k, v in run["settings"].items() if v != settings[k]
-        ]:
+        other = [f"{k} was {v}, is {settings[k]}" for k, v in run["settings"].items() if v != settings[k]]
+        if other:
             raise SystemExit(f"{out} holds points of another task: {'; '.join(other)}. Use another --out.")
         points.setdefault(run["point"], {})[str(run["seed"])] = run["result"]
     return points
@@ -256,11 +255,8 @@ def table(settings: Settings, points: dict[str, Any]) -> str:
         method, steps = parse(point)
         diloco = points.get(f"diloco:{steps}", {})
         gaps = np.array([r["loss"] - diloco[seed]["loss"] for seed, r in runs.items() if seed in diloco])
-        mean = {
-            name: np.mean([r[name] for r in runs.values()])
-            for name in next(iter(runs.values()))
-            if name != "curve"
-        }
+        names = [name for name in next(iter(runs.values())) if name != "curve"]
+        mean = {name: np.mean([r[name] for r in runs.values()]) for name in names}
         lines.append(
             f"| {method} | {steps} | {len(runs)} | {mean['loss']:.4f} | {_spread(gaps)} "
             f"| {mean['best_worker']:.4f} | {mean['worst_worker']:.4f} | {mean['consensus_distance']:.3f} "

@@ -68,11 +68,8 @@ class Friends:
     def train(self, flags: dict[str, list[str]], rounds: int, round_secs: float, *more: str) -> None:
         """Starts the members, each with flags of its own."""
         common = [*arguments(rounds * LOCAL_STEPS, 0), f"--log.every={LOCAL_STEPS}", "--checkpoint.every=0"]
-        common += [
-            f"--swarm.round_secs={round_secs}",
-            f"--swarm.wait_for={len(flags)}",
-            "--swarm.join_secs=120",
-        ]
+        common += [f"--swarm.round_secs={round_secs}", f"--swarm.wait_for={len(flags)}"]
+        common += ["--swarm.join_secs=120"]
         for name, own in flags.items():
             folder = f"--run.folder={self._work / name}"
             self._members[name] = self.start(
@@ -103,12 +100,12 @@ class Friends:
         first, *lines = [x for x in metrics.read(self._work / name) if "local_steps" in x]
         secs = sum(x["local_secs"][0] + x["exchange_secs"][0] for x in lines)
         summary = _json.loads((self._work / name / SUMMARY_FILE).read_text())
+        fates = {
+            fate: lines[-1][f"proposals_{fate.replace(' ', '_')}"] for fate in ("on time", "late", "missed")
+        }
         return {
             "member": name,
-            **{
-                fate: lines[-1][f"proposals_{fate.replace(' ', '_')}"]
-                for fate in ("on time", "late", "missed")
-            },
+            **fates,
             "steps a second": round(sum(x["local_steps"][0] for x in lines) / secs, 2),
             "first loss": round(first["loss"], 3),
             "last validation loss": round(summary["validation_loss"], 4),

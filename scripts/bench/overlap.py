@@ -68,9 +68,8 @@ def picture(traces: dict[str, dict[str, list[tuple[float, float]]]], mbit: float
     """Draws the spans of compute, masks and payload in a step of each program."""
     drawing = Figure(figsize=(11, 3.6), layout="constrained")
     colors = {"compute": "C0", "mask": "C1", "payload": "C3"}
-    for axes, (method, spans) in zip(
-        drawing.subplots(len(traces), 1, sharex=True), traces.items(), strict=True
-    ):
+    panels = drawing.subplots(len(traces), 1, sharex=True)
+    for axes, (method, spans) in zip(panels, traces.items(), strict=True):
         for row, (name, color) in enumerate(colors.items()):
             bars = [(a * 1e3, (b - a) * 1e3) for a, b in spans.get(name, [])]
             axes.broken_barh(bars, (row - 0.4, 0.8), color=color)

@@ -120,10 +120,8 @@ def main(settings: Settings) -> dict[str, Any]:
         jax.config.update("jax_num_cpu_devices", settings.workers)
     scape_jax.keep_heap()
     config, mesh = models.preset(settings.model), Mesh(jax.devices()[: settings.workers], ("data",))
-    text = (
-        np.frombuffer(pathlib.Path(argparse.__file__).read_bytes(), np.uint8).astype(np.int32)
-        % config.vocab_size
-    )
+    source = np.frombuffer(pathlib.Path(argparse.__file__).read_bytes(), np.uint8)
+    text = source.astype(np.int32) % config.vocab_size
     windows = np.lib.stride_tricks.sliding_window_view(text, settings.length + 1)
 
     def batch_of(seed: int) -> dict[str, jax.Array]:

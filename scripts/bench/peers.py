@@ -170,25 +170,19 @@ def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> di
 def time_start(config: str, turns: int) -> dict[str, Any]:
     """The very first start also makes the token files and compiles the C kernels; a cold one only compiles its programs."""
     mark, train = "first step after", [str(ROOT / "scripts/pretrain.py"), "--config", config]
-    imports = [
-        "-c",
-        f"import gc; gc.disable(); import flax.nnx, grain, optax, orbax.checkpoint, tyro; print({mark!r})",
-    ]
-    starts = {
-        "very first": train,
-        "cold": train,
-        "programs kept": train,
-        "imports of the dependencies alone": imports,
-    }
+    imports = (
+        f"import gc; gc.disable(); import flax.nnx, grain, optax, orbax.checkpoint, tyro; print({mark!r})"
+    )
+    starts = dict.fromkeys(("very first", "cold", "programs kept"), train)
+    starts["imports of the dependencies alone"] = ["-c", imports]
     secs: dict[str, list[float]] = {name: [] for name in starts}
     for _ in range(-(-turns // 3)):
         with tempfile.TemporaryDirectory() as folder:
             for name, arguments in starts.items():
                 programs = f"{folder}/{'first' if name == 'very first' else 'later'}"
                 began = time.perf_counter()
-                with running(
-                    arguments, {"XDG_CACHE_HOME": folder, "JAX_COMPILATION_CACHE_DIR": programs}, folder
-                ) as process:
+                caches = {"XDG_CACHE_HOME": folder, "JAX_COMPILATION_CACHE_DIR": programs}
+                with running(arguments, caches, folder) as process:
                     read_until(mark, process)
                     secs[name].append(time.perf_counter() - began)
     return {name: {"secs": spread(x)} for name, x in secs.items()}

@@ -78,9 +78,8 @@ class Rule:
 
     def bits(self) -> float:
         """Bits for a parameter and step, times W / (W-1), without scales; a dense float32 all-reduce sends 64."""
-        mask = (
-            min(1.0, 16 * self.density) / self.group if self.select == "largest" and self.density < 1 else 0.0
-        )
+        sends_mask = self.select == "largest" and self.density < 1
+        mask = min(1.0, 16 * self.density) / self.group if sends_mask else 0.0
         return self.density * (self.up + self.down) + mask
 
 
@@ -330,21 +329,16 @@ def run(settings: Settings, rule: Rule) -> float:
         theta = at.join(state["theta"], rest["theta"])
         losses, grads = jax.vmap(jax.value_and_grad(loss), in_axes=(None, 0))(theta, shares)
         g, g_rest = jax.vmap(at.split)(grads)
-        keep = jnp.round(
-            settings.row * rule.density ** jnp.minimum(1.0, (t + 1) / max(1.0, rule.warmup * settings.steps))
-        )
+        progress = jnp.minimum(1.0, (t + 1) / max(1.0, rule.warmup * settings.steps))
+        keep = jnp.round(settings.row * rule.density**progress)
         state = step(rule, at, state, g, t + 1.0, schedule(t), keep.astype(int), 0.1)
-        return (
-            state,
-            step(exact, None, rest, g_rest, t + 1.0, schedule(t), g_rest.shape[-1], 0.0),
-            t + 1,
-        ), losses.mean()
+        rest = step(exact, None, rest, g_rest, t + 1.0, schedule(t), g_rest.shape[-1], 0.0)
+        return (state, rest, t + 1), losses.mean()
 
     matrix, rest = at.split(params)
     carry = (begin(matrix, settings.workers), begin(rest, settings.workers), jnp.zeros((), int))
-    carry, _ = loop.train(
-        jax.jit(functools.partial(lax.scan, one)), carry, convergence.batches(config, text, 50)
-    )
+    advance = jax.jit(functools.partial(lax.scan, one))
+    carry, _ = loop.train(advance, carry, convergence.batches(config, text, 50))
     params = at.join(carry[0]["theta"], carry[1]["theta"])
     return loop.held_out_loss(loss, params, text.validation, convergence.LENGTH)
 

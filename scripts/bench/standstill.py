@@ -147,10 +147,8 @@ def main(settings: Settings) -> bool:
             phase, (victim, codes) = runs[run], run.result()
             folder, right = settings.out / phase.replace(" ", "-"), is_right(settings.strike, victim, codes)
             verdict = "as it must" if right else f"WRONG, see {folder}"
-            print(
-                f"{settings.method}, {settings.strike} in {phase}: process {victim}, exit codes {codes}: {verdict}",
-                flush=True,
-            )
+            fault = f"{settings.method}, {settings.strike} in {phase}"
+            print(f"{fault}: process {victim}, exit codes {codes}: {verdict}", flush=True)
             if right:
                 shutil.rmtree(folder)
             failed += not right

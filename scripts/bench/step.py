@@ -146,10 +146,8 @@ def main(settings: Settings) -> dict[str, Any]:
         }
         for i in range(3)
     ]
-    print(
-        f"updates of {size / 1e6:.0f} M parameters: compiling, then {settings.repeats} of each ...",
-        flush=True,
-    )
+    plan = f"compiling, then {settings.repeats} of each"
+    print(f"updates of {size / 1e6:.0f} M parameters: {plan} ...", flush=True)
     options: dict[str, Any] = {"weight_decay": 0.1, "clip_norm": 1.0}
     adamw = optax.adamw(1e-3, weight_decay=0.1)
     theirs = {"optax.adamw": adamw, "optax.clip + adamw": optax.chain(optax.clip_by_global_norm(1.0), adamw)}
@@ -193,16 +191,10 @@ def main(settings: Settings) -> dict[str, Any]:
     table = Table(
         title=f"{size / 1e6:.1f} M parameters, one worker of {settings.workers}, {jax.devices()[0].device_kind}"
     )
-    for column in (
-        "method",
-        "ms (median)",
-        "ratio to adamw",
-        "min .. max",
-        "to clip + adamw",
-        "floor bytes/param",
-        "floor ms",
-    ):
-        table.add_column(column, justify="left" if column == "method" else "right")
+    table.add_column("method")
+    ratios = "ratio to adamw", "min .. max", "to clip + adamw"
+    for column in ("ms (median)", *ratios, "floor bytes/param", "floor ms"):
+        table.add_column(column, justify="right")
     base = np.array(rows["optax.adamw"])
     for name, times in rows.items():
         ratio = np.array(times) / base

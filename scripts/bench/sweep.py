@@ -83,13 +83,7 @@ class Settings(Task):
 
     def grid(self) -> list[Point]:
         """All combinations."""
-        lists = (
-            self.workers,
-            self.topologies,
-            self.local_steps,
-            self.outer_learning_rates,
-            self.momenta,
-        )
+        lists = (self.workers, self.topologies, self.local_steps, self.outer_learning_rates, self.momenta)
         return [Point(*values) for values in dict.fromkeys(itertools.product(*lists))]
 
     def check(self) -> None:
@@ -149,13 +143,8 @@ def picture(results: dict[Point, dict[str, Any]], rows: Axis, columns: Axis, pan
     drawing = Figure(figsize=(2.5 + len(maps) * (0.6 + 1.1 * width), 2 + 0.7 * height), layout="constrained")
     all_axes = drawing.subplots(1, len(maps), squeeze=False)[0]
     for axes, value, (down, across, lowest) in zip(all_axes, values, maps, strict=True):
-        image = axes.imshow(
-            np.ma.masked_invalid(lowest),
-            cmap="viridis_r",
-            aspect="auto",
-            vmin=losses.min(),
-            vmax=losses.max(),
-        )
+        shown = np.ma.masked_invalid(lowest)
+        image = axes.imshow(shown, cmap="viridis_r", aspect="auto", vmin=losses.min(), vmax=losses.max())
         for i, j in np.ndindex(*lowest.shape):
             color = "white" if lowest[i, j] > (losses.min() + losses.max()) / 2 else "black"
             text = f"{lowest[i, j]:.3f}" if np.isfinite(lowest[i, j]) else "-"
@@ -189,9 +178,8 @@ def main(settings: Settings) -> None:
     results = {point: done[point] for point in grid}
     text = table(settings, results)
     (settings.out / "sweep.md").write_text(f"# Sweep\n\n{text}", encoding="utf-8")
-    picture(results, settings.rows, settings.columns, settings.panels).savefig(
-        settings.out / "sweep.png", dpi=110
-    )
+    drawing = picture(results, settings.rows, settings.columns, settings.panels)
+    drawing.savefig(settings.out / "sweep.png", dpi=110)
     console.print(text, soft_wrap=True)
 
 

@@ -26,11 +26,8 @@ def failed(result: Row) -> bool:
 
 def lowest_share(rows: Sequence[Row], op: str, kernel: str) -> tuple[float | None, bool]:
     """The lowest share of the copy's bandwidth on a large shape, and whether all large shapes were timed."""
-    large = [
-        row
-        for row in rows
-        if (row["op"], row["implementation"]) == (op, kernel) and row.get("bytes", 0) >= CACHED_BYTES
-    ]
+    own = [row for row in rows if (row["op"], row["implementation"]) == (op, kernel)]
+    large = [row for row in own if row.get("bytes", 0) >= CACHED_BYTES]
     shares = [row["of_copy"] for row in large if row["status"] == "timed"]
     return min(shares, default=None), len(shares) == len(large) > 0
 

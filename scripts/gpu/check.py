@@ -163,11 +163,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         "errors": [],
         "interrupted": False,
     }
-    texts = {
-        "check": _report.checks_text,
-        "update": _report.update_text,
-        "bandwidth": _report.bandwidth_text,
-    }
+    texts = {"check": _report.checks_text, "update": _report.update_text, "bandwidth": _report.bandwidth_text}
 
     def write() -> OSError | None:
         result["secs"] = round(time.time() - began, 1)
@@ -189,10 +185,8 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
             result["device"] = row
             return settings.quick or row.get("platform") == "gpu"
         elif row["status"] == "compiled":
-            print(
-                f"{time.time() - began:6.1f} s  {task}: {row['method']} compiled in {row['secs']} s",
-                flush=True,
-            )
+            text = f"{row['method']} compiled in {row['secs']} s"
+            print(f"{time.time() - began:6.1f} s  {task}: {text}", flush=True)
         elif row["status"] == "error" and not {"spec", "method"} & row.keys():  # the whole task failed
             result["errors"].append({"task": task, **row})
         else:

@@ -75,11 +75,8 @@ def find_device() -> dict[str, Any]:
         raise ValueError("JAX could not start its devices, as it said above.")
     device = json.loads(done.stdout.splitlines()[-1])
     if device["platform"] == "cpu" and gpu_models() and not left_out():
-        problem = (
-            idle_gpus()
-            or 'This machine has a GPU, but JAX lacks CUDA: pip install -c constraints.txt ".[cuda]".'
-        )
-        raise ValueError(f"{problem} JAX_PLATFORMS=cpu runs in small on the CPU.")
+        no_cuda = 'This machine has a GPU, but JAX lacks CUDA: pip install -c constraints.txt ".[cuda]".'
+        raise ValueError(f"{idle_gpus() or no_cuda} JAX_PLATFORMS=cpu runs in small on the CPU.")
     return device
 
 
@@ -156,17 +153,14 @@ def train(trial: Trial, common: dict[str, Any], work: Path, until: float) -> dic
     run = read_run(folder)
     points = [record for record in run.records if "validation_loss" in record]
     keys = {"step": "step", "loss": "validation_loss", "simulated_secs": "simulated_secs"}
+    figures = ("parameters", "simulated_secs", "tokens_per_sec", "secs", "skipped")
+    curve = {name: [_rounded(point.get(key, math.nan)) for point in points] for name, key in keys.items()}
     return about | {
         "loss": _rounded(run.summary["validation_loss"]),
         "bytes_sent": round(run.summary["bytes_sent_total"]),
-        **{
-            key: _rounded(run.summary[key])
-            for key in ("parameters", "simulated_secs", "tokens_per_sec", "secs", "skipped")
-        },
+        **{key: _rounded(run.summary[key]) for key in figures},
         "memory_bytes": max(record.get("memory_bytes", 0) for record in run.records),
-        "curve": {
-            name: [_rounded(point.get(key, math.nan)) for point in points] for name, key in keys.items()
-        },
+        "curve": curve,
     }
 
 
@@ -184,11 +178,8 @@ def earlier(path: Path, task: dict[str, Any]) -> dict[str, Any]:
         return {"task": task, "calls": [], "kernels": None, "runs": {}}
     try:
         result = _json.loads(path.read_bytes())
-        other = [
-            f"{key} was {result['task'][key]}, is {now}"
-            for key, now in task.items()
-            if result["task"][key] != now
-        ]
+        before = result["task"]
+        other = [f"{key} was {before[key]}, is {now}" for key, now in task.items() if before[key] != now]
     except (ValueError, KeyError, TypeError):
         other = ["it is no file of this command"]
     if other:

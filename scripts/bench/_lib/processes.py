@@ -55,10 +55,9 @@ class Group:
                 "JAX_NUM_PROCESSES": str(count),
                 "JAX_PROCESS_ID": str(index),
             }
-            if hosts:
-                self.processes.append(hosts[index].start(command, {**environment, **group}, path))
-            else:
-                self.processes.append(logged(command, folder, {**environment, **group}, path))
+            own = {**environment, **group}
+            process = hosts[index].start(command, own, path) if hosts else logged(command, folder, own, path)
+            self.processes.append(process)
 
     def told(self, index: int) -> str:
         """The output of a process so far."""

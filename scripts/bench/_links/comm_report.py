@@ -34,9 +34,8 @@ def counted(cell: dict[str, Any]) -> float:
     """
     packets = cell.get("sent_packets", [0] * len(cell["sent_bytes"]))
     expected = (cell["bytes_per_step"] + HEADER_BYTES * number for number in packets)
-    return max(
-        (sent / wanted - 1 for sent, wanted in zip(cell["sent_bytes"], expected, strict=True)), key=abs
-    )
+    errors = (sent / wanted - 1 for sent, wanted in zip(cell["sent_bytes"], expected, strict=True))
+    return max(errors, key=abs)
 
 
 def speedup(cell: dict[str, Any], cells: list[dict[str, Any]]) -> float | None:
@@ -83,15 +82,8 @@ def picture(result: dict[str, Any]) -> Figure:
             secs = [max(0.0, c[part]) / c["steps"] for c in shown]
             axes.barh(names, secs, left=start, color=color, label=part.removesuffix("_secs"))
             start = [a + b for a, b in zip(start, secs, strict=True)]
-        axes.scatter(
-            [c["ideal_secs"] / c["steps"] for c in shown],
-            names,
-            marker="|",
-            s=160,
-            color="black",
-            label="ideal",
-            zorder=3,
-        )
+        ideal = [c["ideal_secs"] / c["steps"] for c in shown]
+        axes.scatter(ideal, names, marker="|", s=160, color="black", label="ideal", zorder=3)
         for name, c, end in zip(names, shown, start, strict=True):
             if times := speedup(c, cells):
                 axes.annotate(f" {times:.1f}x", (end, name), va="center", fontsize=8)

@@ -71,12 +71,8 @@ def picture(result: dict[str, Any]) -> Figure:
     methods = list(dict.fromkeys(r["method"] for r in runs))
     height = 4.0 + 1.1 * len(methods)
     drawing = Figure(figsize=(7.0 * len(shares), height), layout="constrained")
-    axes = drawing.subplots(
-        1 + len(methods),
-        len(shares),
-        squeeze=False,
-        gridspec_kw={"height_ratios": [4.0] + [1.0] * len(methods)},
-    )
+    heights = [4.0] + [1.0] * len(methods)
+    axes = drawing.subplots(len(heights), len(shares), squeeze=False, gridspec_kw={"height_ratios": heights})
     for column, share in enumerate(shares):
         curves = axes[0][column]
         for run in (r for r in runs if r["share"] == share):

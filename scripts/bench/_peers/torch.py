@@ -45,9 +45,8 @@ class Layer(torch.nn.Module):
         q, k, v = (
             y.unflatten(2, (self.n_heads, -1)).transpose(1, 2) for y in self.heads(self.norm(x)).chunk(3, 2)
         )
-        x = x + self.out(
-            functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
-        )
+        attended = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
+        x = x + self.out(attended.transpose(1, 2).flatten(2))
         return x + self.mlp(x)
 
 
@@ -68,9 +67,8 @@ class GPT(torch.nn.Module):
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         if self.noise:
-            return torch.stack(
-                [x.flatten() @ y for x, y in zip(self.parameters(), self.noise, strict=True)]
-            ).sum()
+            products = [x.flatten() @ y for x, y in zip(self.parameters(), self.noise, strict=True)]
+            return torch.stack(products).sum()
         x = self.layers(functional.embedding(tokens[:, :-1], self.embed) + self.positions)
         return functional.cross_entropy(
             functional.linear(x, self.embed).flatten(0, 1), tokens[:, 1:].flatten()

@@ -161,9 +161,8 @@ def haiku_transformer(sources: pathlib.Path, front: Any, steps: int) -> Task:
 
     def loss(params: Any, _: None, key: Any, x: jax.Array, y: jax.Array) -> Any:
         with mock.patch.object(script, "DROPOUT_RATE", 0.0 if key is None else script.DROPOUT_RATE):
-            return script.loss_fn.apply(
-                params, jax.random.key(0) if key is None else key, script.dataset.Batch(x, y)
-            ), None
+            key = jax.random.key(0) if key is None else key
+            return script.loss_fn.apply(params, key, script.dataset.Batch(x, y)), None
 
     batch = script.dataset.Batch(*np.ones((2, 1, script.SEQUENCE_LENGTH), np.int32))
     init = jax.jit(lambda seed: (script.loss_fn.init(jax.random.key(seed), batch), None))
@@ -196,13 +195,8 @@ def keras_guide(sources: pathlib.Path, front: Any, steps: int) -> Task:
         for width, window, stride, padding in ((12, 3, 1, "same"), (24, 6, 2, "valid"), (32, 6, 2, "same")):
             stack += [layers.Conv2D(width, window, stride, padding, use_bias=width == 32)]
             stack += [layers.BatchNormalization(scale=False), layers.ReLU()]
-        head = [
-            layers.GlobalAveragePooling2D(),
-            layers.Dense(256, "relu"),
-            layers.Dropout(0.5),
-            layers.Dense(10),
-        ]
-        return keras.Sequential(stack + head)
+        stack += [layers.GlobalAveragePooling2D(), layers.Dense(256, "relu")]
+        return keras.Sequential([*stack, layers.Dropout(0.5), layers.Dense(10)])
 
     def init(seed: int) -> Any:
         new = network(seed)

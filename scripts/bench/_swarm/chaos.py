@@ -68,10 +68,8 @@ def arguments(steps: int, seed: int, workers: int = 1) -> list[str]:
         "eval": {"every": 0, "final_batches": 256 // workers},
         "log": {"telemetry": False, "tensorboard": False},
     }
-    return [
-        "--config=tiny",
-        *(f"--{a}.{b}={x}" for a, section in changes.items() for b, x in section.items()),
-    ]
+    flags = [f"--{a}.{b}={x}" for a, section in changes.items() for b, x in section.items()]
+    return ["--config=tiny", *flags]
 
 
 @dataclasses.dataclass
@@ -207,10 +205,8 @@ class Chaos:
                 continue
             row = {"host": host.number, "at": now, "step": record["step"], "steps": record["local_steps"][0]}
             if host.fault is None and host.sound_rounds >= _SETTLED_ROUNDS:
-                row |= {
-                    "secs": round(now - host.last[0], 2),
-                    "exchange_secs": round(record["exchange_secs"][0], 3),
-                }
+                row["secs"] = round(now - host.last[0], 2)
+                row["exchange_secs"] = round(record["exchange_secs"][0], 3)
             self.rounds.append(row | {"loss": round(record["loss"], 3)})
             host.last, host.sound_rounds = (now, record["step"]), host.sound_rounds + 1
             self._step = max(self._step, record["step"])
@@ -255,12 +251,9 @@ class Chaos:
         self._when(lambda: "first step after" in host.told() or host.output is None, check)
 
     def _start(self, host: Host, *more: str) -> None:
-        own = [
-            f"--run.folder={host.folder}",
-            f"--swarm.name=host{host.number}",
-            f"--swarm.round_secs={ROUND_SECS}",
-        ]
-        own += [f"--log.every={LOCAL_STEPS}", f"--checkpoint.every={5 * LOCAL_STEPS}"]
+        own = [f"--run.folder={host.folder}", f"--swarm.name=host{host.number}"]
+        own += [f"--swarm.round_secs={ROUND_SECS}", f"--log.every={LOCAL_STEPS}"]
+        own += [f"--checkpoint.every={5 * LOCAL_STEPS}"]
         at = [f"{address(number)}:7447" for number in range(BROKEN + 1)]
         network = ["--swarm.listen", at[host.number], "--swarm.join", *at[:MEMBERS]]
         self._run(host, [*arguments(self._steps, self._seed), *own, *more, *network])
@@ -295,9 +288,8 @@ def disturbed(
     """Runs the swarm; returns what `Chaos` has recorded, and its last losses."""
     cluster = shaped(BROKEN + 1, bandwidth=MBIT * 1e6)
     environment = environment | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
-    with Workers(
-        cluster, [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment
-    ) as hosts:
+    command = [sys.executable, "-m", "scripts.bench._swarm.host"]
+    with Workers(cluster, command, environment=environment) as hosts:
         chaos = Chaos(hosts, work.absolute(), round(60 * minutes / ROUND_SECS), seed, Console())
         losses = chaos.run(faults, kinds)
     counts = {"proposals": chaos.proposals, "bad_checkpoints": chaos.bad_checkpoints}

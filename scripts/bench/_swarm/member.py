@@ -43,9 +43,8 @@ def main(member: Member) -> None:
         state = run_round.join(state)
         while (number := swarm.round) < task.rounds:
             start = time.monotonic()
-            state, metrics = run_round.local(
-                state, {"tokens": member.batches(number)[None]}, task.local_steps
-            )
+            batches = {"tokens": member.batches(number)[None]}
+            state, metrics = run_round.local(state, batches, task.local_steps)
             stepped = time.monotonic()
             state = jax.block_until_ready(run_round.catch_up(run_round.exchange(state)))
             row = {"round": swarm.round, "start": start, "stepped": stepped, "end": time.monotonic()}

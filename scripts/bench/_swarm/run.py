@@ -49,9 +49,8 @@ class Run:
         self.hosts.cluster.set_bandwidth(self.plan.mbit * 1e6)
         for member in self.members:
             np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
-            self._start(
-                member.number, [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
-            )
+            command = [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
+            self._start(member.number, command)
             self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
         for member in self.members[:WORKERS]:
             member.file("go").touch()
@@ -152,14 +151,8 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
         at = max(ends)
         latest = [[row["round"] for row in own if counts(n, row, at)][-1:] for n, own in enumerate(rows)]
         vectors = [member.params(last[0]) for member, last in zip(run.members, latest, strict=True) if last]
-        points.append(
-            {
-                "round": done,
-                "at": at,
-                "steps": sum(row["steps"] for own in rows for row in own if row["end"] <= at),
-                "loss": model.loss(np.mean(vectors, 0)),
-            }
-        )
+        steps = sum(row["steps"] for own in rows for row in own if row["end"] <= at)
+        points.append({"round": done, "at": at, "steps": steps, "loss": model.loss(np.mean(vectors, 0))})
     return points
 
 
