@@ -1,7 +1,5 @@
 """The program `scape-gasloc`, which is also `python -m scape_gasloc`."""
 
-from __future__ import annotations
-
 import difflib
 import sys
 

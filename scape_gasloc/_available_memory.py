@@ -4,8 +4,6 @@ Linux' control groups are those of a container, of a Slurm job, or of systemd. A
 limit. What a group uses includes files that are kept in memory for later reads, which the kernel gives back when needed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

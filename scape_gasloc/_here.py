@@ -1,7 +1,5 @@
 """Commands of messages, as they work where the user is: `scape-gasloc` is in PATH only in an activated environment."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """JSON that strict parsers read. It has no NaN or infinity, so these become the texts "nan", "inf" and "-inf"."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Ends a command without a word when nobody reads its output any more, as after `| head`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

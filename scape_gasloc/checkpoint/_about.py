@@ -1,7 +1,5 @@
 """What made a run, beside its settings: the command, the code, the versions, the machine and the model's shape."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import platform

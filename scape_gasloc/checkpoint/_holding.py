@@ -1,7 +1,5 @@
 """Keeps other runs out of a run's folder, and gives a run in a bucket a folder on this machine for its small files."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

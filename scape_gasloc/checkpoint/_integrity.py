@@ -3,8 +3,6 @@
 A checkpoint in a folder that has no checksums is of an earlier version. Orbax had finished it, so it counts as undamaged.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Iterable, Sequence

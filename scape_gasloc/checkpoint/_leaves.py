@@ -1,7 +1,5 @@
 """Trees as leaves under readable paths, and the differences between two sets of leaves or settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

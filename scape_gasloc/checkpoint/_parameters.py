@@ -1,7 +1,5 @@
 """The parameters alone of a checkpoint, as those of one model: for evaluation, export, or a run with another optimizer."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

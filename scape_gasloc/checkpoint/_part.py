@@ -4,8 +4,6 @@ The part of the first process has all the files of a checkpoint but the index of
 the other processes. No process looks at what another one writes, so the folders need not be on one disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

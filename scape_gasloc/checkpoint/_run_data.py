@@ -1,7 +1,5 @@
 """Finds the token files of a run from any working folder; its settings name them relative to its first one."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

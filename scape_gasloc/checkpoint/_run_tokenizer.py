@@ -1,7 +1,5 @@
 """The tokenizer that a run keeps in its folder, so that its model can be used without the token files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What a checkpoint says about itself, and whether it fits the run at hand. Reads no arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What one host writes, another one sees late on a network file system, and never if the folder is not shared."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

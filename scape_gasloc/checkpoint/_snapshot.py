@@ -1,7 +1,5 @@
 """Copies the state to host memory, so that the run can go on and reuse its buffers while a checkpoint is written."""
 
-from __future__ import annotations
-
 import collections
 import functools
 import json

@@ -4,8 +4,6 @@ In a folder a checkpoint counts once it has its step as its name. A bucket canno
 checksums, which are written last. The files are the same in both, so a run can be copied from one to the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

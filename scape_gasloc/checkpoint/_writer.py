@@ -5,8 +5,6 @@ makes the checkpoint count (`_stores`) and removes older ones. The processes wai
 service, since the devices are busy with the exchanges of the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """The folders of runs: makes a new one for each run, and finds the newest one to go on from."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

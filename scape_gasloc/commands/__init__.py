@@ -3,8 +3,6 @@
 Each module parses its flags and leaves the work to the folders below it (docs/architecture.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Start and end of a command: settings from the command line, output in any encoding, and errors in one line."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import sys

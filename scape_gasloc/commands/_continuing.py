@@ -1,7 +1,5 @@
 """Completes the settings of a new run that continues a model: its tokens, its dtype, and the picks of `finetune`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Whether a planned run fits into the memory of its devices, and settings with which it would."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

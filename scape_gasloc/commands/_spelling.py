@@ -3,8 +3,6 @@
 They are rewritten for tyro, which has one spelling of each. What cannot be understood stays, and tyro reports it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

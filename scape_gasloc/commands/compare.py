@@ -5,8 +5,6 @@
 Writes compare.png and compare.html.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

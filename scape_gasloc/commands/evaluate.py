@@ -15,8 +15,6 @@ lm-eval's names of tasks, groups and tags, and:
 Questions are spread over all devices. Needs: pip install -c constraints.txt -e ".[eval]"
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import numbers

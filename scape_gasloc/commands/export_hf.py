@@ -11,8 +11,6 @@ holds config.json, generation_config.json, model.safetensors and the tokenizer's
 A model that was continued keeps its chat template, stop tokens and settings of sampling.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from pathlib import Path

@@ -11,8 +11,6 @@ Otherwise tokens are drawn from the --top-k likeliest, and of these from the sma
 Ctrl-C. When the text gets longer than the model's context, it continues from the last half of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

@@ -9,8 +9,6 @@ does not fit: a missing tensor or one of another shape, a setting that the decod
 whose settings tie it to the embedding.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Annotated, ClassVar

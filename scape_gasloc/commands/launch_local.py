@@ -10,8 +10,6 @@ afterwards. If links cannot be shaped (no Linux, no iproute2, no permission), th
 loopback; a process that has left its worker's session (setsid) may then remain.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

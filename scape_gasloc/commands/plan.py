@@ -12,8 +12,6 @@ measured (--tokens-per-sec, --step-secs) or estimated from a data sheet.
 Exit codes: 0 done; 2 wrong settings; 130 after Ctrl-C.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

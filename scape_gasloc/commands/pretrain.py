@@ -23,8 +23,6 @@ settings or missing memory or data, 74 if the run's folder cannot be written, 75
 run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -8,8 +8,6 @@ In a terminal the table stays live until Ctrl-C; elsewhere it is printed once. T
 each member sends its parameters at the end of its round, 4 bytes each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -3,8 +3,6 @@
 `tokenizers` also finds offsets and strings, which training does not need.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Renders a chat with a model's own template, and finds the assistant's turns in the text."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Copies on this machine of token files, tokenizers and models that lie in a bucket: these are read from a disk."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

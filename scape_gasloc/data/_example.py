@@ -1,7 +1,5 @@
 """Shows the first document of a folder of token files as the model gets it, with what has a loss on lines of its own."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -4,8 +4,6 @@ In training, the token that ends a document stands before the next one. Many tok
 before or after a text, which a model that was trained here from the start has never seen.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ A tokenizer keeps the bytes of its files, so that saving one gives the files tha
 them. Code that comes with a tokenizer is never run.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Models on the Hugging Face hub, which are read from its cache on this machine."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Runs a chat template as transformers does, in Jinja's sandbox. It is a stranger's program, so it also has limits."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

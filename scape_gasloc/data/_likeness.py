@@ -1,7 +1,5 @@
 """Whether two tokenizers are the same by what they do. Their names only tell whether their files have the same bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

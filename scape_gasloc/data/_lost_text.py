@@ -1,7 +1,5 @@
 """Counts the text that a tokenizer has no tokens for: it becomes the unknown token, or is dropped."""
 
-from __future__ import annotations
-
 import collections
 from typing import Any
 

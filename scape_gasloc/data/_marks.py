@@ -4,8 +4,6 @@ Token files of chats have NAME.prompts next to them, in the format of NAME.docum
 the first count in the loss, those of the second do not, and so on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """A mixture of token files, each of which gives its share of the training sequences."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

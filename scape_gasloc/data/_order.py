@@ -4,8 +4,6 @@ With one file, each epoch has a new order and leaves out the remainder that does
 any few batches contain them by their shares; each file has its own epochs, and nothing is left out.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ An origin is a folder with a config.json and these files: that of a Hugging Face
 that started from one. A run on chats has one too, since its model must be prompted as the template says.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

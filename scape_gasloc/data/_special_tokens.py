@@ -3,8 +3,6 @@
 They are single ids, as in transformers. Only the end-of-text token in a plain document is text, so that it cannot cut it.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """The bytes of text that tokens stand for: what bits per byte are divided by, in training and in evaluation alike."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

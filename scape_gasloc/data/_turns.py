@@ -1,7 +1,5 @@
 """What the keys of a chat's turn mean, beside its role and content: its reasoning, and marks that switch its loss off."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ missing. `_peers` knows that, and ends this process with the right exit code. Bu
 while the main thread is in a long call, such as the lowering of a large program.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -4,8 +4,6 @@ gloo, which carries these, would take what the host's name resolves to. On Debia
 containers nothing at all. The address by which the processes have met is known to work.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable

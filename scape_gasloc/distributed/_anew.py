@@ -1,7 +1,5 @@
 """Restarts the command of this process in its place: process id, output and parent stay, its memory and files do not."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """What all processes must have in common (settings, code, versions, kind of GPU), and in what they differ."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib.metadata

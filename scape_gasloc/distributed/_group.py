@@ -4,8 +4,6 @@
 several tasks but does not say how they reach each other is an error: otherwise each task would train alone.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ All processes meet before JAX starts (`_rendezvous`). So every process that is t
 and no collective can hang at the start. From then on a lost process is named too (`_peers`).
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import contextlib

@@ -4,8 +4,6 @@ JAX's own detection (`jax.distributed.initialize`) knows fewer launchers. It als
 for that of the step, and gives each task the GPU of its local index where the scheduler has already bound one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

@@ -4,8 +4,6 @@ Where an exchange or a wait for the others fails, JAX and Orbax raise what the l
 ("UNKNOWN: Gloo AllGather failed ..."), a RuntimeError, or a TimeoutError, which is an OSError.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

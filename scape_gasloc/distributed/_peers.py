@@ -6,8 +6,6 @@ fails with a closed connection, and one over NCCL waits. The connections are tho
 A message is a line of JSON with a "kind".
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ All processes run the same code and take part in every exchange, evaluation and 
 the run's folder and writes its files, and it tells the others what it found there.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Callable

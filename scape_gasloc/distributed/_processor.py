@@ -1,7 +1,5 @@
 """The instructions of this host's processor, for which XLA compiles. A program that uses others dies of SIGILL."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -5,8 +5,6 @@ process 0 first listens here, at the address that JAX's service takes next. Each
 gets two back: at once, that this is process 0; once all are there, what is wrong, if anything, in the same words for all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -9,8 +9,6 @@ JAX's `reached_preemption_sync_point` does this for SIGTERM only, does not tell 
 end a run whose first step is still compiling.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

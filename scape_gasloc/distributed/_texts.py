@@ -4,8 +4,6 @@ They need no device. So they can be sent before JAX starts its devices, and from
 All processes use a topic equally often; different topics may be in use at once.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import json

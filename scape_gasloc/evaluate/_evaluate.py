@@ -1,7 +1,5 @@
 """Computes the validation loss. Parameters are replicated, batches sharded over the workers, and padding has weight 0."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

@@ -1,7 +1,5 @@
 """Computes the loss, perplexity and bits per byte of a trained model on a token file."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from pathlib import Path

@@ -10,8 +10,6 @@
 They compare checkpoints on a machine without a network. There are no published results for them.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import random

@@ -3,8 +3,6 @@
 model = trained.load("runs/demo-1");  models.generate(model.config, model.params, [model.tokenizer.encode("def ")], 100)
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads and writes speeds and delays of links as text: in the spelling of `tc`, and for a reader."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Cables that delay packets, for kernels without netem: a process that carries frames between pairs of tap devices."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import fcntl

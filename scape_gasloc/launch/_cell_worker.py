@@ -5,8 +5,6 @@ a namespace that all cells share, {"number": n, "fetch": expression} returns a v
 "error": text or null, "value": by `encode`}. All other lines of output are what the cell printed.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import io

@@ -1,7 +1,5 @@
 """Starts the supervisor of the workers, in namespaces if possible, and exchanges messages with it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Cuts a process's output into lines, even if they are very long, redrawn, or contain bytes that are no text."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

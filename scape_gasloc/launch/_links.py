@@ -4,8 +4,6 @@ The supervisor uses it inside its private namespaces. The kernel removes these w
 link, address and hosts file made here. Needs Linux and iproute2.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

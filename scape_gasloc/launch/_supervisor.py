@@ -7,8 +7,6 @@ standard library, and one thread, since it makes children by fork.
 Requests, each of which gets an answer: start, send, rate, signal. Events: line, failed, exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Counts what this process's network interface has sent, by the kernel's own numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama); Ainslie et al
 attention); Llama 3.1 model card (rotary scaling for long contexts).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any, ClassVar, Literal

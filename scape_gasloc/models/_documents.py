@@ -1,7 +1,5 @@
 """Several documents in one row: each is computed as if it were alone, from position 0 on and without attention to others."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jax import Array

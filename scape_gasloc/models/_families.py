@@ -5,8 +5,6 @@ Sources: Jiang et al. 2023 (Mistral 7B, arXiv 2310.06825); the Qwen2 and Qwen3 t
 of a swarm compare them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 from typing import Any, ClassVar

@@ -4,8 +4,6 @@ Tensor names and layouts are those of transformers' GPT2LMHeadModel and LlamaFor
 nothing here needs that package.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ Key names are those of transformers' config classes; nothing here needs that pac
 the decoders do not implement are an error on import: ignoring one would silently change every logit.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Uses -log p(t) = logsumexp(logits) - logits[t], so no array of log-probabilities is ever written.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jax import Array

@@ -5,8 +5,6 @@ rows of a batch, and gathers the weights of a layer just before their use; along
 feed-forward units and vocabulary entries of the same rows. XLA derives the collectives from the specs here.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

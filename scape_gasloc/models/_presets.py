@@ -4,8 +4,6 @@ Sources: Radford et al. 2019 (GPT-2 medium); H2O-Danube3 and H2O-Danube technica
 2407.09276, 2401.16818) and the config files published with those models.
 """
 
-from __future__ import annotations
-
 import difflib
 import functools
 

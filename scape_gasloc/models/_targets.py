@@ -5,8 +5,6 @@ weight 0, and any other id outside the vocabulary makes the loss NaN unless its 
 whose document has such an id before it: the model would have to read a token that does not exist.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

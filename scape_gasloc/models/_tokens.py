@@ -1,7 +1,5 @@
 """Host-side checks that token ids fit the vocabulary. Compiled code can only answer with NaN (models/_targets.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Each function takes the time when each worker can begin, `ready`, float64 (W,), 
 everything. The links count the bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -5,8 +5,6 @@ receives at most once; every collective is a chain of phases. A worker starts it
 ended. So the times of each phase follow from those of the phase before, for all workers at once, without a queue of events.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any, Literal

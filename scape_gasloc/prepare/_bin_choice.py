@@ -3,8 +3,6 @@
 Their folders also hold the script that made them, a readme, and often the text. Folders of text hold a stray .bin as well.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import fnmatch
 import os

@@ -4,8 +4,6 @@ nanoGPT's has nothing but ids in uint16, and its forks for larger vocabularies t
 uses too, has 256 int32 before them: magic, version, number of tokens (dev/data/data_common.py). Megatron's has an index.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import pathlib
 import re

@@ -4,8 +4,6 @@ Documents are those of Megatron's index. Without one, they end after the tokeniz
 llm.c's files for Llama 3 have only that.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Generator, Iterator

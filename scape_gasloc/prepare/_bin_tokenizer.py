@@ -4,8 +4,6 @@ The files do not say which it was, and with a wrong one a run trains well and th
 text in only one way, so encoding the decoded ids gives them back if it is the right one, and others if not.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import json

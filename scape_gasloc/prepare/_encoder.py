@@ -1,7 +1,5 @@
 """Converts the blocks of a source to token ids, in worker processes."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import multiprocessing

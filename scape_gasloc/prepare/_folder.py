@@ -4,8 +4,6 @@ OUT/.unfinished contains the settings (asked.json), the progress (state.json) an
 they move to OUT, manifest.json last: a folder without it has no usable data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Prepares the text that a run names in place of token files: once, into the cache, and without settings from the user."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

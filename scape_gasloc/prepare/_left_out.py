@@ -1,7 +1,5 @@
 """Reports which documents a preparation left out, and what the user can do about it."""
 
-from __future__ import annotations
-
 import math
 import pathlib
 import re

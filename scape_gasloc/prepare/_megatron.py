@@ -5,8 +5,6 @@ its first byte in the .bin in int64; the first sequence of each document, and th
 multimodal data set a byte for each sequence, 0 for text. It may have a billion entries, so it is read in pieces.
 """
 
-from __future__ import annotations
-
 import bisect
 import pathlib
 import struct

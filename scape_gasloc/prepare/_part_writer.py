@@ -1,7 +1,5 @@
 """Writes the tokens and document boundaries of one part piece by piece. A restart continues after the last `commit`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pathlib

@@ -4,8 +4,6 @@ The output depends only on the source, the tokenizer and the settings. Every few
 OUT/.unfinished, with the position in the source. However a call ends, the next one continues from there.
 """
 
-from __future__ import annotations
-
 import collections
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """The settings of scape-gasloc prepare."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import pathlib

@@ -1,7 +1,5 @@
 """Finds what --source names: text on this machine or on the hub, or the token files of another trainer."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import pathlib

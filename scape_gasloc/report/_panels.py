@@ -1,7 +1,5 @@
 """The plots of a report: what each shows, and how to read it."""
 
-from __future__ import annotations
-
 import dataclasses
 
 

@@ -1,7 +1,5 @@
 """The console of all commands: it prints text as it is, and tells a user's terminal from that of a launcher."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Shows several runs in one picture and one table: what each reaches, and for how many bytes."""
 
-from __future__ import annotations
-
 import html
 import math
 import warnings

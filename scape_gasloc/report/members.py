@@ -1,7 +1,5 @@
 """The members of a swarm as records of metrics.jsonl, as a table, and in a few words each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any

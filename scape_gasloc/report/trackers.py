@@ -4,8 +4,6 @@
 module that Python finds from the working folder.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

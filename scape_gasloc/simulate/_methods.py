@@ -1,7 +1,5 @@
 """Training methods that can be simulated, and the bytes that each exchanges, by the libraries' own closed forms."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -10,8 +10,6 @@ compute. The sparse steps are then simulated with these three numbers: fp32 valu
 no time for selecting entries.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 

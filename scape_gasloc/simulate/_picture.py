@@ -1,7 +1,5 @@
 """Draws scaling curves: tokens a second with a fixed global batch, and useful time with a fixed batch for each worker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from matplotlib.figure import Figure

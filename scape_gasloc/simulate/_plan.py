@@ -1,7 +1,5 @@
 """Plans a run: the time of a step by its method and by alternatives, which of them to take, and how they scale."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Shows plans, scaling curves and comparisons as tables, JSON and a picture."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import platform

@@ -1,7 +1,5 @@
 """Simulates steps and rounds of W workers over time: compute, exchange, update, and waiting for others."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -10,8 +10,6 @@ followed one by one, which shows how long each waits for others (_run.py). Bytes
 (_methods.py). `compare` checks all this against measurements; scape-gasloc plan prints it before a run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import numbers

@@ -4,8 +4,6 @@
 arguments, which stay between steps, and temporary buffers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import time

@@ -4,8 +4,6 @@ The compiler is installed by `pip install "scape-gasloc[cuda]"`, or into a separ
 a process of its own, which has that folder on its path (`run`), because a process that sees the plugin has a GPU platform.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

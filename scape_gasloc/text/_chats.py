@@ -1,7 +1,5 @@
 """Finds chats in records: lists of turns as OpenAI and ShareGPT have them, or a question and its answer in two columns."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import json

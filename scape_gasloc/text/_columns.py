@@ -1,7 +1,5 @@
 """Finds the column of text in tables, JSON objects, parquet and Arrow files."""
 
-from __future__ import annotations
-
 import pathlib
 import sys
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Streams data sets from the Hugging Face hub, or from a folder with the same layout, without storing them."""
 
-from __future__ import annotations
-
 import pathlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads JSON value by value, with a bound on the memory that holds for any file."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Only one record is in memory at a time, so a file may be larger than the memory.
 encode documents parse them, as they parse JSON lines.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -3,8 +3,6 @@
 All rows vote, because the first quotation mark may come anywhere in a file.
 """
 
-from __future__ import annotations
-
 import collections
 import csv
 import re

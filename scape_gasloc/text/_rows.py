@@ -1,7 +1,5 @@
 """Cuts a table into rows with the standard library's `csv`, and passes over long ones without holding them in memory."""
 
-from __future__ import annotations
-
 import csv
 import itertools
 from collections.abc import Iterator

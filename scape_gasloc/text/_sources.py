@@ -4,8 +4,6 @@ A block is a few megabytes of documents that are not parsed yet, so memory use d
 depends only on where it starts, so reading can continue after any block and gives the same blocks as without a break.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import io

@@ -1,7 +1,5 @@
 """Reads stored files: decompresses them, and cuts them into records without holding a whole file in memory."""
 
-from __future__ import annotations
-
 import bz2
 import contextlib
 import gzip

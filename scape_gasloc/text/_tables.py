@@ -4,8 +4,6 @@ The first rows determine the separator and the row with the names of the columns
 requested name. The whole file determines the quotes.
 """
 
-from __future__ import annotations
-
 import collections
 import csv
 import dataclasses

@@ -1,7 +1,5 @@
 """Finds the files of a source, and determines the format of each."""
 
-from __future__ import annotations
-
 import collections
 import fnmatch
 import os

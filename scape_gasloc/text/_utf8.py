@@ -4,8 +4,6 @@ Unicode is recognized by a byte order mark or by its bytes. Other encodings (Win
 be distinguished with certainty, so reading such text is an error until the user names its encoding. The error suggests some.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

@@ -6,8 +6,6 @@ new groups for hundreds of rounds, so each group is used once here. If a process
 processes start again.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

@@ -5,8 +5,6 @@ exchange in every step, and within each island of a run in rounds. A digest of f
 runs of months on thousands of chips, the silent errors of one chip would spread through every exchange.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

@@ -1,7 +1,5 @@
 """What devices can do by their data sheets, and what a step asks of them: operations, bytes, memory."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

@@ -1,7 +1,5 @@
 """Commands for a run that cannot start on this machine: one that prepares its data, and a trial that fits."""
 
-from __future__ import annotations
-
 import importlib.util
 import shlex
 import sys

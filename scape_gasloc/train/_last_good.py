@@ -4,8 +4,6 @@ Damage shows in the loss only after it is done, so the newest checkpoint that lo
 it stays too. What has to be remembered is among the run's totals, and so in every checkpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping, Sequence
 
 _BEST, _GOOD, _BEFORE = "best_saved_loss", "good_step", "good_step_before"

@@ -5,8 +5,6 @@ scape_gasloc/network after the steps, or with `outer.delay` beside them. Each wo
 peers only. Links inside an island cost nothing.
 """
 
-from __future__ import annotations
-
 import collections
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Keeps report.html up to date while a run goes on, without holding it up."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from pathlib import Path

@@ -5,8 +5,6 @@ the time, and writes its line if one is due. So a line appears two steps late, a
 two completed steps, without evaluations and checkpoints.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import math

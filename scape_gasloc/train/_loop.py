@@ -1,7 +1,5 @@
 """The loop of a run: batch, step or round, then log, evaluation, comparison and checkpoint when each is due."""
 
-from __future__ import annotations
-
 import math
 import time
 

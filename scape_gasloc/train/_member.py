@@ -4,8 +4,6 @@ All members shuffle alike and begin at different places of that order: slots 0, 
 of an epoch. So no number of members has to be known beforehand, and whoever takes over a slot reads on where it stands.
 """
 
-from __future__ import annotations
-
 import collections
 import time
 from collections.abc import Callable, Mapping

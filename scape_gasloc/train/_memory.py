@@ -4,8 +4,6 @@ For a GPU it counts the buffers that XLA assigns, and tests/gpu_compile/compile_
 For a CPU it is meant to be right within a third.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An exchange ends for two peers at the same time, so the one that came last did n
 round's graph measured, the shortest is therefore that of the link, and any time above it is waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The settings that `--config finetune` picks for a model, a text and a machine, wherever the user chose none."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Any, NamedTuple

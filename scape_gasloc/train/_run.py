@@ -1,7 +1,5 @@
 """A run as a whole: its folder and output, what may end it early, and how it ended."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

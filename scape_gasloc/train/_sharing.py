@@ -1,7 +1,5 @@
 """How many devices a run takes: one for each worker, or fewer that the workers share."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

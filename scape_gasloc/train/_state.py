@@ -1,7 +1,5 @@
 """The part of a run that changes from step to step: made before the first one, saved, and read when the run resumes."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

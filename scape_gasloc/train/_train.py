@@ -6,8 +6,6 @@
 Measurements stay on the device until a step is long done (_log.py), so that no step waits for the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Validation during a run: the loss on held-out text, its record, and the line that reports it."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -4,8 +4,6 @@ They stay on the workers' devices and are gathered when a line is due: an all-re
 wait for the slowest one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The number of CPU devices can only be chosen before JAX starts its backends, so a script calls `prepare_devices` first.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Any, Literal

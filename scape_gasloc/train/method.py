@@ -4,8 +4,6 @@ The loop asks how many steps come next, has their batches read and the steps tak
 `params` and `opt_state` mean nothing to it; a checkpoint holds both. Training in rounds is in rounds.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol

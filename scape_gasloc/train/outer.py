@@ -1,7 +1,5 @@
 """Makes a round of gasloc_jax from settings: the local step that a worker repeats, and the outer optimizer."""
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any

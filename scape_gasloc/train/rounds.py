@@ -6,8 +6,6 @@ rest of its rows out, which `sequences_left_out` counts. The position of the dat
 worker, so a resumed run reads on exactly there.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Mapping

@@ -19,8 +19,6 @@ mistyped setting joins, and diverges, collapses or stalls. No round of the other
 be lost, fewer than 1 in 1,000 sound proposals refused, and the loss must be at most 0.03 above an undisturbed run's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

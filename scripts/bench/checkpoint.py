@@ -9,8 +9,6 @@ On CPU devices the first save makes the copy that later ones reuse, and opens or
 also varies by tens of MB between steps without a save, so the median of the later saves counts. Linux only.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import pathlib
 import statistics

@@ -9,8 +9,6 @@ hosts that resume have empty disks. Host 1 is killed once a checkpoint counts an
 need a --checkpoint.every well below --run.steps. Writes hosts.json.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import pathlib
 import re

@@ -6,8 +6,6 @@ In a run, threads read batches ahead during the steps. Here nothing else runs, s
 loader.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import pathlib
 import statistics

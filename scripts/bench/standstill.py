@@ -10,8 +10,6 @@ otherwise, the exit code is 1 and its output stays in --out. Several runs train 
 waits. Their programs are compiled before, by an undisturbed run.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import dataclasses
 import os

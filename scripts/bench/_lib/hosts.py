@@ -1,7 +1,5 @@
 """Several hosts on one Linux machine. XLA tells hosts apart by their boot ids, so each gets its own by a mount."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import pathlib

@@ -1,7 +1,5 @@
 """chaos.py for a swarm: four trainers behind shaped links are struck one after the other, and the others must go on."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import pathlib
