@@ -84,9 +84,8 @@ class Marks:
         self._documents = {i: _index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files):
             if end_of_text is not None and i not in self._chats:
-                with contextlib.suppress(
-                    FileNotFoundError, ValueError
-                ):  # Tokens from `write_tokens` have none.
+                # Tokens from `write_tokens` have none.
+                with contextlib.suppress(FileNotFoundError, ValueError):
                     self._documents[i] = _index(file.path, ".documents")
 
     def sizes(self, *, short_rows: bool) -> list[int]:
