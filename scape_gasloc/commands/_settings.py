@@ -13,7 +13,7 @@ from scape_gasloc import config as settings
 from scape_gasloc.commands._spelling import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
-from scape_gasloc.config._tuned import PICKED_FOR, outer_step, tuned
+from scape_gasloc.config._tuned import PICKED_FOR, outer_step, tuned, tuned_rounds
 from scape_gasloc.config.presets import _UNTUNED
 
 # A file with all these sections is the config.json of a run. What it lacks did not exist then, and stays off.
@@ -29,7 +29,8 @@ def base_of(name: str, arguments: Sequence[str], in_file: Mapping[str, Any]) -> 
     if name == FINETUNE and not wants_help:
         of_bits = {"optimizer.name": "adamw"} if "optimizer.bits" in chosen and allows_bits(chosen) else {}
         return settings.update(settings.preset(name), {"data.global_batch": _ANY_WORKERS} | of_bits)
-    return settings.preset(name) if wants_help or name not in _UNTUNED else _UNTUNED[name]()
+    base = _UNTUNED[name]() if name in _UNTUNED else settings.preset(name)
+    return finished(name, base, (), {}) if wants_help and not in_file else base
 
 
 def with_file(base: settings.Config, in_file: Mapping[str, Any], arguments: Sequence[str]) -> settings.Config:
@@ -68,6 +69,8 @@ def finished(
         return settings.update(config, {"data.global_batch": batch})
     if name == FINETUNE or in_file.keys() >= _OF_A_RUN:
         return config
+    if name == "gasloc-demo":
+        config = tuned_rounds(config, chosen)
     # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
     if config.outer.momentum is None and chosen.isdisjoint(step := outer_step(config)):
         config = settings.update(config, step)

@@ -116,8 +116,8 @@ class OuterConfig(Settings):
         if self.name in _ALL_TO_ALL:
             require(
                 self.topology in (None, "complete"),
-                f"outer.topology must be complete for {self.name}, got {self.topology}. Leave it out, or use gasloc or "
-                "local_gossip.",
+                f"outer.topology must be complete for {self.name}, got {self.topology}. Give --outer.topology complete, "
+                "or use gasloc or local_gossip.",
             )
         self._accepted_by(gasloc_jax.random_ring, "peers")
         self._accepted_by(gasloc_jax.gasloc, "payload_density")

@@ -1,7 +1,5 @@
 """The settings that won in the benchmarks (docs/benchmarks), for a run of any width, length, batch and rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 
@@ -14,6 +12,7 @@ _SHORTEST = 500  # steps; nothing shorter was measured
 _WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
 _EMBEDDING_RATE = 0.064
 _RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
+_SHORT_ROUND = 4  # local steps; with int8 and one peer, about 1/25 of the bytes of dense training
 PICKED_FOR = ("gasloc", "diloco")
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 
@@ -33,6 +32,30 @@ def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
     # Rounds want other rates, and a trained model far lower ones.
     if config.outer.name == "none" and not config.checkpoint.parameters_from:
         values |= _rates(config, chosen)
+    return update(config, {key: value for key, value in values.items() if key not in chosen})
+
+
+def tuned_rounds(config: Config, chosen: Collection[str] = ()) -> Config:
+    """`gasloc-demo` with what won for gossip, except the settings that are `chosen` or do not go with those.
+
+    The schedule and the rounds do not follow the inner optimizer, which each member of a swarm may choose for itself.
+    """
+    outer = config.outer
+    if outer.name == "none":
+        return config
+    values: dict[str, Any] = {
+        _PEAK: 0.0028,
+        "schedule.warmup_fraction": _WARMUP,
+        "outer.payload_dtype": "int8",
+    }
+    if config.optimizer.name == "adamw":
+        values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
+    if not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
+        values["outer.local_steps"] = _SHORT_ROUND
+    # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
+    is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in outer_step(config))
+    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config.swarm.is_on:
+        values["outer.topology"] = "exponential"
     return update(config, {key: value for key, value in values.items() if key not in chosen})
 
 

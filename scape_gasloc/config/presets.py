@@ -49,7 +49,10 @@ def scape_demo() -> Config:
 
 
 def gasloc_demo() -> Config:
-    """Eight virtual islands of one device exchange in random pairs every ten steps: minutes on two CPU cores."""
+    """Eight virtual islands of one device exchange in random pairs every ten steps: minutes on two CPU cores.
+
+    The command line makes the rounds shorter and whitens the gradients, where its flags allow that (docs/gossip.md).
+    """
     return dataclasses.replace(
         _scape_demo(),
         run=RunConfig(name="gasloc-demo", steps=1000),

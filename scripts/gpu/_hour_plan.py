@@ -7,7 +7,7 @@ from typing import Any
 
 WORKERS = 8
 _ROUNDS = {"optimizer.name": "adamw", "mesh.worker": WORKERS, "mesh.data": 1, "outer.local_steps": 10}
-# Changes of the configuration `demo`. SCAPE has the settings of scape-demo, GASLoC those of gasloc-demo.
+# Changes of the configuration `demo`. SCAPE has the settings of scape-demo.
 METHODS: dict[str, dict[str, Any]] = {
     "adamw": {"optimizer.name": "adamw"},
     "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},

@@ -1,4 +1,4 @@
-"""The outer step that the command line picks for a new run in rounds."""
+"""The outer step that the command line picks for a new run in rounds, and the rounds of gasloc-demo."""
 
 import json
 
@@ -11,7 +11,8 @@ from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.outer import growth_warning
 
-DEMO = "--config gasloc-demo"
+BEST = "--config gasloc-demo"
+DEMO = f"{BEST} --outer.topology random_pairs --outer.local_steps 10"
 
 
 def parsed(line):
@@ -47,7 +48,7 @@ def test_the_step_follows_the_length_and_number_of_rounds(line, expected):
         (f"{DEMO} --outer.learning_rate 0.7", (0.7, None)),
         (f"{DEMO} --outer.momentum=0.5", (0.7, 0.5)),
         (f"{DEMO} --outer.name noloco", (0.7, None)),
-        (f"{DEMO} --outer.name local_sgd", (0.7, None)),
+        (f"{BEST} --outer.name local_sgd", (0.7, None)),
         ("--config gasloc134m --run.steps 60", (0.8, 0.7)),
     ],
 )
@@ -63,12 +64,12 @@ def test_a_stored_run_keeps_its_step(tmp_path):
 
 def test_one_flag_changes_the_method_of_a_run_that_picked(tmp_path):
     (tmp_path / CONFIG_FILE).write_text(json.dumps(settings.to_dict(parsed(DEMO))))
-    again = f"--config-file {tmp_path / CONFIG_FILE} --outer.name"
+    again = f"--config-file {tmp_path / CONFIG_FILE} --outer.topology None --outer.name"
     assert step(f"{again} local_sgd") == step(f"{again} noloco") == (0.7, None)
     assert step(f"{again} diloco") == step(DEMO) != (0.7, None)
 
 
-@pytest.mark.parametrize("method", [f"{DEMO} --outer.name local_sgd", "--config demo"])
+@pytest.mark.parametrize("method", [f"{BEST} --outer.name local_sgd", "--config demo"])
 def test_a_step_that_could_be_a_pick_is_not_ignored(method):
     with pytest.raises(ValueError, match=r"outer\.momentum"):
         parsed(f"{method} --outer.momentum 0.9")
@@ -92,3 +93,39 @@ def test_no_pick_for_pairs_is_warned_of(topology):
 def test_a_momentum_of_0_takes_the_memory_of_any_other():
     without, usual = (estimate_memory(parsed(f"{DEMO} --outer.momentum {x}")) for x in (0, 0.5))
     assert without == usual
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("", (4, "exponential", "int8")),
+        ("--outer.local_steps 30 --outer.payload_dtype float32", (30, "exponential", "float32")),
+        ("--outer.delay 5", (10, "exponential", "int8")),
+        ("--outer.adapt True --outer.fewest_steps 6", (10, "exponential", "int8")),
+        ("--outer.momentum 0.9", (4, None, "int8")),
+        ("--outer.payload_density 0.1", (4, None, "int8")),
+        ("--mesh.worker 100 --data.global_batch 100", (4, None, "int8")),
+        ("--outer.name diloco", (4, None, "int8")),
+        ("--outer.name none --mesh.worker 1", (10, None, "float32")),
+    ],
+)
+def test_the_demo_takes_the_best_rounds_that_go_with_its_flags(flags, expected):
+    config = parsed(f"{BEST} {flags}")
+    assert (config.outer.local_steps, config.outer.topology, config.outer.payload_dtype) == expected
+    assert config.optimizer.whiten == (config.outer.name != "none")
+
+
+def test_members_of_the_demo_agree_whatever_their_inner_optimizers():
+    member = f"{BEST} --mesh.worker 1 --swarm.join 127.0.0.1:7447"
+    usual, *others = (
+        parsed(f"{member} {x}") for x in ("", "--optimizer.name muon", "--optimizer.whiten False")
+    )
+    assert usual.outer.topology is None and usual.optimizer.whiten
+    for other in others:
+        assert (other.outer, other.schedule, other.optimizer.whiten) == (usual.outer, usual.schedule, False)
+
+
+def test_the_demo_is_stable_with_any_number_of_workers():
+    for workers in (2, 3, 5, 9, 16, 17):
+        line = f"{BEST} --mesh.worker {workers} --data.global_batch {workers} --outer.local_steps 30 --run.steps 9000"
+        assert growth_warning(parsed(line)) is None

@@ -478,7 +478,7 @@ def test_demo_shrunk(corpus, tmp_path):
     )
     assert ended.returncode == 0, ended.stderr
     assert "8 islands of 1" in ended.stdout and "step 30/30" in ended.stdout
-    assert "outer step learning rate 1, momentum 0, as picked for 3 rounds" in ended.stdout
+    assert "outer step learning rate 1, momentum 0, as picked for 8 rounds" in ended.stdout
     folder = tmp_path / "runs" / "gasloc-demo-1"
     losses = [r["validation_loss"] for r in metrics.read(folder) if "validation_loss" in r]
     assert len(losses) == 2 and losses[1] < losses[0] and (folder / "report.html").is_file()
