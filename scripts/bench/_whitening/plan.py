@@ -48,9 +48,9 @@ METHODS = {
 }
 # Name -> the arguments of `budget.best`, which finds the whole form of the rounds.
 FOR_A_BUDGET = {f"{x} for 1/{times}": (x, times) for times in budget.BUDGETS for x in budget.FORMS}
-# That search also moves b2 and the weight decay, so the dense runs get the same chance.
-RETUNED = {f"{name}, b2 and decay tuned": name for name in (DENSE, MUON)}
-NAMES = (*METHODS, *RETUNED, *FOR_A_BUDGET)
+# That search also moves b2 and the weight decay, so AdamW gets the same chance.
+RETUNED = f"{DENSE}, b2 and decay tuned"
+NAMES = (*METHODS, RETUNED, *FOR_A_BUDGET)
 
 
 def tuned(study: Study[Run], name: str, size: float) -> Run:
@@ -63,9 +63,9 @@ def tuned(study: Study[Run], name: str, size: float) -> Run:
     small, middle, _ = SEEDS
     if size == small and name in FOR_A_BUDGET:
         return budget.best(study, *FOR_A_BUDGET[name]).run()
-    if size == small and name in RETUNED:
+    if size == small and name == RETUNED:
         ladders = {x: LADDERS[x] for x in ("b2", "weight_decay", "rate")}
-        return study.tuned(tuned(study, RETUNED[name], size), ladders)
+        return study.tuned(tuned(study, DENSE, size), ladders)
     if size == small:
         return study.tuned(METHODS[name].start, {x: LADDERS[x] for x in METHODS[name].ladders})
     first, widths = tuned(study, name, small), {size: SHAPES[size][0] for size in SEEDS}

@@ -119,20 +119,19 @@ def settings(study: Study[Run]) -> Iterator[Row]:
 
 def rounds(study: Study[Run]) -> Iterator[Row]:
     """The best rounds for each budget, and their loss minus AdamW's in the runs that tune and in the longer ones."""
-    for name in (*plan.RETUNED, *plan.FOR_A_BUDGET):
+    for name in (plan.RETUNED, MUON, *plan.FOR_A_BUDGET):
         with contextlib.suppress(Missing):
             run, dense = (plan.tuned(study, x, TUNED_SIZE) for x in (name, DENSE))
-            form = f"{run.graph}, `{run.payload}`, H = {run.local_steps}" + f", delay {run.delay}" * bool(
-                run.delay
-            )
+            form = f"{run.graph}, `{run.payload}`, H = {run.local_steps}"
+            form += f", delay {run.delay}" * bool(run.delay)
             short = (functools.partial(_short, x, lambda run: run) for x in (name, DENSE))
             yield {
                 "method": name.partition(" for ")[0],
                 "bytes": _share(study.result(run)["bytes"], study.result(dense)["bytes"]),
                 "rounds": form * bool(run.outer),
-                "inner": f"{'whitened ' * run.whiten}{run.optimizer}, {run.rate:g}, {run.b1:g}",
+                "inner": f"{'whitened ' * run.whiten}{run.optimizer}, {run.rate:g}, {run.momentum or run.b1:g}",
                 "outer": f"{run.outer_rate:g}, {run.outer_momentum:g}" * bool(run.outer),
-                "short": _cell(study, *short),
+                "short run": _cell(study, *short),
             } | {
                 f"{size:g} M": _cell(study, *(functools.partial(_main, x, size) for x in (name, DENSE)))
                 for size in list(SEEDS)[:2]
