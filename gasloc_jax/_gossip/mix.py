@@ -28,6 +28,8 @@ from pallas_kernels import touched
 from pallas_kernels.workers._links import few_trips, gloo
 from pallas_kernels.workers._mesh.axis import is_simulated
 
+Collective = Callable[[jax.Array, str], jax.Array]
+
 
 def is_typed(tree: Any, axis_name: str | None) -> bool:
     """Whether shard_map tracks what varies over the axis (check_vma=True), which all-reduces of groups do not support."""
@@ -138,12 +140,18 @@ class Mixer:
         parts = pieces.cut(tree)
         if residual is None:
             return pieces.join([x / workers for x in self._sum(parts)], tree), None
-        results = [self._compressed_mean(x, e[0], workers) for x, e in zip(parts, residual, strict=True)]
-        means, residual = zip(*results, strict=True)
-        mean = pieces.join(means, tree)
+        # Where no worker has a drift, few bits decode to noise, by which frozen parameters would move.
+        leaves, treedef = jax.tree.flatten(tree)
+        flags = None
         if self.payload.of_drifts_only:
-            mean = self._zero_without_drift(mean, tree, workers)
-        return mean, residual
+            flags = touched.to_words(list(map(touched.flags_of, leaves)), workers)
+        shares = [(x + e[0]).reshape(workers, -1) for x, e in zip(parts, residual, strict=True)]
+        means, residual, flags = self._compressed_mean(shares, flags)
+        mean = pieces.join(means, tree)
+        if flags is None:
+            return mean, residual
+        moves = treedef.unflatten(touched.masks(flags, [x.shape for x in leaves]))
+        return jax.tree.map(lambda x, moves: jnp.where(moves, x, 0.0), mean, moves), residual
 
     def flag_bytes(self, tree: Any, workers: int) -> int:
         """Bytes that a worker sends in a round to say which rows have no drift; leaves may be ShapeDtypeStructs."""
@@ -162,35 +170,24 @@ class Mixer:
 
     # Pieces of one device, each float32 (n,) ----------------------------------------------------------------------
 
-    def _compressed_mean(
-        self, piece: jax.Array, residual: jax.Array, workers: int
-    ) -> tuple[jax.Array, jax.Array]:
-        """(mean, new residual) of a piece, in which each worker owns one of W parts."""
-        encode, decode = jax.vmap(self.payload.encode), jax.vmap(self.payload.decode)
-        me, parts = lax.axis_index(self.axis_name), (piece + residual).reshape(workers, -1)
-        messages = encode(parts)
-        lost = parts - decode(messages)
-        # An owner has its own part as it is, which no rounding touches.
-        received = decode(self._all_to_all(messages, workers)).at[me].set(parts[me])
-        mean = jnp.mean(received, axis=0)
-        message = self.payload.encode(mean)
-        # What an owner loses in rounding the mean enters its own residual W-fold, so that later means make up for it. Few
-        # bits do not: see `Payload.feedback`.
-        feedback = self.payload.feedback
-        lost = lost.at[me].set(workers * (mean - self.payload.decode(message)) if feedback == 1 else 0.0)
-        return decode(lax.all_gather(message, self.axis_name)).reshape(-1), feedback * lost.reshape(1, -1)
-
-    def _zero_without_drift(self, mean: Any, drifts: Any, workers: int) -> Any:
-        """`mean`, but 0 in rows and columns without a drift on any worker.
-
-        There few bits decode to noise, by which frozen parameters would move.
-        """
-        leaves, treedef = jax.tree.flatten(drifts)
-        flags = touched.to_words(list(map(touched.flags_of, leaves)), workers)
-        (received,) = self._all_to_all((flags,), workers)
-        flags = lax.all_gather(functools.reduce(jnp.bitwise_or, list(received)), self.axis_name)
-        moves = treedef.unflatten(touched.masks(flags, [x.shape for x in leaves]))
-        return jax.tree.map(lambda x, moves: jnp.where(moves, x, 0.0), mean, moves)
+    def _compressed_mean(self, shares: list[jax.Array], flags: Any) -> tuple[list[jax.Array], Any, Any]:
+        """(means, new residual, the flags that any worker has set), for arrays with a row for each owner."""
+        payload, me = self.payload, lax.axis_index(self.axis_name)
+        encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
+        sent = list(map(encode, shares))
+        arrived, flags = self._all_to_all((sent, flags))
+        answers, residual = [], []
+        for x, own, others in zip(shares, sent, arrived, strict=True):
+            # An owner has its own part as it is, which no rounding touches.
+            mean = jnp.mean(decode(others).at[me].set(x[me]), axis=0)
+            answers.append(payload.encode(mean))
+            # What an owner loses in rounding the mean enters its own residual W-fold, so that later means make up for it.
+            # Few bits do not: see `Payload.feedback`.
+            of_owner = len(x) * (mean - payload.decode(answers[-1])) if payload.feedback == 1 else 0.0
+            residual.append(payload.feedback * (x - decode(own)).at[me].set(of_owner).reshape(1, -1))
+        flags = None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
+        answers, flags = self._all_gather((answers, flags))
+        return [decode(x).reshape(-1) for x in answers], tuple(residual), flags
 
     def _gossip(
         self, pieces: list[jax.Array], residual: Any, pool: Pool, index: jax.Array
@@ -259,15 +256,25 @@ class Mixer:
             return branch(graphs[0])(messages)
         return lax.switch(index, [branch(graph) for graph in graphs], messages)
 
-    def _all_to_all(self, parts: Any, workers: int) -> Any:
+    def _all_to_all(self, tree: Any) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
+        return self._moved(tree, lambda x, axis: lax.all_to_all(x, axis, 0, 0), gloo.all_to_all)
+
+    def _all_gather(self, tree: Any) -> Any:
+        rows = jax.tree.map(lambda x: x[None], tree)
+        return self._moved(
+            rows, lambda x, axis: lax.all_gather(x[0], axis), lambda x, axis: few_trips.all_gather(x[0], axis)
+        )
+
+    def _moved(self, tree: Any, plain: Collective, of_gloo: Collective) -> Any:
+        """A collective of each array. gloo would wait its round trips for one after the other, so it gets them as one."""
         axis = self.axis_name
-        plain = lambda tree: jax.tree.map(lambda x: lax.all_to_all(x, axis, 0, 0), tree)  # noqa: E731
-        if workers % 2 or is_typed(parts, axis) or is_simulated(axis):
-            return plain(parts)
         assert axis is not None
-        swapped = lambda tree: jax.tree.map(lambda x: gloo.all_to_all(x, axis, workers), tree)  # noqa: E731
-        return lax.platform_dependent(parts, cpu=swapped, default=plain)
+        each = functools.partial(jax.tree.map, lambda x: plain(x, axis))
+        if is_typed(tree, axis) or not few_trips.is_between_processes(axis):
+            return each(tree)
+        joined = functools.partial(gloo.as_one, lambda x: of_gloo(x, axis))
+        return lax.platform_dependent(tree, cpu=joined, default=each)
 
 
 def _looked_up(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis_name: Any) -> tuple[Any, ...]:

@@ -74,10 +74,10 @@ def _sum_in_parts(tree: Any, *, axis_name: str | tuple[str, ...]) -> Any:
     # As integers, which no backend widens.
     parts = lax.bitcast_convert_type(parts, jnp.uint16)
     is_typed = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
-    if num_workers % 2 or is_typed or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
+    if is_typed or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
         parts = lax.all_to_all(parts, axis_name, 0, 0)
     else:
-        parts = gloo.all_to_all(parts, axis_name, num_workers)
+        parts = gloo.all_to_all(parts, axis_name)
     part = few_trips.added_in_order(lax.bitcast_convert_type(parts, jnp.bfloat16).astype(jnp.float32))
     bits = lax.bitcast_convert_type(part.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)

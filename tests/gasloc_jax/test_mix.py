@@ -13,8 +13,10 @@ import gasloc_jax as gj
 from gasloc_jax._gossip import pieces as _pieces
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._round.worker_round import with_axis, without_axis
+from pallas_kernels.workers._links import few_trips
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close
+from tests.pallas_kernels.test_few_trips import collectives
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 ASYMMETRIC = np.array([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]])
@@ -307,6 +309,21 @@ def test_pairs_get_the_same_bits_by_an_all_reduce_as_by_messages(payload):
     jax.tree.map(np.testing.assert_array_equal, *results)
     assert ["all-reduce(" in text for text in programs] == [True, False]
     assert ["collective-permute(" in text for text in programs] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("payload", "workers"),
+    [("int4", 4), *(pytest.param(*x, marks=pytest.mark.long) for x in (("int8", 3), ("bfloat16", 4)))],
+)
+def test_between_processes_a_compressed_mean_takes_two_round_trips(monkeypatch, payload, workers):
+    tree, mixing = make_tree(workers), Mixing(TOPOLOGIES["complete"], workers, payload)
+    tree["a"][:, 2] = 0  # which only the flags can say in few bits
+    given = tree, mixing.init(tree)
+    expected = mixing.mean(*given)
+    monkeypatch.setattr(few_trips, "is_between_processes", lambda axis_name: True)
+    program = Mixing(TOPOLOGIES["complete"], workers, payload)._mean.lower(given).compile()
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), program(given), expected)
+    assert collectives(program) == [2, 0, 0]
 
 
 def test_two_mesh_axes_do_not_mix_islands():

@@ -8,7 +8,7 @@ from jax import lax
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
-from pallas_kernels.workers._links import gloo
+from pallas_kernels.workers._links import few_trips, gloo
 
 
 def over_workers(function, num_workers, *args):
@@ -39,9 +39,10 @@ def assert_same_bits(found, expected):
 @pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [2, 4, 6, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
-def test_all_to_all(num_workers, dtype, shape):
+def test_all_to_all(monkeypatch, num_workers, dtype, shape):
+    monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 0)
     x = values(num_workers, num_workers, *shape, dtype=dtype)
-    found = over_workers(lambda x: gloo.all_to_all(x, "w", num_workers), num_workers, x)
+    found = over_workers(lambda x: gloo.all_to_all(x, "w"), num_workers, x)
     assert_same_bits(found, over_workers(lambda x: lax.all_to_all(x, "w", 0, 0), num_workers, x))
     assert_same_bits(found, np.swapaxes(x, 0, 1))
 

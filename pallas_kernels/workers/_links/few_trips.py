@@ -30,6 +30,11 @@ def is_between_processes(axis_name: AxisName) -> bool:
     return jax.process_count() > 1 and jax.default_backend() == "cpu" and not is_simulated(axis_name)
 
 
+def is_small(num_bytes: int) -> bool:
+    """Whether a message for one worker should go straight to it."""
+    return 0 < num_bytes <= _DIRECT_BYTES
+
+
 def joined(function: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
     """`jax.tree.map` of a function that treats all entries alike, with one call for all small arrays of a type."""
     leaves, treedef = jax.tree.flatten(tree)
@@ -73,7 +78,7 @@ def added_in_order(parts: jax.Array) -> jax.Array:
 
 def _goes_directly(x: jax.Array, part: int, axis_name: AxisName) -> bool:
     """Whether `part` entries of x for each worker go by an all-to-all. For two workers a ring is as short."""
-    return lax.axis_size(axis_name) > 2 and 0 < part * x.dtype.itemsize <= _DIRECT_BYTES
+    return lax.axis_size(axis_name) > 2 and is_small(part * x.dtype.itemsize)
 
 
 def _sum(x: jax.Array, axis_name: AxisName) -> jax.Array:
@@ -90,7 +95,7 @@ def _sum(x: jax.Array, axis_name: AxisName) -> jax.Array:
 def _goes_whole(size: int, workers: int) -> bool:
     """Whether each worker sends all these bytes to all, in one trip. For two workers a ring sends as many."""
     beyond_ring = size * (workers - 1) * (workers - 2) // workers
-    return workers > 1 and 0 < size <= _DIRECT_BYTES and beyond_ring <= _SPARE_BYTES
+    return workers > 1 and is_small(size) and beyond_ring <= _SPARE_BYTES
 
 
 def _to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:

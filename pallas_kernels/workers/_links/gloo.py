@@ -8,6 +8,7 @@ same bytes. Measured over 50 Mbit/s with four processes: an all-to-all of 8 MB i
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -79,8 +80,20 @@ def swap_in_turn(
     return tuple(jax.tree.map(lambda *x, k=k: lax.select_n(mine[k], *x), *found) for k in range(len(brought)))
 
 
-def all_to_all(x: jax.Array, axis_name: str, num_workers: int) -> jax.Array:
-    """`lax.all_to_all(x, axis_name, 0, 0)` for x (W, ...), by swaps in the W - 1 rounds of a tournament; W even."""
+def as_one(collective: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
+    """`jax.tree.map` of a collective that moves the rows of arrays, with one call for all of them."""
+    leaves, treedef = jax.tree.flatten(tree)
+    words = list(map(jax.vmap(as_words), leaves))
+    moved = lax.split(collective(jnp.concatenate(words, axis=1)), [x.shape[1] for x in words], axis=1)
+    rows_of = jax.vmap(from_words, (0, None))
+    return treedef.unflatten([rows_of(rows, x[0]) for rows, x in zip(moved, leaves, strict=True)])
+
+
+def all_to_all(x: jax.Array, axis_name: str) -> jax.Array:
+    """`lax.all_to_all(x, axis_name, 0, 0)` for x (W, ...). Large rows of an even W are swapped in a tournament."""
+    num_workers = len(x)
+    if num_workers % 2 or few_trips.is_small(x[0].size * x.dtype.itemsize):
+        return lax.all_to_all(x, axis_name, 0, 0)
     me = lax.axis_index(axis_name)
     out, turn = x, None
     for pairs in tournament(num_workers):
