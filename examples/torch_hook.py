@@ -18,10 +18,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.functional import pad
 
-EXACT, FLAGS = (
-    32,
-    0,
-)  # in the place of a number of bits: float32, and one bit that says "not 0 on some worker"
+# In the place of a number of bits: float32, and one bit that says "not 0 on some worker".
+EXACT, FLAGS = 32, 0
 
 
 class CompressState:
@@ -38,9 +36,15 @@ def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.future
     """Replaces the bucket's gradients by their mean. One that is not finite on any worker is so on all."""
     if dist.get_world_size(state.group) > 1:
         with torch.no_grad(), torch.autocast(bucket.buffer().device.type, enabled=False):
-            steps = [
-                _step(state, *pair) for pair in zip(bucket.parameters(), bucket.gradients(), strict=True)
-            ]
+            # Matrices of one shape are stacked, since starting an operation takes longer than a small one runs.
+            whole, stacks = [], dict[torch.Size, dict[Tensor, Tensor]]()
+            for parameter, grad in zip(bucket.parameters(), bucket.gradients(), strict=True):
+                if grad.ndim < 2 or grad.numel() < 256 or min(len(grad), grad[0].numel()) < 8:
+                    whole.append(grad.view(-1))
+                else:
+                    matrix = grad.flatten(1).T if len(grad) < grad[0].numel() else grad.flatten(1)
+                    stacks.setdefault(matrix.shape, {})[parameter] = matrix
+            steps = [_step(state, stack) for stack in stacks.values()] + ([_whole(whole)] if whole else [])
             parts = [next(step) for step in steps]
             results = iter(_exchanged([part for own in parts for part in own], state.group))
             for step, own in zip(steps, parts, strict=True):
@@ -50,57 +54,70 @@ def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.future
     return done
 
 
-def _step(state: CompressState, parameter: Tensor, grad: Tensor) -> Generator[list, list, None]:
-    """Yields the (rows, bits) that travel, gets (mean, what was lost) of each, and overwrites the gradient."""
-    if grad.ndim < 2 or grad.numel() < 256 or min(len(grad), grad[0].numel()) < 8:
-        ((mean, _),) = yield [(grad.float().reshape(-1, 1), EXACT)]
-        grad.copy_(mean.view(grad.shape))
-        yield []
-    matrix = grad.flatten(1).T if len(grad) < grad[0].numel() else grad.flatten(1)
-    g, (m, n) = matrix.float().contiguous(), matrix.shape
-    if parameter not in state.matrices:
-        r, s = min(2 * (n // 32), 32), min(2 * math.ceil(n / 32), 48)
-        z, y = 1e-6 * _signs(0, n * r, g).view(n, r), 1e-6 * _signs(0, m * s, g).view(m, s)
-        count, c = g.new_zeros((), dtype=torch.int64), g.new_full((n,), 1e-6)
-        state.matrices[parameter] = dict(
-            count=count, usual=g.new_zeros(()), e=torch.zeros_like(g), z=z, y=y, c=c
-        )
-    old = state.matrices[parameter]
+def _whole(grads: list[Tensor]) -> Generator[list, list, None]:
+    """Yields the (stack of rows, bits) that travel, gets (mean, what was lost) of each, and overwrites the gradients."""
+    ((mean, _),) = yield [(torch.cat(grads).float().view(1, -1, 1), EXACT)]
+    for grad, part in zip(grads, mean.flatten().split([len(x) for x in grads]), strict=True):
+        grad.copy_(part)
+    yield []
+
+
+def _step(state: CompressState, grads: dict[Tensor, Tensor]) -> Generator[list, list, None]:
+    """The same for parameters whose gradients are matrices (m, n), with m >= n."""
+    g = torch.stack(list(grads.values())).float()
+    _, m, n = g.shape
+    memories = [state.matrices.get(x) or state.matrices.setdefault(x, _first_memory(g[0])) for x in grads]
+    old = {name: torch.stack([memory[name] for memory in memories]) for name in memories[0]}
     (v, v_size), (u, u_size), x = _directions(old["z"]), _directions(old["y"]), g + old["e"]
-    columns = (old["c"] / old["c"].mean() + 1e-2).sqrt() * _signs(old["count"] * n, n, g)
+    columns = (old["c"] / old["c"].mean(2, True) + 1e-2).sqrt() * _signs(old["count"] * n, n, g)
     a = x @ v
-    b = x.T @ u - v @ (a.T @ u)
-    rest = _rotated(pad((x - a @ v.T - u @ b.T) / columns, (0, -n % 8)))
-    flags = pad(torch.cat([x.any(1), x.any(0)]).float(), (0, -(m + n) % 8)).view(-1, 8)
+    b = x.mT @ u - v @ (a.mT @ u)
+    rest = _rotated(pad((x - a @ v.mT - u @ b.mT) / columns, (0, -n % 8)))
+    flags = pad(torch.cat([x.any(2), x.any(1)], 1).float(), (0, -(m + n) % 8)).view(len(g), -1, 8)
     parts = [(a / v_size, 4), (b / u_size, 4), (rest, state.bits)]
 
-    *found, (flags, _), (squares, _) = yield [*parts, (flags, FLAGS), (g.square().sum().view(1, 1), EXACT)]
+    *found, (flags, _), (squares, _) = yield [*parts, (flags, FLAGS), (g.square().sum((1, 2), True), EXACT)]
+    flags = flags.reshape(len(g), -1, 1)
 
     def joined(a: Tensor, b: Tensor, rest: Tensor) -> tuple[Tensor, ...]:
-        a, b, rest = a * v_size, b * u_size, _rotated(rest)[:, :n] * columns
-        return (a @ v.T + u @ b.T + rest) * flags.view(-1, 1)[:m] * flags.view(-1)[m : m + n], a, b, rest
+        a, b, rest = a * v_size, b * u_size, _rotated(rest)[..., :n] * columns
+        return (a @ v.mT + u @ b.mT + rest) * flags[:, :m] * flags[:, m : m + n].mT, a, b, rest
 
-    (mean, a, b, rest), (e, *_), norm = *map(joined, *found), squares.sum().sqrt()
-    matrix.copy_(torch.where(norm.isfinite(), mean, math.nan))
-    mean, a, b, rest = (x * (1 / mean.norm()).nan_to_num(posinf=0.0) for x in (mean, a, b, rest))
+    (mean, a, b, rest), (e, *_), norm = *map(joined, *found), squares.sqrt()
+    for grad, result in zip(grads.values(), mean + 0 * norm, strict=True):  # NaN where the norm is not finite
+        grad.copy_(result)
+    inverse = (1 / mean.norm(dim=(1, 2), keepdim=True)).nan_to_num(posinf=0.0)
+    mean, a, b, rest = (x * inverse for x in (mean, a, b, rest))
     limit = torch.where(old["usual"] > 0, 8 * old["usual"], norm)
     new = dict(
         count=old["count"] + 1,
         usual=torch.where(norm > 0, torch.maximum(0.95 * old["usual"], norm.minimum(limit)), old["usual"]),
         e=e * (norm <= limit),  # what rounding leaves of a spike would drown the next gradients
-        z=0.95 * old["z"] + mean.T @ a + 1e-6 * v,
-        y=0.95 * old["y"] + mean @ b - a @ (v.T @ b) + 1e-6 * u,
-        c=0.95 * old["c"] + rest.square().sum(0) + 1e-6 / n,
+        z=0.95 * old["z"] + mean.mT @ a + 1e-6 * v,
+        y=0.95 * old["y"] + mean @ b - a @ (v.mT @ b) + 1e-6 * u,
+        c=0.95 * old["c"] + rest.square().sum(1, True) + 1e-6 / n,
     )
-    old.update({name: torch.where(norm.isfinite(), x, old[name]) for name, x in new.items()})
+    for name, x in new.items():
+        for memory, value in zip(memories, torch.where(norm.isfinite(), x, old[name]), strict=True):
+            memory[name] = value
     yield []
 
 
-def _exchanged(parts: list[tuple[Tensor, int]], group: Any) -> list[tuple[Tensor, Tensor]]:
-    """For each (rows, bits): (their mean as it arrives, what this worker has yet to send)."""
+def _first_memory(g: Tensor) -> dict[str, Tensor]:
+    m, n = g.shape
+    r, s = min(2 * (n // 32), 32), min(2 * math.ceil(n / 32), 48)
+    z, y = 1e-6 * _signs(0, n * r, g).view(n, r), 1e-6 * _signs(0, m * s, g).view(m, s)
+    count, usual = g.new_zeros((1, 1), dtype=torch.int64), g.new_zeros((1, 1))
+    return dict(count=count, usual=usual, e=torch.zeros_like(g), z=z, y=y, c=g.new_full((1, n), 1e-6))
+
+
+def _exchanged(parts: list[tuple[Tensor, int]], group: Any) -> list[tuple[Tensor, ...]]:
+    """For each (stack of rows, bits): (their mean as it arrives, what this worker has yet to send)."""
     workers, me = dist.get_world_size(group), dist.get_rank(group)
     bits = [b for _, b in parts]
-    shares = [pad(x, (0, 0, 0, -len(x) % workers)).unflatten(0, (workers, -1)) for x, _ in parts]
+    # Each worker owns a share of every matrix, so the result does not depend on DDP's buckets.
+    padded = (pad(x, (0, 0, 0, -x.shape[1] % workers)) for x, _ in parts)
+    shares = [x.unflatten(1, (workers, -1)).transpose(0, 1) for x in padded]
     sent = list(map(_encoded, shares, bits))
     message = torch.cat([x.flatten(1) for x in sent], 1)
     arrived = torch.empty_like(message)
@@ -117,7 +134,7 @@ def _exchanged(parts: list[tuple[Tensor, int]], group: Any) -> list[tuple[Tensor
     for (rows, b), own, codes, wanted, mean in zip(parts, shares, sent, exact, read(), strict=True):
         lost = own - _decoded(codes, b)
         lost[me] = workers * (wanted - mean[me])
-        results.append((mean.flatten(0, 1)[: len(rows)], lost.flatten(0, 1)[: len(rows)]))
+        results.append(tuple(x.transpose(0, 1).flatten(1, 2)[:, : rows.shape[1]] for x in (mean, lost)))
     return results
 
 
@@ -135,12 +152,10 @@ def _encoded(rows: Tensor, bits: int) -> Tensor:
 
 
 def _decoded(data: Tensor, bits: int) -> Tensor:
-    if bits == EXACT or not data.numel():
-        return (
-            data.flatten().clone().view(torch.float32).view(*data.shape[:-1], -1)
-            if data.numel()
-            else data.float()
-        )
+    if not data.numel():
+        return data.float()
+    if bits == EXACT:
+        return data.flatten().clone().view(torch.float32).view(*data.shape[:-1], -1)
     if bits == FLAGS:
         return torch.cat([data >> i & 1 for i in range(8)], -1).float()
     codes = torch.cat([data[..., :-1] >> bits * i & 2**bits - 1 for i in range(8 // bits)], -1)
@@ -159,13 +174,12 @@ def _signs(first: int | Tensor, count: int, like: Tensor) -> Tensor:
 
 def _directions(sketch: Tensor) -> tuple[Tensor, Tensor]:
     q, r = torch.linalg.qr(sketch)
-    return torch.where(r.diagonal() < 0, -q, q), (
-        r.diagonal().abs() / r.diagonal().abs().mean() + 1e-4
-    ).sqrt()
+    lengths = r.diagonal(dim1=1, dim2=2)[:, None]
+    return torch.where(lengths < 0, -q, q), (lengths.abs() / lengths.abs().mean(2, True) + 1e-4).sqrt()
 
 
 def _rotated(rows: Tensor) -> Tensor:
     turn = rows.new_ones(1, 1)
-    while len(turn) < math.gcd(rows.shape[1], 16):
+    while len(turn) < math.gcd(rows.shape[-1], 16):
         turn = torch.kron(rows.new_tensor([[1, 1], [1, -1]]) / math.sqrt(2), turn)
     return (rows.reshape(-1, len(turn)) @ turn).view(rows.shape)

@@ -13,7 +13,15 @@ from tests.helpers import long
 from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
 
 ROOT, WORKERS, STEPS = Path(__file__).resolve().parents[1], 3, 7
-SHAPES = {"tall": (100, 64), "wide": (37, 70), "conv": (130, 2, 2, 2), "bias": (7,)}
+# The second and third are stacked whenever they share a bucket.
+SHAPES = {
+    "tall": (100, 64),
+    "wide": (37, 70),
+    "twin": (70, 37),
+    "conv": (130, 2, 2, 2),
+    "bias": (7,),
+    "thin": (9, 2),
+}
 
 # The loss is linear in the parameters, so that each worker's gradients are the given ones.
 WORKER = """
@@ -81,7 +89,9 @@ def test_it_takes_the_steps_of_the_reference(tmp_path, bits):
         assert [bool(np.isfinite(x).all()) for x in means] == [step != 2 for step in range(STEPS)]
         assert not np.delete(means, 2, 0)[:, 5].any()
         reference = (
-            None if name == "bias" else reference_compress.Compress(upright(given[name][0], name).shape, bits)
+            None
+            if name in ("bias", "thin")
+            else reference_compress.Compress(upright(given[name][0], name).shape, bits)
         )
         for mean, grads in zip(np.delete(means, 2, 0), np.delete(given[name], 2, 0), strict=True):
             if reference:
