@@ -258,7 +258,11 @@ class Mixer:
 
     def _all_to_all(self, tree: Any) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
-        return self._moved(tree, lambda x, axis: lax.all_to_all(x, axis, 0, 0), gloo.all_to_all)
+        return self._moved(
+            tree,
+            lambda x, axis: lax.all_to_all(x, axis, 0, 0),
+            lambda x, axis: gloo.all_to_all(x, axis, len(x)),
+        )
 
     def _all_gather(self, tree: Any) -> Any:
         rows = jax.tree.map(lambda x: x[None], tree)

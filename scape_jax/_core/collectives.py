@@ -77,7 +77,7 @@ def _sum_in_parts(tree: Any, *, axis_name: str | tuple[str, ...]) -> Any:
     if is_typed or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
         parts = lax.all_to_all(parts, axis_name, 0, 0)
     else:
-        parts = gloo.all_to_all(parts, axis_name)
+        parts = gloo.all_to_all(parts, axis_name, num_workers)
     part = few_trips.added_in_order(lax.bitcast_convert_type(parts, jnp.bfloat16).astype(jnp.float32))
     bits = lax.bitcast_convert_type(part.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)

@@ -29,9 +29,10 @@ CASES = {
     ),
     "spice": lambda: (gj.gasloc(None, gj.random_ring(peers=4), "worker", payload_density=0.003), {}),
     "diloco": lambda: (gj.diloco(axis_name="worker"), {}),
+    "diloco int4": lambda: (gj.diloco(axis_name="worker", payload_dtype=jnp.int4, payload_block_size=32), {}),
 }
 # Few cases for each number of processes: starting and compiling is what costs.
-CASES_OF = {2: ("pairs", "diloco"), 3: ("pairs", "ring int8 fragments"), 4: ("pairs", "spice")}
+CASES_OF = {2: ("pairs", "diloco"), 3: ("pairs", "ring int8 fragments"), 4: ("pairs", "spice", "diloco int4")}
 
 
 def run(name: str, num_workers: int) -> tuple[gj.Round, gj.RoundState]:

@@ -42,7 +42,7 @@ def assert_same_bits(found, expected):
 def test_all_to_all(monkeypatch, num_workers, dtype, shape):
     monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 0)
     x = values(num_workers, num_workers, *shape, dtype=dtype)
-    found = over_workers(lambda x: gloo.all_to_all(x, "w"), num_workers, x)
+    found = over_workers(lambda x: gloo.all_to_all(x, "w", num_workers), num_workers, x)
     assert_same_bits(found, over_workers(lambda x: lax.all_to_all(x, "w", 0, 0), num_workers, x))
     assert_same_bits(found, np.swapaxes(x, 0, 1))
 

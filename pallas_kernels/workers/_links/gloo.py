@@ -89,9 +89,8 @@ def as_one(collective: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
     return treedef.unflatten([rows_of(rows, x[0]) for rows, x in zip(moved, leaves, strict=True)])
 
 
-def all_to_all(x: jax.Array, axis_name: str) -> jax.Array:
+def all_to_all(x: jax.Array, axis_name: str, num_workers: int) -> jax.Array:
     """`lax.all_to_all(x, axis_name, 0, 0)` for x (W, ...). Large rows of an even W are swapped in a tournament."""
-    num_workers = len(x)
     if num_workers % 2 or few_trips.is_small(x[0].size * x.dtype.itemsize):
         return lax.all_to_all(x, axis_name, 0, 0)
     me = lax.axis_index(axis_name)
