@@ -53,8 +53,8 @@ def test_processes_equal_virtual_devices(num_processes, tmp_path):
     for index in range(num_processes):
         found = np.load(tmp_path / f"{index}.npz")
         for name, (round, state) in expected.items():
-            # Integers may round a tie the other way; everything else differs by the order of sums.
-            kind = {"rtol": rtol, "atol": 0.02 if "int" in name else atol}
+            # int8 may round a tie the other way; everything else differs by the order of sums.
+            kind = {"rtol": rtol, "atol": 0.02 if "int8" in name else atol}
             mean = round.mean_params(state)
             for path, x in state.params.items():
                 np.testing.assert_allclose(found[f"{name}/{path}"][0], np.asarray(x)[index], **kind)
