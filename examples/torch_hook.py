@@ -4,9 +4,9 @@
     model.register_comm_hook(CompressState(bits=2), compress_hook)
 
 Optimizer, clipping and learning rate stay as they were. `scape_jax.plain.compress_step` has the equations. Each bucket takes
-one all-to-all and one all-gather, for which the backward pass waits. The state needs no checkpoint: without it a resumed run
-lacks about one step's gradient, and learns the directions again. A hook sees no whole model, so each matrix judges by itself
-what is a spike or not finite.
+two all-to-alls, for which the backward pass waits. The state needs no checkpoint: without it a resumed run lacks about one
+step's gradient, and learns the directions again. A hook sees no whole model, so each matrix judges by itself what is a spike
+or not finite.
 """
 
 import math
@@ -84,7 +84,7 @@ def _step(state: CompressState, grads: dict[Tensor, Tensor]) -> Generator[list, 
         return (a @ v.mT + u @ b.mT + rest) * flags[:, :m] * flags[:, m : m + n].mT, a, b, rest
 
     (mean, a, b, rest), (e, *_), norm = *map(joined, *found), squares.sqrt()
-    for grad, result in zip(grads.values(), mean + 0 * norm, strict=True):  # NaN where the norm is not finite
+    for grad, result in zip(grads.values(), torch.where(norm.isfinite(), mean, torch.nan), strict=True):
         grad.copy_(result)
     inverse = (1 / mean.norm(dim=(1, 2), keepdim=True)).nan_to_num(posinf=0.0)
     mean, a, b, rest = (x * inverse for x in (mean, a, b, rest))
@@ -129,7 +129,9 @@ def _exchanged(parts: list[tuple[Tensor, int]], group: Any) -> list[tuple[Tensor
     dist.all_to_all_single(arrived, message, group=group)
     # An owner's own rows do not travel and lose nothing, so their place holds what its answer loses.
     exact = [(x.sum(0) - x[me] + own[me]) / workers for x, own in zip(read(), shares, strict=True)]
-    dist.all_gather(list(arrived), torch.cat([x.flatten() for x in map(_encoded, exact, bits)]), group=group)
+    answer = torch.cat([x.flatten() for x in map(_encoded, exact, bits)])
+    # An all-gather would send the same bytes around a ring, and wait for each worker in turn.
+    dist.all_to_all_single(arrived, answer.repeat(workers, 1), group=group)
     results = []
     for (rows, b), own, codes, wanted, mean in zip(parts, shares, sent, exact, read(), strict=True):
         lost = own - _decoded(codes, b)
