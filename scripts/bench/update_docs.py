@@ -49,10 +49,10 @@ def best(method: str) -> Row:
     return convergence.best([run for run in runs if run["method"] == method])
 
 
-def headline() -> Iterator[Row]:
-    """`compress`, and its rivals at the bytes of two bits, for the README."""
-    left_out = re.compile("float32|3 levels|lower rank")
-    return (row for row in read("compress/tables.json")["sizes"] if not left_out.search(row["exchange"]))
+def _race(in_readme: bool) -> Iterator[Row]:
+    """The README has the main contestants, and the page of benchmarks has the others."""
+    main = re.compile("DDP in|`compress`|GASLoC|DiLoCo")
+    return (row for row in read("race/tables.json")["race"] if bool(main.search(row["method"])) == in_readme)
 
 
 def loss_for_bytes() -> Iterator[Row]:
@@ -62,11 +62,18 @@ def loss_for_bytes() -> Iterator[Row]:
             "method": name,
             "final loss": f"{best(method)['validation_loss']:.3f}",
             "seeds": len(runs),
-            "learning rate": f"{best(method)['learning_rate']:g}",
             "times fewer bytes": f"{best('adamw')['runs'][0]['bytes_per_step'] / runs[0]['bytes_per_step']:.1f}",
             "with the density warm-up": f"{runs[0]['dense_bytes_per_step'] / convergence.mean_bytes(runs[0]):.1f}",
             "state, bytes per parameter": f"{runs[0]['state_bytes']:.1f}",
         }
+
+
+def memory() -> Iterator[Row]:
+    """Without the demos, and without the runs of models from the Hub whose flags only test the estimate."""
+    for row in read("memory.json")["memory"]:
+        start, run = row["configuration or model"], row["run"]
+        if re.search(r"\d[mb]", start) or re.fullmatch(r"\d+ GB|T4.*", run):
+            yield row
 
 
 def update() -> Iterator[Row]:
@@ -96,23 +103,20 @@ def _beside_pytorch(part: str) -> Iterator[Row]:
         yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
 
-def _of(file: str, name: str, *without: str) -> Callable[[], Iterable[Row]]:
-    """A table that a bench has written, without some columns."""
-    return lambda: (
-        {key: cell for key, cell in row.items() if key not in without} for row in read(file)[name]
-    )
+def _of(file: str, name: str) -> Callable[[], Iterable[Row]]:
+    """A table that a bench has written."""
+    return lambda: read(file)[name]
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
-    **{table.__name__: table for table in (headline, loss_for_bytes, update)},
-    "memory": _of("memory.json", "memory"),
+    **{table.__name__: table for table in (loss_for_bytes, memory, update)},
     "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
     "compress_limits": _of("compress/tables.json", "limits"),
     "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
-    "race": _of("race/tables.json", "race"),
-    "race_steps": _of("race/tables.json", "steps"),
+    "headline": lambda: _race(in_readme=True),
+    "race": lambda: _race(in_readme=False),
     "whitening": _of("whitening/tables.json", "methods"),
     "whitening_settings": _of("whitening/tables.json", "settings"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
@@ -120,9 +124,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "outer_step": _of("whitening/tables.json", "outer_step"),
     "finetune": _of("finetune/tables.json", "methods"),
     "whitening_cost": _of("whitening/cost.json", "cost"),
-    "faults": _of("swarm/tables.json", "faults", "from s", "fewest steps in a round", "proposals missed"),
     "step": lambda: _beside_pytorch("step"),
-    "exchange": lambda: _beside_pytorch("exchange"),
     "whitening_step": lambda: _beside_pytorch("whitening"),
     "start": lambda: _beside_pytorch("start"),
 }

@@ -4,6 +4,7 @@ import importlib.util
 import json
 import math
 import pathlib
+import shutil
 import sys
 from dataclasses import replace
 
@@ -128,11 +129,17 @@ def test_a_missing_contestant_leaves_only_its_own_ratio_empty(raced):
 
 def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
     study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
-    axes, _ = report.picture({"adamw": race._field(study, BASE, (BFLOAT16, ONEBIT))}, study, timings).axes
-    assert [text.get_text() for text in axes.get_legend().get_texts()] == [
-        "DDP in bfloat16*",
-        "whitened onebit",
-    ]
+    drawing = report.picture({"adamw": race._field(study, BASE, (BFLOAT16, ONEBIT))}, study, timings)
+    assert [x.get_text() for x in drawing.legends[0].get_texts()] == ["DDP in bfloat16", "whitened onebit"]
+    assert [x.get_marker() for x in drawing.axes[0].lines if len(x.get_xdata()) == 1] == ["*", "o"]
+
+
+def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, tmp_path):
+    shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
+    study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))
+    assert BFLOAT16 in race._field(study, replace(BASE, optimizer="muon"), (BFLOAT16,))
+    race.main(race.Settings(tmp_path))
+    assert json.loads((tmp_path / "tables.json").read_text()) == raced[2]
 
 
 @pytest.mark.parametrize(

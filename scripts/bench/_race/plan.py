@@ -72,7 +72,7 @@ CONTESTANTS = {
     BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1", "b2", "weight_decay")),
     **PEERS,
     "DDP, compress": Contestant("DDP with our hook", "compress"),
-    # It shows what our trainer gains without compression, by fewer round trips than gloo's ring.
+    # It shows what our trainer takes without compression.
     "bfloat16": Contestant("our all-reduce in bfloat16", f"{_STEPS} --optimizer.payload_dtype bfloat16"),
     COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),
     "GASLoC": _in_rounds(

@@ -110,7 +110,7 @@ def _h100_link(share: float) -> str:
 
 def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
     """The validation loss over the time of training, for each optimizer and link, up to four times the best time."""
-    drawing = Figure(figsize=(13, 3.6 * len(fields)), layout="constrained")
+    drawing, legend = Figure(figsize=(11, 0.9 + 3 * len(fields)), layout="constrained"), {}
     rows = drawing.subplots(len(fields), 2, sharey="row", squeeze=False)
     for panels, (optimizer, field) in zip(rows, fields.items(), strict=True):
         goal = study.result(field[BASELINE][0].tuned)["loss"]
@@ -121,17 +121,13 @@ def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
                     continue
                 steps, losses = np.array(study.result(run)["curve"]).T
                 ends.append((secs := np.median([secs_at(steps, run, x) for x in clocks], 0))[-1])
-                style = f"C{list(CONTESTANTS).index(name)}{'--' if name in PEERS else '-'}o"
-                label = (
-                    CONTESTANTS[name].label.replace("`", "")
-                    + _variant(run)
-                    + "*" * (not timings.endings(run, link))
-                )
-                axes.plot(secs, losses, style, markevery=[-1], label=label)
+                colour, label = f"C{list(CONTESTANTS).index(name)}", CONTESTANTS[name].label.replace("`", "")
+                (legend[label],) = axes.plot(secs, losses, colour + ("--" if name in PEERS else "-"))
+                axes.plot(secs[-1], losses[-1], colour + ("o" if timings.endings(run, link) else "*"))
             axes.axhline(goal, color="grey", linewidth=0.8)
             axes.set(title=f"{OPTIMIZERS[optimizer]}, {link}", xlabel="seconds of training")
-            axes.set(xlim=(0, 4 * min(ends, default=1)), ylim=(goal - 0.05, goal + 1.2))
-            if ends:
-                axes.legend(fontsize=7, title="* timed in part", title_fontsize=7, loc="upper right")
+            axes.set(xlim=(0, 4 * min(ends, default=1)), ylim=(goal - 0.05, goal + 1))
         panels[0].set_ylabel("validation loss, nats per token")
+    title = "Dashed lines are rivals. A star ends a run that was timed only in part."
+    drawing.legend(legend.values(), legend, title=title, loc="outside lower center", ncols=4, frameon=False)
     return drawing
