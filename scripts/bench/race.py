@@ -119,15 +119,14 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
     found = {optimizer: _field(study, base, tuple(plan.CONTESTANTS)) for optimizer, base in bases.items()}
     if not (fields := {x: field for x, field in found.items() if plan.BASELINE in field}):
         raise ValueError(f"{settings.out} lacks runs of {plan.BASELINE}. Give --text to train them.")
-    timed = {x: field for x, field in fields.items() if timings.has_any(field)}
-    fields = timed or fields
+    fields = {x: field for x, field in fields.items() if timings.has_any(x)} or fields
     for name, table in (
         ("race", report.table(fields, study, timings)),
         ("ratios", report.ratios(fields, timings)),
     ):
         if rows := list(table):
             write_table(settings.out, name, rows)
-    if timed:
+    if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
 
 

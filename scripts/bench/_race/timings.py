@@ -56,8 +56,10 @@ class Timings:
     def endings(self, run: Run, link: str) -> int:
         return sum(clock[-1][0] == run.steps for clock in self.clocks(run, link))
 
-    def has_any(self, field: Field) -> bool:
-        return any(self.clocks(entry.shortest, EVEN) for entries in field.values() for entry in entries)
+    def has_any(self, optimizer: str) -> bool:
+        return any(
+            (x["run"]["optimizer"], x["mbit"]) == (optimizer, self.mbit) for x in journal.read(self.path)
+        )
 
     def fastest(self, field: Field, link: str) -> dict[str, Entry]:
         """The best variant of each contestant, or its first if none is timed."""
