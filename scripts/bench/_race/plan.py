@@ -62,8 +62,9 @@ _STEPS, _ROUNDS = "--mesh.data 4", "--mesh.data 1 --mesh.worker 4 --outer.evalua
 BASELINE, BFLOAT16, COMPRESS = "DDP", "DDP, bfloat16", "compress"
 PEERS = {
     BFLOAT16: Contestant("DDP in bfloat16", "bfloat16"),
+    # Above rank 32 it would compress no matrix of this model.
     "DDP, PowerSGD": Contestant(
-        "DDP with PowerSGD", "PowerSGD", ("rate",), variants=({"rank": 8}, {"rank": 4}, {"rank": 16})
+        "DDP with PowerSGD", "PowerSGD", ("rate",), variants=tuple({"rank": x} for x in (8, 4, 16, 32))
     ),
     # Its delay is left out: torchft drops the steps that are taken meanwhile.
     "torchft's DiLoCo": _in_rounds("torchft's DiLoCo in bfloat16", "DiLoCo", 30, 10, 60),
