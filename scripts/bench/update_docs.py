@@ -51,7 +51,7 @@ def best(method: str) -> Row:
 
 def _race(in_readme: bool) -> Iterator[Row]:
     """The README has the main contestants, and the page of benchmarks has the others."""
-    main = re.compile("DDP in|`compress`|GASLoC|DiLoCo")
+    main = re.compile("DDP in|hook|`compress`|GASLoC|DiLoCo")
     return (row for row in read("race/tables.json")["race"] if bool(main.search(row["method"])) == in_readme)
 
 
@@ -62,6 +62,7 @@ def loss_for_bytes() -> Iterator[Row]:
             "method": name,
             "final loss": f"{best(method)['validation_loss']:.3f}",
             "seeds": len(runs),
+            "learning rate": f"{best(method)['learning_rate']:g}",
             "times fewer bytes": f"{best('adamw')['runs'][0]['bytes_per_step'] / runs[0]['bytes_per_step']:.1f}",
             "with the density warm-up": f"{runs[0]['dense_bytes_per_step'] / convergence.mean_bytes(runs[0]):.1f}",
             "state, bytes per parameter": f"{runs[0]['state_bytes']:.1f}",

@@ -116,7 +116,7 @@ def test_the_ratios_compare_equal_optimizers(raced):
     out, _, tables = raced
     even, uneven = (list(row.values())[2:] for row in tables["ratios"])
     # onebit is far faster, but has an optimizer of its own.
-    assert even == [DILOCO, GASLOC, "0.90", "0.90", "0.51", "1.6", "1.7"]
+    assert even == [DILOCO, GASLOC, "0.90", "0.90", "0.51", "1.6", "1.7", "90"]
     assert uneven[:4] == [DILOCO, GASLOC, "0.76", "0.76"]
     assert (out / "race.png").exists()
 
@@ -124,7 +124,7 @@ def test_the_ratios_compare_equal_optimizers(raced):
 def test_a_missing_contestant_leaves_only_its_own_ratio_empty(raced):
     study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
     even, _ = report.ratios({"adamw": race._field(study, BASE, (DILOCO, GASLOC))}, timings)
-    assert list(even.values())[4:] == ["0.90", "0.90", "", "", ""]
+    assert list(even.values())[4:] == ["0.90", "0.90", "", "", "", ""]
 
 
 def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):

@@ -95,17 +95,26 @@ def ratios(fields: Fields, timings: Timings) -> Iterator[Row]:
         for name, pair in pairs.items():
             own, other = (secs.get(x, math.inf) for x in pair)
             row[name] = f"{own / other:.2f}" if math.isfinite(own + other) else ""
-        share = secs[BFLOAT16] / timings.median(runs[BFLOAT16], FREE) - 1 if BFLOAT16 in secs else math.nan
-        cells = (f"{share:.1f}", _h100_link(share)) if 0 < share < math.inf else ("", "")
-        yield row | dict(zip(("exchange over computation", "Gbit/s for H100s"), cells, strict=True))
+        slow, free = (
+            timings.median(runs[BFLOAT16], x) if BFLOAT16 in runs else math.inf for x in (link, FREE)
+        )
+        cells = ("", "", "")
+        if free < slow < math.inf:
+            cells = _on_h100s(slow / free - 1, free / runs[BFLOAT16].steps)
+        names = "exchange over computation", "Gbit/s for H100s", "times as long a step on H100s"
+        yield row | dict(zip(names, cells, strict=True))
 
 
-def _h100_link(share: float) -> str:
-    """The link on which the gradients of llama500m in bfloat16 take `share` of the time that an H100 needs for them."""
+def _on_h100s(share: float, step_secs: float) -> tuple[str, str, str]:
+    """The link on which the gradients of llama500m in bfloat16 take `share` of the time that an H100 needs for them.
+
+    That link has no latency. To weigh as much as here, a round trip would have to grow as the step does.
+    """
     config = preset("llama500m")
     model, tokens = config.model.build(), config.tokens_per_step / config.mesh.data
     secs = tokens * flops_per_token(model, config.data.length) / (UTILISATION * DEVICES["h100"].flops)
-    return f"{16 * models.num_params(model) * 2 * (WORKERS - 1) / WORKERS / (share * secs) / 1e9:.1f}"
+    gbit = 16 * models.num_params(model) * 2 * (WORKERS - 1) / WORKERS / (share * secs) / 1e9
+    return f"{share:.1f}", f"{gbit:.1f}", f"{secs / step_secs:.0f}"
 
 
 def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
