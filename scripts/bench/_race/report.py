@@ -66,9 +66,10 @@ def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
                 yield row | {"bytes": "", "loss": "", "steps": steps} | dict.fromkeys(LINKS, "")
                 continue
             (tuned, run), slow = even[name], uneven[name].shortest
+            fewer = study.result(dense)["bytes"] / study.result(run)["bytes"]
             yield row | {
                 "method": row["method"] + _variant(run),
-                "bytes": f"1/{study.result(dense)['bytes'] / study.result(run)['bytes']:.0f}",
+                "bytes": f"1/{round(fewer, 1 if fewer < 3 else 0):g}",
                 "loss": _loss(study, tuned, dense),
                 "steps": f"{run.steps:,}",
                 EVEN: _secs(timings, run, EVEN),
