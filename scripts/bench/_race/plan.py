@@ -62,7 +62,7 @@ _STEPS, _ROUNDS = "--mesh.data 4", "--mesh.data 1 --mesh.worker 4 --outer.evalua
 BASELINE, BFLOAT16, COMPRESS = "DDP", "DDP, bfloat16", "compress"
 PEERS = {
     BFLOAT16: Contestant("DDP in bfloat16", "bfloat16"),
-    # Above rank 32 it would compress no matrix of this model.
+    # At rank 64 it would compress no matrix of this model.
     "DDP, PowerSGD": Contestant(
         "DDP with PowerSGD", "PowerSGD", ("rate",), variants=tuple({"rank": x} for x in (8, 4, 16, 32))
     ),
