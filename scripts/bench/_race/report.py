@@ -96,12 +96,9 @@ def ratios(fields: Fields, timings: Timings) -> Iterator[Row]:
         for name, pair in pairs.items():
             own, other = (secs.get(x, math.inf) for x in pair)
             row[name] = f"{own / other:.2f}" if math.isfinite(own + other) else ""
-        slow, free = (
-            timings.median(runs[BFLOAT16], x) if BFLOAT16 in runs else math.inf for x in (link, FREE)
-        )
         cells = ("", "", "")
-        if free < slow < math.inf:
-            cells = _on_h100s(slow / free - 1, free / runs[BFLOAT16].steps)
+        if BFLOAT16 in secs and (free := timings.median(runs[BFLOAT16], FREE)) < secs[BFLOAT16] < math.inf:
+            cells = _on_h100s(secs[BFLOAT16] / free - 1, free / runs[BFLOAT16].steps)
         names = "exchange over computation", "Gbit/s for H100s", "times as long a step on H100s"
         yield row | dict(zip(names, cells, strict=True))
 
