@@ -20,6 +20,7 @@ from scape_gasloc._pipes import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Row, markdown
+from scripts.bench._race.plan import CONTESTANTS
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
@@ -51,8 +52,8 @@ def best(method: str) -> Row:
 
 def _race(in_readme: bool) -> Iterator[Row]:
     """The README has the main contestants, and the page of benchmarks has the others."""
-    main = re.compile("DDP in|hook|`compress`|GASLoC|DiLoCo")
-    return (row for row in read("race/tables.json")["race"] if bool(main.search(row["method"])) == in_readme)
+    others = tuple(CONTESTANTS[x].label for x in ("DDP, PowerSGD", "bfloat16", "onebit", "SCAPE"))
+    return (row for row in read("race/tables.json")["race"] if row["method"].startswith(others) != in_readme)
 
 
 def loss_for_bytes() -> Iterator[Row]:
