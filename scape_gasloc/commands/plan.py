@@ -277,9 +277,7 @@ def _check(options: Settings, workers: int, local_steps: int, delay: int) -> Non
             upper = " and at most 1" if name == "utilisation" else ""
             raise ValueError(f"--{name.replace('_', '-')} must be above 0{upper}, got {value}.")
     if local_steps <= delay:
-        raise ValueError(
-            f"--local-steps must be at least {delay + 1}, got {local_steps}. 10 to 30 are usual."
-        )
+        raise ValueError(f"--local-steps must be at least {delay + 1}, got {local_steps}. 4 to 30 are usual.")
 
 
 def check_folder(path: pathlib.Path) -> None:

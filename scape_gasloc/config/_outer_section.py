@@ -103,7 +103,7 @@ class OuterConfig(Settings):
         steps = self.steps_of_each(1)
         if require(
             bool(steps) and min(steps) >= 1,
-            f"outer.local_steps must be at least 1 for every worker, got {self.local_steps}. 10 to 30 are usual.",
+            f"outer.local_steps must be at least 1 for every worker, got {self.local_steps}. 4 to 30 are usual.",
         ):
             self._check_steps(steps)
         self._accepted_by(gasloc_jax.diloco, "learning_rate", "momentum")

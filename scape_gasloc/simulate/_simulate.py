@@ -110,7 +110,7 @@ def simulate(
     steps = [local_steps] * workers if isinstance(local_steps, int) else list(local_steps)
     if len(steps) != workers or min(steps) < 1:
         raise ValueError(
-            f"local_steps must be a whole number >= 1, or one for each of {workers} workers, got {local_steps}. 10 to 30 "
+            f"local_steps must be a whole number >= 1, or one for each of {workers} workers, got {local_steps}. 4 to 30 "
             "are usual."
         )
     if not 0 <= delay < min(steps):
