@@ -12,6 +12,7 @@ import pytest
 from jax.sharding import PartitionSpec
 
 import scape_jax
+from pallas_kernels.workers._links import few_trips
 from scape_jax._core.collectives import all_sum
 from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
@@ -186,9 +187,12 @@ def test_compiled_step_sends_what_was_counted_by_hand(num_workers: int) -> None:
     assert result_bytes(text, "all-gather") == [gather * num_workers]
 
 
+@pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("num_workers", [2, 8])
-def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int) -> None:
+def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int, is_large: bool, monkeypatch) -> None:
     """XLA makes float32 of a bfloat16 all-reduce there. In parts it sends what a ring all-reduce would, and 8 bytes."""
+    if is_large:
+        monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 0)
     tx = scape(codec="bitmap", payload_dtype=jnp.bfloat16)
     params = {path: PARAMS[path] for path in SHAPES}
     update, arguments = mapped(tx, num_workers, params, level=tx.final_level)
@@ -196,10 +200,10 @@ def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int) -> None:
     _, gather = hand_counted(num_workers)
     entries = (tx.wire(params, num_workers=num_workers, step=None).all_reduce_operand - 8) // 2
     whole = 2 * -(-entries // num_workers) * num_workers
-    # The all-to-all is a swap in pairs with each of the others, of a part in whole words (gloo.py).
-    part = 4 * -(-whole // num_workers // 4)
-    assert sorted(result_bytes(text, "all-reduce")) == [8, *[part] * (num_workers - 1)]
-    assert result_bytes(text, "all-to-all") == []
+    # A large all-to-all is a swap in pairs with each of the others, of a part in whole words (gloo.py).
+    swaps = [4 * -(-whole // num_workers // 4)] * (num_workers - 1) if is_large else []
+    assert sorted(result_bytes(text, "all-reduce")) == [8, *swaps]
+    assert result_bytes(text, "all-to-all") == ([] if is_large else [whole])
     assert sorted(result_bytes(text, "all-gather")) == sorted([whole, gather * num_workers])
 
 
