@@ -8,6 +8,11 @@ exchange: exchange and update of 11 M parameters by several processes over loopb
 compress, whitening: a step with and without it.
 start: seconds from the command to the end of the first step.
 
+On request:
+pretrained: step with a model from the hub, beside transformers.
+update: the optimizer alone, beside optax's clipping and AdamW as people run them.
+swarm: an exchange between two members over loopback, with the outer step, beside a copy of as many bytes over plain TCP.
+
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
 turn, so it does not change when the speed of the machine drifts.
 """
@@ -38,14 +43,14 @@ from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "exchange", "compress", "whitening", "start"]
+Part = Literal["step", "exchange", "compress", "whitening", "start", "pretrained", "update", "swarm"]
 
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """Timing beside PyTorch."""
 
-    parts: tuple[Part, ...] = get_args(Part)
+    parts: tuple[Part, ...] = ("step", "exchange", "compress", "whitening", "start")
     """What to time."""
     cases: tuple[str, ...] = ()
     """Only the cases whose names contain one of these."""
@@ -56,7 +61,7 @@ class Settings:
 
 
 class Contestant(NamedTuple):
-    side: Literal["torch", "ours"]
+    side: Literal["torch", "ours", "update", "swarm"]
     form: str
     environment: dict[str, str] | None = None
     is_base: bool = False  # ratios are to the fastest of these
@@ -73,6 +78,7 @@ CONTESTANTS = {
     },
     "exchange": {
         "PyTorch DDP": Contestant("torch", "eager", is_base=True),
+        "psum alone": Contestant("ours", "psum"),
         **{form: Contestant("ours", form) for form in ("adamw", "onebit", "scape d=0.1", "scape d=0.01")},
     },
     "compress": {
@@ -82,6 +88,25 @@ CONTESTANTS = {
     "whitening": {
         "onebit": Contestant("ours", "onebit", is_base=True),
         "whitened onebit": Contestant("ours", "whitened onebit"),
+    },
+    "pretrained": {
+        "transformers": Contestant("torch", "eager", is_base=True),
+        "transformers, heap kept": Contestant("torch", "eager", HEAP_KEPT),
+        "ours": Contestant("ours", "adamw"),
+    },
+    "update": {
+        "optax": Contestant("update", "optax", is_base=True),
+        "optax, heap kept": Contestant("update", "optax", HEAP_KEPT),
+        **{form: Contestant("update", form) for form in ("adamw", "adams", "onebit d=1", "onebit d=0.25")},
+        **{
+            form: Contestant("update", form) for form in ("scape d=0.1", "scape d=0.01", "scape d=0.1, alone")
+        },
+    },
+    "swarm": {
+        "plain TCP": Contestant("swarm", "tcp", is_base=True),
+        "a member's transfer alone": Contestant("swarm", "transfer"),
+        "a member": Contestant("swarm", "swarm"),
+        "a member that trims its heap, as the trainer does": Contestant("swarm", "trimmed"),
     },
 }
 CASES: dict[str, dict[str, Any]] = {
@@ -98,7 +123,15 @@ CASES: dict[str, dict[str, Any]] = {
     "compress": {"11 M, 2 processes of 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, processes=2)},
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
     "start": {name: name for name in ("demo", "scape-demo")},
+    "pretrained": {
+        "SmolLM2-135M, 2 x 256 tokens": Task(
+            1, 64, 257, length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M"
+        )
+    },
+    "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
+    "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
 }
+_PACKAGES = {"step": ("torch",), "pretrained": ("torch", "transformers"), "exchange": ("torch",)}
 
 
 @contextlib.contextmanager
@@ -138,7 +171,8 @@ def take_turn(group: list[Any], task: Task) -> dict[str, float]:
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         weights = f"{stack.enter_context(tempfile.TemporaryDirectory())}/weights.npz"
-        np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
+        if not task.pretrained:
+            np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
         groups, losses = {}, {}
         for name, (side, form, environment, _) in contestants.items():
             own = dataclasses.asdict(task) | {"form": form, "weights": weights, "port": _free_port()}
@@ -209,13 +243,16 @@ def peers_table(cases: dict[str, Any]) -> str:
 
 def main(settings: Settings) -> dict[str, Any]:
     names = [(part, name) for part in settings.parts for name in CASES[part]]
+    if settings.parts == Settings.parts:  # --cases alone can also select a part that is not run by default
+        unmatched = [word for word in settings.cases if all(word not in name for _, name in names)]
+        names += [(part, x) for part in get_args(Part) for x in CASES[part] if any(w in x for w in unmatched)]
     chosen = [(part, name) for part, name in names if any(word in name for word in settings.cases or [""])]
     idle = [word for word in settings.cases if all(word not in name for _, name in names)]
     if idle or not chosen:
         raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {idle}.")
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
-    packages = ["jax", *{"torch" for part, _ in chosen if part in ("step", "exchange")}]
+    packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES.get(part, ())}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
     result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}

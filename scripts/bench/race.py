@@ -16,18 +16,21 @@ import contextlib
 import dataclasses
 import math
 import pathlib
-import subprocess
 
 from scape_gasloc.commands import _command
 from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
 from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.folder import bind_to_text
+from scripts.bench._lib.processes import torchft_versions
 from scripts.bench._lib.study import Missing, Study, write_table
 from scripts.bench._race import plan, report
 from scripts.bench._race.run import Track
-from scripts.bench._race.task import Run
+from scripts.bench._race.task import LINE, Run
 from scripts.bench._race.timings import Field, Timings
+
+ROUND = LINE  # the steps of every run are a multiple of it
+UNSHAPED = 0.0  # in legacy timings, the speed of links without a limit
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,8 +43,10 @@ class Settings:
     """Folder with the token files of docs/benchmarks/loss.md. Without it nothing is trained."""
     peer_python: pathlib.Path | None = None
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
-    contestants: tuple[str, ...] = tuple(plan.CONTESTANTS)
-    """Those to train and time, beside DDP."""
+    contestants: tuple[str, ...] = dataclasses.field(
+        default=plan.DEFAULT_CONTESTANTS, metadata={"choices": plan.CONTESTANTS}
+    )
+    """Those to train and time, beside DDP. "DDP, PowerSGD of rank 16" can also be chosen."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
     """Those whose dense loss is the goal, and which the contestants use."""
     speeds: tuple[float, ...] = (100,)
@@ -66,22 +71,16 @@ def _check(settings: Settings) -> None:
             raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
     if settings.size not in SHAPES:
         raise ValueError(f"size must be among {', '.join(map(str, SHAPES))}, got {settings.size}.")
-    unit = math.lcm(*(Run("", **x).log_every for c in plan.CONTESTANTS.values() for x in c.variants))
-    if settings.steps < 2 * unit or settings.steps % unit:
-        raise ValueError(f"steps must be a multiple of {unit} from {2 * unit} on, got {settings.steps}.")
+    if settings.steps < 2 * ROUND or settings.steps % ROUND:
+        raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
     if any("optimizer" not in run["point"] for run in journal.read(settings.out / "runs.jsonl")):
         raise ValueError(
             f"{settings.out} holds a race whose contestants had unlike optimizers. Use another --out."
         )
-    # The import fails with some versions of torchft's dependencies.
-    python, code = settings.peer_python, "import torchft"
-    if settings.text and (not python or subprocess.run([python, "-c", code], capture_output=True).returncode):
-        raise ValueError(
-            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
-            "environment of its own."
-        )
+    if settings.text:
+        torchft_versions(settings.peer_python)
 
 
 def _field(study: Study[Run], base: Run, names: tuple[str, ...]) -> Field:

@@ -30,6 +30,7 @@ from scape_gasloc.train.mesh import prepare_devices
 from scripts.bench._lib.common import save
 
 AXIS = "worker"
+NESTEROV = {"learning_rate": 0.7, "momentum": 0.9, "nesterov": True}
 # Name -> the outer optimizer and the fragments of a round.
 METHODS: dict[str, Callable[[], tuple[gasloc_jax.OuterOptimizer, int]]] = {
     "diloco": lambda: (gasloc_jax.diloco(axis_name=AXIS), 1),
@@ -48,7 +49,7 @@ METHODS: dict[str, Callable[[], tuple[gasloc_jax.OuterOptimizer, int]]] = {
 
 
 def _gasloc(topology: gasloc_jax.Topology, **options: Any) -> gasloc_jax.OuterOptimizer:
-    return gasloc_jax.gasloc(None, topology, AXIS, **options)
+    return gasloc_jax.gasloc(optax.sgd(**NESTEROV), topology, AXIS, **options)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -102,10 +102,7 @@ def updater(
     """
 
     def update(params: Any, state: Any, grads: Any, **extra: Any) -> tuple[Any, Any]:
-        if fused:
-            return tx.apply(grads, state, params, **extra)
-        updates, state = tx.update(grads, state, params, **extra)
-        return optax.apply_updates(params, updates), state
+        return one_update(tx, params, state, grads, fused, extra)
 
     with one_worker_of(num_workers):
         state = jax.jit(tx.init)(params)
@@ -126,6 +123,16 @@ def updater(
         return time.perf_counter() - start
 
     return once
+
+
+def one_update(
+    tx: Any, params: Any, state: Any, grads: Any, fused: bool, extra: dict[str, Any]
+) -> tuple[Any, Any]:
+    """Returns new parameters and state, by the optimizer's own `apply` if `fused`, else in optax' two steps."""
+    if fused:
+        return tx.apply(grads, state, params, **extra)
+    updates, state = tx.update(grads, state, params, **extra)
+    return optax.apply_updates(params, updates), state
 
 
 def main(settings: Settings) -> dict[str, Any]:

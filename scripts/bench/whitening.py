@@ -25,7 +25,8 @@ from scripts.bench._whitening import cost, outer, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
-PARTS = ("tuning", "table", "limits", "outer")
+_DEFAULT_PARTS = ("tuning", "table", "limits", "outer")
+PARTS = (*_DEFAULT_PARTS, "forms", "late")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,11 +37,13 @@ class Settings:
     """Folder for the runs on one text, and for their tables."""
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
-    parts: tuple[str, ...] = PARTS
+    parts: tuple[str, ...] = dataclasses.field(default=_DEFAULT_PARTS, metadata={"choices": PARTS})
     """tuning finds the settings, and the other parts do so where it has not. table compares the methods, limits varies
-    the workers, text and model, and outer judges the outer step that the trainer picks, whatever the methods and sizes."""
-    methods: tuple[str, ...] = plan.NAMES
-    """Methods to train."""
+    the workers, text and model, and outer judges the outer step that the trainer picks, whatever the methods and sizes.
+    On request, forms varies the whitening, and late applies each update one step later."""
+    methods: tuple[str, ...] = dataclasses.field(default=plan.DEFAULT_NAMES, metadata={"choices": plan.NAMES})
+    """Methods to train. Those with rounds of 30 steps run on request: GASLoC, DiLoCo, MuLoCo, IsoLoCo, SparseLoCo,
+    "GASLoC, Muon inside", "GASLoC, whitened AdamW inside" and "GASLoC, isotropic outer step"."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)
     """Millions of parameters."""
     cost: bool = False

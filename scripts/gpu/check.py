@@ -119,6 +119,16 @@ def in_another_process(
             process.join()
 
 
+def in_this_process(
+    tasks: list[tuple[str, Limits]], took: Callable[[str, Row | None], bool], *_: float
+) -> None:
+    """Runs the tasks without a subprocess, for tests. A kernel that ends its process ends this one."""
+    for task, limits in tasks:
+        for row in [*_tasks.rows_of_task(task, limits), None]:
+            if not took(task, row):
+                return
+
+
 def output_of(*command: str) -> str | None:
     """The output of a command; None if it fails."""
     try:

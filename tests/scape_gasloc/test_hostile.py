@@ -47,7 +47,8 @@ EXCEPTIONS = {
     ("pallas_kernels/_compat.py", "exec"),
     # These train beside us, and read their weights by numpy.
     ("scripts/bench/_peers/torch.py", "torch"),
-    ("scripts/bench/_race/torch_llama.py", "torch"),
+    ("scripts/bench/_lib/torch_llama.py", "torch"),
+    ("scripts/bench/_swarm/torchft_member.py", "torch"),
     *(
         ("scripts/bench/_race/torch_worker.py", name)
         for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")

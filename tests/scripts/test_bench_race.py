@@ -147,7 +147,7 @@ def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, 
     [
         ({"contestants": ("x",)}, "must be among"),
         ({"optimizers": ("sgd",)}, "must be among"),
-        ({"steps": 150}, "multiple of 60"),
+        ({"steps": 100}, "multiple of 30"),
         ({}, "Give --text"),
     ],
 )
@@ -173,3 +173,13 @@ def test_both_sides_train_the_same_model_with_the_same_optimizer(monkeypatch, op
     theirs = track.time(run, 4 * [100], math.inf)
     assert track.train(replace(run, contestant="dense"))["loss"] == pytest.approx(theirs["loss"], abs=2e-3)
     assert theirs["clock"][-1][1] > run.steps * track.round_trip_secs
+
+
+def test_variants_that_do_not_divide_the_steps_are_skipped(tmp_path):
+    study, base = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}), Run(BASELINE, steps=150)
+    assert [run.local_steps for run in plan.tuned(study, base, "torchft's DiLoCo")] == [30, 10]
+
+
+def test_powersgd_of_rank_16_tries_no_other_rank(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0})
+    assert [run.rank for run in plan.tuned(study, BASE, "DDP, PowerSGD of rank 16")] == [16]

@@ -9,7 +9,7 @@ import pytest
 from scape_gasloc.launch import Cluster
 from scripts.bench import swarm
 from scripts.bench._swarm import report
-from scripts.bench._swarm.plans import Settings, faults
+from scripts.bench._swarm.plans import CASES, Settings
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
@@ -19,7 +19,7 @@ def test_members_are_killed_stopped_and_joined(tmp_path):
     with Cluster(4, bandwidth="1gbit") as cluster:
         if not cluster.shaped:
             pytest.skip(cluster.note)
-    options = "--rounds 30 --local-steps 2 --step-ms 300 --stop-secs 5 --seeds 1 --every 15"
+    options = "--cases faults --rounds 30 --local-steps 2 --step-ms 300 --stop-secs 5 --seeds 1 --every 15"
     command = [sys.executable, "scripts/bench/swarm.py", "--out", tmp_path, *options.split()]
     done = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -38,9 +38,9 @@ def test_members_are_killed_stopped_and_joined(tmp_path):
     assert (tmp_path / "swarm.png").stat().st_size > 10_000
 
 
-def made_up(waits):
-    """The run with faults, in which the exchange of a round takes 0.1 s unless `waits` has another time for it."""
-    *_, plan = faults(Settings(step_ms=50.0))
+def made_up(case, waits):
+    """The last run of a case, in which the exchange of a round takes 0.1 s unless `waits` has another time for it."""
+    *_, plan = CASES[case](Settings(step_ms=50.0, peer_step_ms=50.0))
     rows, now = [], 0.0
     for number in range(1, plan.task.rounds + 1):
         start, stepped, now = now, now + 1.5, now + 1.5 + waits.get(number, 0.1)
@@ -53,14 +53,22 @@ def made_up(waits):
 
 
 def test_a_long_wait_counts_for_its_fault_alone():
-    rows = list(report.faults(made_up({16: 0.5, 31: 3.0})))
+    rows = list(report.faults(made_up("faults", {16: 0.5, 31: 3.0})))
     assert [row["longest exchange, s"] for row in rows] == ["0.10", "0.50", "3.00", "0.10"]
+
+
+def test_a_fault_costs_what_its_rounds_lose_beyond_the_usual():
+    (row,) = report.beside(made_up("beside", {9: 2.1, 10: 0.6, 15: 1.1}))
+    assert [value for name, value in row.items() if name.startswith("lost")] == ["0.10", "2.50", "1.00"]
 
 
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"mbit": 0.0}, "--mbit must be above 0"),
+        ({"cases": ("fault",)}, "cases must be among"),
+        ({"cases": ("beside",)}, "--peer-python must have torch"),
+        ({"only": "nothing"}, "--only must be part"),
+        ({"speeds": ()}, "--speeds must be above 0"),
         ({"rounds": 5}, "--rounds must be at least"),
     ],
 )
@@ -68,3 +76,10 @@ def test_wrong_settings_are_refused_before_anything_runs(tmp_path, given, told):
     with pytest.raises(ValueError, match=told):
         swarm.main(swarm.Settings(out=tmp_path, **given))
     assert not list(tmp_path.iterdir())
+
+
+def test_legacy_results_are_kept_and_reported(tmp_path):
+    result = swarm.stored(ROOT / "docs/results/swarm/swarm.json")
+    for plan in swarm.plans_of(swarm.Settings(out=tmp_path)):
+        assert result["runs"][plan.name]["plan"] == plan.stored()
+    assert "## faults_loss" in report.markdown(result) and report.picture(result).axes

@@ -163,7 +163,7 @@ def small(name, **changes):
 
 
 @long
-@pytest.mark.parametrize("name", ["Muon", "GASLoC", "MuLoCo"])
+@pytest.mark.parametrize("name", ["Muon", "GASLoC", "MuLoCo", "IsoLoCo", "SparseLoCo"])
 def test_rivals_learn(text, tmp_path, name):
     result = runs.train(text, tmp_path, small(name))
     assert result["loss"] < 0.9 * math.log(61) and result["curve"][1] < result["curve"][0]
@@ -204,3 +204,21 @@ def test_every_number_reaches_the_compiled_step(text, tmp_path):
     changes.append({"steps": 3 * ROUND})
     losses = [runs.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
     assert len(set(losses)) == len(changes) and max(losses) < math.log(61)
+
+
+@long
+def test_forms_and_late_updates_change_the_loss(text, tmp_path):
+    changes = ({}, plan.FORMS["embedding and head sent whole, to Adam"], {"late": True})
+    losses = {runs.train(text, tmp_path, small(plan.WHITENED, **change))["loss"] for change in changes}
+    assert len(losses) == 3 and max(losses) < math.log(61)
+
+
+def test_optional_parts_get_their_tables(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", made_up)
+    whitening.fill(whitening.Settings(tmp_path, parts=("forms", "late")), study, tmp_path / "unfinished")
+    assert whitening.tables_of(tmp_path).keys() == {"forms", "late"}
+
+
+def test_legacy_journals_name_the_same_runs():
+    legacy = [Run(whiten=x) for x in ("", "yes", "both sides")]
+    assert legacy == [Run(), Run(whiten=True), Run(whiten=True, form="both sides")]

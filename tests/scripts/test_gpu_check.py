@@ -92,15 +92,7 @@ def test_needs_little_else_installed():
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment(), check=True, timeout=60)
 
 
-def in_this_process(tasks, took, *_):
-    """Like `in_another_process`, but the tasks see the test's patches."""
-    for task, limits in tasks:
-        for row in [*_gpu_tasks.rows_of_task(task, limits), None]:
-            if not took(task, row):
-                return
-
-
-def run(tmp_path, tasks, monkeypatch, process=in_this_process):
+def run(tmp_path, tasks, monkeypatch, process=gpu_check.in_this_process):
     """(exit code, result) of these tasks."""
     limits = Limits(quick=True, parameters=1, repeats=2)
     monkeypatch.setattr(gpu_check, "tasks_of", lambda _: [(task, limits) for task in ("device", *tasks)])

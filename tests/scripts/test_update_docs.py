@@ -25,3 +25,8 @@ def test_an_unknown_table_is_an_error():
 def test_an_old_table_is_found_and_replaced():
     old = TEXT.replace("| Distributed Lion | 1", "| Distributed Lion | 2")
     assert old != TEXT and update_docs.filled(old) == TEXT
+
+
+def test_summaries_outside_the_pages_can_be_made():
+    assert all(list(rows()) for rows in (update_docs.methods, update_docs.gossip, update_docs.shared_memory))
+    assert update_docs.picture().axes

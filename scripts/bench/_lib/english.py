@@ -67,10 +67,12 @@ class Trainer(NamedTuple):
     share_sent: Callable[[Any], float] = lambda state: 1.0  # of these bytes, where the run decides it
 
 
-def in_steps(model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int) -> Trainer:
+def in_steps(
+    model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int, accumulate: int = 1
+) -> Trainer:
     """Workers that exchange along the axis "data" in every step."""
     mesh = mesh_for({"data": workers})
-    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh)
+    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh, accumulate=accumulate)
     start = lambda params: (step.place(params), step.init(params))  # noqa: E731
     return Trainer(start, loop.in_steps(step), lambda state: state[0], int(sent_bytes))
 
@@ -106,7 +108,7 @@ def train(
     text: pathlib.Path,
     snapshots: pathlib.Path,
 ) -> dict[str, Any]:
-    """Returns the validation loss, the curve of the training loss, and the bytes that a worker sends for a step.
+    """Returns the validation losses, the curve of the training loss, and the bytes that a worker sends for a step.
 
     numbers: the run's values for `holding`.
     groups: the number of groups of batches that are done -> the others. A run resumes from its last snapshot.
@@ -115,29 +117,32 @@ def train(
     start = with_numbers(trainer.start(models.init_params(model, run.seed)), numbers)
     state, before = loop.restored(snapshot, start)
     state, losses = loop.train(trainer.advance, state, groups(len(before)), losses=before, snapshot=snapshot)
-    loss = _validation(text, model)(trainer.params(state))
+    metrics = _validation(text, model)(trainer.params(state))
     snapshot.unlink(missing_ok=True)
     curve = [round(float(part.mean()), 4) for part in np.array_split(losses, min(CURVE, len(losses)))]
-    return {"loss": loss, "curve": curve, "bytes": round(trainer.bytes_of_a_step * trainer.share_sent(state))}
+    return metrics | {"curve": curve, "bytes": round(trainer.bytes_of_a_step * trainer.share_sent(state))}
 
 
 @functools.cache
-def _validation(text: pathlib.Path, model: models.LlamaConfig) -> Callable[[Any], float]:
-    """From parameters to their loss on the validation text."""
+def _validation(text: pathlib.Path, model: models.LlamaConfig) -> Callable[[Any], dict[str, float]]:
+    """Returns a function from parameters to validation losses: overall, after rare tokens and at rare tokens."""
     held_out = open_tokens(text / "validation.tokens", verify=False)
     batches = np.stack([b["tokens"] for b in eval_batches(held_out, 32, LENGTH, VALIDATION_BATCHES)])
+    counts = np.bincount(batches.reshape(-1))
+    is_rare = (counts <= np.median(counts[counts > 0]))[batches]
 
     @jax.jit
     def losses_of(params: Any, tokens: jax.Array) -> jax.Array:
         logits = models.apply(model, params, tokens[:, :-1])
         return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
 
-    def loss(params: Any) -> float:
+    def metrics(params: Any) -> dict[str, float]:
         params = jax.device_put(jax.device_get(params))
         losses = np.stack([losses_of(params, tokens) for tokens in batches]).astype(np.float64)
-        return round(float(losses.mean()), 5)
+        parts = {"loss": losses, "after_rare": losses[is_rare[..., :-1]], "at_rare": losses[is_rare[..., 1:]]}
+        return {name: round(float(x.mean()), 5) for name, x in parts.items()}
 
-    return loss
+    return metrics
 
 
 def schedule_of(peak: Any, numbers: Numbers) -> optax.Schedule:

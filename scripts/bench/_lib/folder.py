@@ -4,9 +4,12 @@ import contextlib
 import fcntl
 import json
 import pathlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 from scripts.bench._lib.common import save
+from scripts.bench._lib.english import key_of
+from scripts.bench._lib.study import Study, finished
 
 
 def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
@@ -37,3 +40,13 @@ def claim(lock: pathlib.Path, wait: bool = False) -> Iterator[bool]:
         else:
             yield True
             lock.unlink(missing_ok=True)  # whoever takes it now finds the run in the journal
+
+
+def fill(study: Study[Any], runs: Iterable[Any], unfinished: pathlib.Path) -> None:
+    """Trains the runs that are neither in the journal nor in the hands of another process."""
+    runs = list(runs)
+    done = finished(study.journal, type(runs[0])) if runs else {}
+    for run in (run for run in runs if run not in done):
+        with claim(unfinished / f"{key_of(run)}.lock") as is_ours:
+            if is_ours:
+                study.result(run)

@@ -33,11 +33,16 @@ def in_steps(step: Any) -> Advance:
     return advance
 
 
+def split_by_worker(group: np.ndarray, workers: int) -> np.ndarray:
+    """Returns (workers, steps, rows, length + 1), where worker n has the n-th block of rows of each batch."""
+    return group.reshape(len(group), workers, -1, group.shape[-1]).swapaxes(0, 1)
+
+
 def in_rounds(round: Any) -> Advance:
-    """For a gasloc_jax.Round. A group is a round, and worker n gets the n-th block of rows of each batch."""
+    """For a gasloc_jax.Round. A group is a round."""
 
     def advance(state: Any, group: np.ndarray) -> tuple[Any, Any]:
-        tokens = group.reshape(len(group), round.num_workers, -1, group.shape[-1]).swapaxes(0, 1)
+        tokens = split_by_worker(group, round.num_workers)
         state, metrics = round(state, {"tokens": tokens}, len(group))
         return state, metrics["loss"]
 

@@ -25,6 +25,21 @@ HEAP_KEPT = {
 }
 
 
+def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
+    """Returns the versions of torch and torchft in --peer-python; raises ValueError if it lacks one."""
+    # The import fails with some versions of torchft's dependencies.
+    code = (
+        "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
+    )
+    done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
+    if done is None or done.returncode:
+        raise ValueError(
+            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
+            "environment of its own."
+        )
+    return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))
+
+
 class Group:
     """Processes that train as one run; a context manager, which kills those that are left.
 

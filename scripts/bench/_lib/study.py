@@ -5,7 +5,7 @@ import functools
 import math
 import pathlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -29,10 +29,12 @@ class Study(Generic[Point]):
     Attributes:
       journal: a file with a line of JSON for each run.
       train: from a point to its results, which include "loss". Without it, a run that the journal lacks raises Missing.
+      seeds: those of `over_seeds`, for points with a field `seed`. The first one tunes the tables of `write`.
     """
 
     journal: pathlib.Path
     train: Callable[[Point], dict[str, Any]] | None = None
+    seeds: Sequence[int] = (0, 1, 2)
 
     def result(self, point: Point) -> dict[str, Any]:
         """The results of a run, from the journal if it has them."""
@@ -49,12 +51,33 @@ class Study(Generic[Point]):
         )
         return run
 
+    def over_seeds(self, point: Point, figure: str = "loss") -> np.ndarray:
+        """Returns a metric of the point's run for each seed."""
+        return np.array([self.result(dataclasses.replace(point, seed=seed))[figure] for seed in self.seeds])
+
+    def gap(self, point: Point, other: Point, figure: str = "loss") -> str:
+        """Formats how far a point ends above another with the same seed."""
+        gaps = self.over_seeds(point, figure) - self.over_seeds(other, figure)
+        return "" if point == other else with_error(gaps, "+")
+
     def tuned(self, point: Point, ladders: Mapping[str, Sequence[float]]) -> Point:
         """Moves one setting after the other along its ladder, until neither neighbour has a lower loss."""
         for name, ladder in ladders.items():
             points = [dataclasses.replace(point, **{name: value}) for value in ladder]
             point = climbed(point, points, lambda point: rank(self.result(point)))
         return point
+
+    def write(
+        self, tables: Mapping[str, Callable[..., Iterable[Row]]], names: Sequence[str], base: Point
+    ) -> None:
+        """Prints these tables, each a function of (study, base), and keeps their rows in tables.json."""
+        if unknown := sorted(set(names) - set(tables)):
+            raise ValueError(f"tables must be among {', '.join(tables)}, got {', '.join(unknown)}.")
+        if not self.seeds:
+            raise ValueError("seeds must be at least one, got none.")
+        base = dataclasses.replace(base, seed=self.seeds[0])
+        for name in names:
+            write_table(self.journal.parent, name, list(tables[name](self, base)))
 
 
 def climbed(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:

@@ -11,6 +11,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
+from scape_gasloc.config._model_section import section_for
+from scape_gasloc.evaluate.trained import hf_here
 from scape_jax._core.chain import behind
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
@@ -22,6 +24,15 @@ def model_of(task: Task) -> models.Config:
     return ModelConfig("tiny_gpt", max_length=task.length, ff_width=4 * task.width, **shape).build()
 
 
+def _model_and_params(task: Task, sharding: NamedSharding) -> tuple[models.Config, Any]:
+    if not task.pretrained:
+        return model_of(task), models.init_params(model_of(task), sharding=sharding)
+    shape, params = models.import_hf(hf_here(task.pretrained))
+    return ModelConfig(**section_for(shape, "tiny"), dtype="float32").build(), jax.device_put(
+        params, sharding
+    )
+
+
 def linear_loss(params: Any, batch: Any) -> jax.Array:
     # Without a factor that XLA does not know, the noise itself would serve as the gradient.
     products = jax.tree.map(lambda x, y: (x * y[0]).sum(), params, batch["noise"])
@@ -29,7 +40,7 @@ def linear_loss(params: Any, batch: Any) -> jax.Array:
 
 
 def make_step(task: Task) -> Callable[[], float]:
-    """`task.form` is an optimizer with its density."""
+    """`task.form` is an optimizer with its density, or "psum" for the bare all-reduce of as many numbers."""
     if task.form != "heap returned":
         scape_jax.keep_heap()
     if task.processes > 1:
@@ -43,8 +54,16 @@ def make_step(task: Task) -> Callable[[], float]:
         )
     mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
-    model = model_of(task)
-    params = models.init_params(model, sharding=whole)
+    model, params = _model_and_params(task, whole)
+    if task.form == "psum":
+        own = jax.make_array_from_process_local_data(split, np.zeros(models.num_params(model), np.float32))
+        psum = jax.jit(
+            jax.shard_map(
+                lambda x: jax.lax.psum(x, "data"), mesh=mesh, in_specs=split.spec, out_specs=whole.spec
+            )
+        )
+        return lambda: float(np.asarray(psum(own).addressable_data(0))[0])
+
     form = "adamw" if task.form in ("heap returned", "compress") else task.form
     name, *density = form.removeprefix("whitened ").split(" d=")
     options = {"weight_decay": WEIGHT_DECAY, "axis_name": None if task.form == "compress" else "data"} | (

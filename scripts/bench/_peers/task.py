@@ -7,6 +7,7 @@ import pathlib
 import sys
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,6 +27,7 @@ class Task:
     processes: int = 1
     is_linear: bool = False  # the loss is the parameters times noise, whose gradient costs one pass
     period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
+    pretrained: str = ""  # a model of the hub, in place of the GPT
     form: str = ""
     rank: int = 0
     port: int = 0
@@ -41,13 +43,20 @@ class Task:
         return np.resize(text, (self.processes, self.batch, self.length + 1))[self.rank].astype(np.int32)
 
 
-def serve(make_step: Callable[[Task], Callable[[], float]]) -> None:
+class Timed(NamedTuple):
+    """What a step returns in place of its loss if only a part of it counts."""
+
+    secs: float
+    loss: float
+
+
+def serve(make_step: Callable[[Task], Callable[[], float | Timed]]) -> None:
     """For each number on standard input takes as many steps, and prints their median and mean time and the last loss."""
     step = make_step(Task(**json.loads(sys.argv[1])))
 
-    def timed() -> tuple[float, float]:
-        began, loss = time.perf_counter(), step()
-        return time.perf_counter() - began, loss
+    def timed() -> Timed:
+        began, result = time.perf_counter(), step()
+        return result if isinstance(result, Timed) else Timed(time.perf_counter() - began, result)
 
     for line in sys.stdin:
         secs, losses = zip(*(timed() for _ in range(int(line))), strict=True)

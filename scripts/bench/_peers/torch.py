@@ -75,8 +75,24 @@ class GPT(torch.nn.Module):
         )
 
 
+class Pretrained(torch.nn.Module):
+    """A model as transformers trains it."""
+
+    def __init__(self, task: Task):
+        import transformers
+
+        super().__init__()
+        self.model = transformers.AutoModelForCausalLM.from_pretrained(
+            task.pretrained, dtype=torch.float32
+        ).train()
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        logits = self.model(tokens[:, :-1], use_cache=False).logits
+        return functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+
 def make_step(task: Task) -> Callable[[], float]:
-    model: Any = GPT(task)
+    model: Any = Pretrained(task) if task.pretrained else GPT(task)
     tokens = torch.tensor(task.tokens()).long()
     optimizer = torch.optim.AdamW(
         model.parameters(), LEARNING_RATE, (B1, B2), weight_decay=WEIGHT_DECAY, fused=True

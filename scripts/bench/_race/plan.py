@@ -101,12 +101,17 @@ CONTESTANTS = {
         {"optimizer": "scape", "rate": 0.0113, "embedding_factor": 8.0, "b1": 0.9},
     ),
 }
+DEFAULT_CONTESTANTS = tuple(CONTESTANTS)
+_RANK_16 = "DDP, PowerSGD of rank 16"  # without the search over ranks
+CONTESTANTS[_RANK_16] = PEERS[_RANK_16] = PEERS["DDP, PowerSGD"]._replace(variants=({"rank": 16},))
 
 
 def tuned(study: Study[Run], base: Run, name: str) -> list[Run]:
     """The best run of each of the contestant's variants, with the optimizer and the steps of `base`."""
     contestant = CONTESTANTS[name]
     ladders, (first, *others) = contestant.ladders, contestant.variants
+    # A variant needs whole rounds, and two lines of the log to be timed.
+    others = [x for x in others if base.steps % (unit := Run("", **x).log_every) == 0 and base.steps > unit]
     start = base if name == BASELINE else tuned(study, base, BASELINE)[0]
     start = replace(start, contestant=name, **contestant.start, **first)
     best = study.tuned(start, {x: LADDERS[x] for x in ladders})

@@ -1,8 +1,9 @@
-"""The model of swarm.py: its text, the held-out loss, and undisturbed runs to compare with."""
+"""The model of swarm.py: initial weights, text, the held-out loss, and undisturbed runs to compare with."""
 
 import functools
 from typing import Any
 
+import jax
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
@@ -11,15 +12,23 @@ from scape_gasloc import models
 from scape_gasloc.config import WORKER_AXIS
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.corpus import prepare_stdlib
-from scripts.bench._links.straggler_worker import held_out_loss, local_step, model
-from scripts.bench._swarm.task import WORKERS, Task
+from scripts.bench._links.straggler_worker import held_out_loss, model
+from scripts.bench._swarm.member import local_step
+from scripts.bench._swarm.task import Task
 
+WORKERS = 4
 _corpus = functools.cache(prepare_stdlib)
 
 
 @functools.cache
 def _initial(seed: int) -> Any:
     return models.init_params(model(), seed)
+
+
+def weights(seed: int) -> dict[str, Any]:
+    """The initial parameters by their paths, in the order of the leaves."""
+    leaves = jax.tree.leaves_with_path(_initial(seed))
+    return {jax.tree_util.keystr(path, simple=True, separator="/"): np.asarray(x) for path, x in leaves}
 
 
 def text(task: Task, member: int) -> np.ndarray:
@@ -46,14 +55,14 @@ def loss(vector: Any) -> float:
     return held_out_loss(ravel_pytree(_initial(0))[1](vector))
 
 
-def undisturbed(task: Task, every: int) -> list[dict[str, Any]]:
+def undisturbed(task: Task, workers: int, every: int) -> list[dict[str, Any]]:
     """Trains by GASLoC in one process, without links or pauses; returns the loss of the mean model every few rounds."""
     outer = gasloc_jax.gasloc(None, gasloc_jax.random_pairs(task.seed), WORKER_AXIS)
-    run_round = gasloc_jax.make_round(local_step(task.learning_rate), outer, WORKERS)
+    run_round = gasloc_jax.make_round(local_step(task, model()), outer, workers)
     state, curve = run_round.init(_initial(task.seed)), []
-    for done, batches in enumerate(np.stack([text(task, n) for n in range(WORKERS)], 1), 1):
+    for done, batches in enumerate(np.stack([text(task, n) for n in range(workers)], 1), 1):
         state, _ = run_round(state, {"tokens": batches}, task.local_steps)
         if done % every == 0 or done == task.rounds:
             mean = ravel_pytree(run_round.mean_params(state))[0]
-            curve.append({"round": done, "steps": done * WORKERS * task.local_steps, "loss": loss(mean)})
+            curve.append({"round": done, "steps": done * workers * task.local_steps, "loss": loss(mean)})
     return curve

@@ -1,5 +1,6 @@
 """Carries out one run of swarm.py: starts its members behind their links, disturbs them, and collects what they recorded."""
 
+import dataclasses
 import pathlib
 import secrets
 import signal
@@ -12,47 +13,63 @@ import numpy as np
 from scape_gasloc.launch._links import address
 from scape_gasloc.launch.workers import Workers
 from scripts.bench._lib.processes import POLL_SECS
+from scripts.bench._links.straggler_worker import model as config
 from scripts.bench._swarm import model
 from scripts.bench._swarm.plans import Event, Plan
-from scripts.bench._swarm.task import WORKERS, Member, Row
+from scripts.bench._swarm.task import Member, Row
 
-HOSTS = WORKERS + 1
+HOSTS = 6
+LIGHTHOUSE = HOSTS - 1  # torchft's server has a machine of its own, which never fails
+LIGHTHOUSE_PORT = 29510
 STANDSTILL_SECS = 300.0
 
 
 class Run:
     """The processes of a plan; a context manager, which kills them."""
 
-    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path):
+    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None):
         self.hosts, self.plan, self.folder = hosts, plan, folder
-        self.password = secrets.token_urlsafe()
-        self.members = [self._member(number) for number in range(HOSTS)]
+        self.is_peer = plan.system == "torchft"
+        self.python = str(python) if self.is_peer else sys.executable
+        self.first, self.password = len(plan.links), secrets.token_urlsafe()
+        self.members = [
+            self._member(n) for n in range(self.first + sum(e.kind == "join" for e in plan.events))
+        ]
         self.running: set[int] = set()
         self.happened: list[Row] = []
 
     def _member(self, number: int) -> Member:
-        is_first = number < WORKERS
+        is_first = number < self.first
         disturbed = {event.member for event in self.plan.events if event.kind in ("kill", "stop")}
-        through = 0 if is_first else min(set(range(WORKERS)) - disturbed)
+        through = 0 if is_first else min(set(range(self.first)) - disturbed)
+        join = None if number == through else address(through)
         return Member(
             task=self.plan.task,
             folder=self.folder,
             number=number,
             address=address(number),
-            join=None if number == through else address(through),
-            wait_for=WORKERS if is_first else 1,
-            password=self.password,
+            join=f"{address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}" if self.is_peer else join,
+            wait_for=self.first if is_first else 1,
+            options=self.plan.options | {"model": dataclasses.asdict(config()), "password": self.password},
         )
 
     def start(self) -> None:
         """Loads all members, also one that joins later, so that no import takes the cores while the others train."""
-        self.hosts.cluster.set_bandwidth(self.plan.mbit * 1e6)
+        self.hosts.cluster.set_bandwidth(self.plan.links[0] * 1e6)
+        for number, mbit in enumerate(self.plan.links):
+            self.hosts.cluster.set_bandwidth(mbit * 1e6, number)
+        np.savez(self.folder / "weights.npz", **model.weights(self.plan.task.seed))
+        if self.is_peer:
+            flags = [f"--{name}={value}" for name, value in self.plan.options["lighthouse"].items()]
+            program = str(pathlib.Path(self.python).with_name("torchft_lighthouse"))
+            bind = f"--bind={address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}"
+            self._start(LIGHTHOUSE, [program, bind, "--min_replicas=1", *flags])
+        module = "scripts.bench._swarm.torchft_member" if self.is_peer else "scripts.bench._swarm.member"
         for member in self.members:
             np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
-            command = [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
-            self._start(member.number, command)
+            self._start(member.number, [self.python, "-m", module, member.argument()])
             self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
-        for member in self.members[:WORKERS]:
+        for member in self.members[: self.first]:
             member.file("go").touch()
 
     def disturb(self) -> None:
@@ -83,9 +100,12 @@ class Run:
             self.running.remove(event.member)
         elif event.kind == "stop":
             self._signal(event.member, signal.SIGSTOP, "stop")
-        else:
+        elif event.kind == "join":
             self.members[event.member].file("go").touch()
             self.happened.append({"kind": "join", "member": event.member, "at": time.monotonic()})
+        else:
+            self.hosts.cluster.set_bandwidth(event.value * 1e6)
+            self.happened.append({"kind": "links", "mbit": event.value, "at": time.monotonic()})
 
     def _signal(self, host: int, number: int, kind: str) -> None:
         self.happened.append({"kind": kind, "member": host, "at": time.monotonic()})
@@ -131,7 +151,7 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
 
     def counts(number: int, row: Row, at: float) -> bool:
         return row["end"] <= at and not any(
-            event["member"] == number
+            event.get("member") == number
             and event["at"] <= at
             and (event["kind"] == "kill" or row["start"] < event["at"])
             for event in run.happened
@@ -151,22 +171,30 @@ def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
         at = max(ends)
         latest = [[row["round"] for row in own if counts(n, row, at)][-1:] for n, own in enumerate(rows)]
         vectors = [member.params(last[0]) for member, last in zip(run.members, latest, strict=True) if last]
-        steps = sum(row["steps"] for own in rows for row in own if row["end"] <= at)
-        points.append({"round": done, "at": at, "steps": steps, "loss": model.loss(np.mean(vectors, 0))})
+        mean = np.mean(vectors, 0)
+        points.append(
+            {
+                "round": done,
+                "at": at,
+                "steps": sum(row["steps"] for own in rows for row in own if row["end"] <= at),
+                "loss": model.loss(mean),
+                "distance": float(np.linalg.norm(vectors - mean) / np.sqrt(len(vectors))),
+            }
+        )
     return points
 
 
-def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path) -> Row:
+def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None) -> Row:
     """Returns each member's rounds, the events, the loss curve and each host's bytes. Times count from the first step."""
     if plan.system == "undisturbed":
-        return {"curve": model.undisturbed(plan.task, plan.every)}
-    with Run(hosts, plan, folder) as run:
+        return {"curve": model.undisturbed(plan.task, len(plan.links), plan.every)}
+    with Run(hosts, plan, folder, python) as run:
         before = run.sent_bytes()
         run.start()
         run.disturb()
         sent = run.sent_bytes() - before
     rows = [member.rows() for member in run.members]
-    points = curve(run, rows)
+    points = curve(run, rows) if plan.every else []
     start = min(own[0]["start"] for own in rows if own)
 
     def timed(items: list[Row]) -> list[Row]:

@@ -1,4 +1,4 @@
-"""What the members of swarm.py share with the bench: their task, and the files by which they talk.
+"""What the members of swarm.py share with the bench: their task, and the files by which they talk. No JAX, no torch.
 
 A run has a folder. Member N makes `N.ready` when it has loaded, and begins when the bench has made `N.go`. It adds a line to
 `N.jsonl` for each round, with times on the clock that all processes of a machine share, and saves its parameters beside it:
@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-WORKERS = 4  # members at the start
+B2, WEIGHT_DECAY, WARM_UP_STEPS = 0.95, 0.1, 100  # of the inner AdamW, as in straggler.py
 POLL_SECS = 0.02
 Row = dict[str, Any]
 
@@ -45,9 +45,9 @@ class Member:
     folder: pathlib.Path
     number: int
     address: str
-    join: str | None  # the address of a member
+    join: str | None  # the address of a member, or of torchft's lighthouse
     wait_for: int  # members of the first round; 1 for one that joins later
-    password: str
+    options: dict[str, Any]
 
     def argument(self) -> str:
         return json.dumps(dataclasses.asdict(self), default=str)
@@ -69,14 +69,19 @@ class Member:
         self.file("done").touch()
         signal.pause()
 
+    def weights(self) -> dict[str, np.ndarray]:
+        """The initial parameters by their paths, in the order of the leaves."""
+        return dict(np.load(self.folder / "weights.npz"))
+
     def batches(self, round: int) -> np.ndarray:
         """The text of a round, int32 (H, rows, length + 1)."""
         text = np.load(self.file("tokens.npy"), mmap_mode="r")
         return text[round % len(text)].astype(np.int32)
 
-    def record(self, row: Row, leaves: Sequence[np.ndarray]) -> None:
+    def record(self, row: Row, leaves: Sequence[np.ndarray] = ()) -> None:
         """Adds a round: `round` (those done after it), `steps`, and the times `start`, `stepped` and `end`."""
-        np.save(self.file(f"{row['round']}.npy"), np.concatenate([np.ravel(x) for x in leaves]))
+        if leaves:
+            np.save(self.file(f"{row['round']}.npy"), np.concatenate([np.ravel(x) for x in leaves]))
         with self.file("jsonl").open("a") as file:
             file.write(json.dumps(row) + "\n")
 

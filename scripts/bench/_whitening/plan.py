@@ -3,11 +3,11 @@
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from scripts.bench._lib.english import SHAPES, on_grid
 from scripts.bench._lib.study import Study
-from scripts.bench._whitening import budget
+from scripts.bench._whitening import budget, forms
 from scripts.bench._whitening.point import STEPS, TUNED_SIZE, Run, in_whole_rounds
 
 SEEDS = {TUNED_SIZE: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
@@ -20,8 +20,12 @@ LADDERS: dict[str, Sequence[float]] = {
     "b1": (0.5, 0.8, 0.9, 0.95, 0.975, 0.9875, 0.994),
     "b2": (0.99, 0.999),
     "weight_decay": (0.00625, 0.025, 0.1, 0.4),
+    "outer_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8),
+    "outer_momentum": (0.3, 0.5, 0.7, 0.8, 0.9),
+    "density": (1 / 64, 1 / 32, 1 / 16, 1 / 8),  # the last still sends less than any other method
 }
 _ADAM = ("rate", "embedding_rate", "b1")
+_ROUNDS = ("outer_rate", "rate", "outer_momentum")
 
 
 class Method(NamedTuple):
@@ -35,6 +39,10 @@ _muon = Run("muon", rate=0.0113, momentum=0.95)
 _onebit = Run("onebit", rate=0.00566, b1=0.95, momentum=0.3)
 _quarter = replace(_onebit, density=0.25, b1=0.975, momentum=0.45)
 _scape = Run("scape", density=0.1, rate=0.00566)
+_local = Run(rate=0.00566, b1=0.8, outer_rate=0.7, outer_momentum=0.7)
+_local_muon = replace(_local, optimizer="muon", rate=0.008, b1=0.9, momentum=0.9)
+# On a ring of eight, an outer rate of 1.4 drives the workers apart.
+_isotropic: dict[str, Any] = {"outer": "gasloc", "isotropic": True, "outer_rate": 1.0}
 
 DENSE, MUON, WHITENED = "AdamW", "Muon", "whitened onebit"
 METHODS = {
@@ -50,7 +58,26 @@ METHODS = {
 FOR_A_BUDGET = {f"{x} for 1/{times}": (x, times) for times in budget.BUDGETS for x in budget.FORMS}
 # That search also moves b2 and the weight decay, so AdamW gets the same chance.
 RETUNED = f"{DENSE}, b2 and decay tuned"
-NAMES = (*METHODS, RETUNED, *FOR_A_BUDGET)
+DEFAULT_NAMES = (*METHODS, RETUNED, *FOR_A_BUDGET)
+# Methods with rounds of 30 steps, which run only when --methods names them.
+FIXED_ROUNDS = {
+    "GASLoC": Method(replace(_local, outer="gasloc"), _ROUNDS),
+    "GASLoC, Muon inside": Method(replace(_local_muon, outer="gasloc"), _ROUNDS),
+    "GASLoC, whitened AdamW inside": Method(
+        replace(_local, outer="gasloc", whiten=True, outer_rate=1.0, rate=0.008), _ROUNDS
+    ),
+    "GASLoC, isotropic outer step": Method(replace(_local, **_isotropic), _ROUNDS),
+    "DiLoCo": Method(replace(_local, outer="diloco"), _ROUNDS),
+    # Its paper scales Muon's steps for the spectral norm. Here they have the size of AdamW's, as in all rows.
+    "MuLoCo": Method(replace(_local_muon, outer="diloco", nesterov=False), _ROUNDS),
+    "IsoLoCo": Method(replace(_local, outer="diloco", isotropic=True, outer_rate=1.4), _ROUNDS),
+    "SparseLoCo": Method(
+        replace(_local, outer="sparseloco", density=1 / 64, outer_rate=1.0, outer_momentum=0.0),
+        ("outer_rate", "rate", "density"),
+    ),
+}
+METHODS |= FIXED_ROUNDS
+NAMES = (*DEFAULT_NAMES, *FIXED_ROUNDS)
 
 
 def tuned(study: Study[Run], name: str, size: float) -> Run:
@@ -88,6 +115,17 @@ def lengthened(run: Run) -> Run:
     return in_whole_rounds(replace(run, rate=rate, embedding_rate=embedding_rate), STEPS)
 
 
+# Changes of whitened onebit.
+FORMS: dict[str, dict[str, Any]] = {
+    "the library's": {},
+    **{name: {"form": name} for name in forms.FORMS},
+    # The most that any treatment of these two could gain. Adam's steps are shorter than those of a sign.
+    "embedding and head sent whole, to Adam": {
+        "form": "layers only",
+        "whole": "embed head",
+        "head_factor": 2.0,
+    },
+}
 # Changes of Muon, onebit and whitened onebit alike.
 LIMITS: dict[str, Callable[[Run], Run]] = {
     "as in the study": lambda run: run,
@@ -98,4 +136,10 @@ LIMITS: dict[str, Callable[[Run], Run]] = {
     # The embedding's rate would be far too high for a head.
     "a tied head": lambda run: replace(run, tied=True, embedding_rate=run.rate),
     "a model in bfloat16": lambda run: replace(run, dtype="bfloat16"),
+}
+# Stale gradients may want a lower rate, or less momentum, which is a delay too.
+LATE: dict[str, Callable[[Run], Run]] = {
+    "the same settings": lambda run: replace(run, late=True),
+    "half the rate": lambda run: replace(run, late=True, rate=on_grid(run.rate / 2)),
+    "b1 = 0.9": lambda run: replace(run, late=True, b1=0.9),
 }

@@ -19,9 +19,9 @@ class Run:
     Attributes:
       optimizer: adamw, muon, onebit or scape; with `outer` the inner one.
       whiten: whether each worker whitens its gradients.
-      outer: "" for an exchange in every step, gasloc or diloco.
+      outer: "" for an exchange in every step, gasloc, diloco or sparseloco.
       graph, payload, local_steps, delay: of the rounds. By default GASLoC has two random peers.
-      density: of onebit or scape.
+      density: of onebit, scape or sparseloco.
       nesterov: of Muon, and of the AdamW beside it.
       size: a key of `english.SHAPES`.
       batch: tokens in a step of all workers together.
@@ -34,6 +34,11 @@ class Run:
       momentum: Muon's, or that of onebit.
       unlike: each worker reads its own part of the text, in which the sources follow each other.
       tied, dtype: of the model.
+      form: a key of `forms.FORMS`, which replaces the library's whitening.
+      isotropic: the outer optimizer equalizes the singular values of the pseudo-gradient, as in IsoLoCo.
+      staleness_power: of scape.
+      whole: further parameters that are sent uncompressed.
+      late: each update is applied one step later, as if its exchange overlapped the next step.
     """
 
     optimizer: str = "adamw"
@@ -62,6 +67,18 @@ class Run:
     local_steps: int = ROUND
     delay: int = 0
     b2: float = 0.99
+    form: str = ""
+    isotropic: bool = False
+    staleness_power: float = 0.0
+    whole: str = ""
+    late: bool = False
+
+    def __post_init__(self) -> None:
+        # Legacy journals store `whiten` as "", "yes" or the name of a form.
+        whiten: object = self.whiten
+        if isinstance(whiten, str):
+            object.__setattr__(self, "form", "" if whiten == "yes" else whiten)
+            object.__setattr__(self, "whiten", bool(whiten))
 
 
 def in_whole_rounds(run: Run, steps: int) -> Run:

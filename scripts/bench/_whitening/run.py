@@ -18,7 +18,7 @@ from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._lib import english, loop
 from scripts.bench._lib.english import LENGTH, Numbers, Trainer
-from scripts.bench._whitening import modulo
+from scripts.bench._whitening import forms, modulo, rivals
 from scripts.bench._whitening.point import NUMBERS, PEERS, Run
 
 DENSITY_WARMUP = 0.1
@@ -79,32 +79,40 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
         return muon_with(numbers["momentum"], program.nesterov, rate, b2=numbers["b2"], **common)
     common |= dict(
         block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
-        dense=path_predicate(defaults.dense),
+        dense=path_predicate((*defaults.dense, *program.whole.split())),
         density_warmup_steps=round(DENSITY_WARMUP * program.steps),
     )
     if program.optimizer == "onebit":
         return scape_jax.onebit(
             rate, program.density, b2=0.99, momentum=numbers["momentum"], linger=3, **common
         )
-    return scape_jax.scape(rate, program.density, **common)
+    return scape_jax.scape(rate, program.density, staleness_power=program.staleness_power, **common)
 
 
 def optimizer_of(program: Run, axis_name: str | None, numbers: Numbers) -> Any:
     def scaled(part: str, factor: Any) -> Any:
         return optax.masked(optax.scale(factor), lambda params: {name: name == part for name in params})
 
+    form = forms.FORMS.get(program.form)
     return optax.chain(
-        *([scape_jax.whiten()] if program.whiten else []),
+        *([forms.whitening(form) if form else scape_jax.whiten()] if program.whiten else []),
         _rule(program, axis_name, english.schedule_of(numbers["rate"], {**numbers, **_SCHEDULE}), numbers),
         scaled("embed", numbers["embedding_rate"] / numbers["rate"]),
         scaled("head", numbers["head_factor"]),
+        *([_delay_updates()] if program.late else []),
     )
+
+
+def _delay_updates() -> optax.GradientTransformation:
+    return optax.GradientTransformation(optax.tree.zeros_like, lambda new, held, params=None: (held, new))
 
 
 @functools.lru_cache(4)
 def _trainer(program: Run, model: models.LlamaConfig) -> Trainer:
     axis_name = None if program.outer else "data"
     tx = english.holding(numbers_of(Run()), functools.partial(optimizer_of, program, axis_name))
+    if program.outer == "sparseloco":
+        return rivals.sparseloco(program, models.loss_fn(model), tx, models.abstract_params(model))
     if program.outer:
         return _in_rounds(program, model, tx)
     # Dense methods take the same steps with any number of workers, and one is the quickest.
@@ -120,6 +128,11 @@ def _in_rounds(program: Run, model: models.LlamaConfig, tx: Any) -> Trainer:
         english.in_rounds, model, tx, program.workers, program.local_steps, program.delay
     )
     exchange: dict[str, Any] = {"topology": getattr(gasloc_jax, graph)()}
+    if program.isotropic:
+        gasloc = functools.partial(gasloc_jax.gasloc, **exchange, payload_dtype=program.payload)
+        return rounds(
+            lambda outer, **options: gasloc(outer=optax.chain(rivals.isotropic(), outer), **options)
+        )
     if not program.payload.startswith("low"):
         return rounds(functools.partial(gasloc_jax.gasloc, **exchange, payload_dtype=program.payload))
     bits = int(program.payload[-1])

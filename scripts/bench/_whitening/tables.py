@@ -43,8 +43,14 @@ def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
     return _of_seeds(study, plan.lengthened(plan.tuned(study, name, size)), SEEDS[size])
 
 
-def _short(name: str, change: Callable[[Run], Run], study: Study[Run]) -> np.ndarray:
-    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), (0,))
+def _short(
+    name: str, change: Callable[[Run], Run], study: Study[Run], seeds: Sequence[int] = (0,)
+) -> np.ndarray:
+    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), seeds)
+
+
+def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
+    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]), seeds=(0, 1))
 
 
 def tasks() -> Iterator[Task]:
@@ -57,11 +63,16 @@ def tasks() -> Iterator[Task]:
         for name in NAMES:
             yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
         if size == TUNED_SIZE:
+            yield from (Task(form, "forms", WHITENED, size, _form(form)) for form in plan.FORMS)
             for limit, change in plan.LIMITS.items():
                 for name in (MUON, "onebit", WHITENED):
                     yield Task(
                         f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
                     )
+            for way, change in plan.LATE.items():
+                yield Task(
+                    f"late, {way}", "late", WHITENED, size, functools.partial(_short, WHITENED, change)
+                )
 
 
 def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
@@ -146,4 +157,18 @@ def limits(study: Study[Run]) -> Iterator[Row]:
             yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
 
 
-TABLES = {table.__name__: table for table in (methods, settings, rounds, limits, outer_step)}
+def forms(study: Study[Run]) -> Iterator[Row]:
+    ours, *others = plan.FORMS
+    for form in others:
+        if gap := _cell(study, _form(form), _form(ours)):
+            yield {"whitening with": form, "loss minus that of the library's form": gap}
+
+
+def late(study: Study[Run]) -> Iterator[Row]:
+    on_time = functools.partial(_short, WHITENED, lambda run: run)
+    for way, change in plan.LATE.items():
+        if gap := _cell(study, functools.partial(_short, WHITENED, change), on_time):
+            yield {"updates one step late, with": way, "loss minus that of updates on time": gap}
+
+
+TABLES = {table.__name__: table for table in (methods, settings, rounds, limits, outer_step, forms, late)}

@@ -1,0 +1,1 @@
+"""Parts of ladder.py."""
