@@ -50,6 +50,7 @@ def test_a_stored_run_goes_on(name, stored, monkeypatch):
 LATER = {
     "5ab42f5": ("scape", "onebit", "lion", "spice", "member"),
     "95c9835": ("whitened-onebit", "whitened-scape", "muon-gossip", "chat"),
+    "ea194f9": ("compress-adamw", "compress-muon", "picked-diloco"),
 }
 
 
@@ -74,12 +75,13 @@ def test_a_run_of_a_later_release_goes_on(commit, name, tmp_path):
 
 
 @long
-def test_a_users_own_step_goes_on_from_its_stored_state(tmp_path):
-    """The script chains whitening and SCAPE, and restores by Flax's serialization, which goes by the names of fields."""
-    folder = unpacked("released-95c9835", tmp_path)
+@pytest.mark.parametrize(("commit", "loss"), [("95c9835", 0.977935), ("ea194f9", 0.623337)])
+def test_a_users_own_step_goes_on_from_its_stored_state(commit, loss, tmp_path):
+    """The scripts use whitened SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
+    folder = unpacked(f"released-{commit}", tmp_path)
     command = [sys.executable, "own_step.py"]
     ended = subprocess.run(
         command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=120
     )
     assert ended.returncode == 0, ended.stderr
-    assert float(ended.stdout) == pytest.approx(0.977935, rel=2e-5)
+    assert float(ended.stdout) == pytest.approx(loss, rel=2e-5)
