@@ -2,7 +2,7 @@
 
     python -m tests.released_api        # adds today's to tests/released_api.json, after a release
 
-`test_released_api.py` holds that all of it stays.
+`test_released_api.py` checks that all of it stays. The command only adds: never delete from the file.
 """
 
 import importlib
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from scape_gasloc._here import NAMES
+from tests.released_scripts import script_interface
 from training.config import Config, dotted
 from training.config.presets import PRESETS
 
@@ -53,7 +54,7 @@ def names_of(module: str) -> dict[str, list[str] | None]:
 
 
 def surface() -> dict[str, Any]:
-    """Module -> name -> parameters; settings, presets, commands and scripts as lists."""
+    """Maps modules to names and parameters, and scripts to flags and names; lists settings, presets and commands."""
     modules = list(PACKAGES)
     for package in PACKAGES:
         paths = importlib.import_module(package).__path__
@@ -65,24 +66,32 @@ def surface() -> dict[str, Any]:
         except ImportError:  # of an extra that is not installed
             continue
     scripts = [path.relative_to(ROOT).as_posix() for path in (ROOT / "scripts").rglob("*.py")]
+    scripts = sorted(path for path in scripts if "/_" not in path)
+    found |= {path: script_interface(ROOT, path) for path in scripts}
+    examples = [path.relative_to(ROOT).as_posix() for path in (ROOT / "examples").glob("*.py")]
     return found | {
         "settings": sorted(dotted(Config())),
         "presets": sorted(PRESETS),
         "commands": sorted(NAMES.values()),
-        "scripts": sorted(path for path in scripts if "/_" not in path),
+        "scripts": sorted(scripts + examples),
     }
 
 
-def joined(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
-    """What either has; of parameters those of the newer."""
-    whole = {}
-    for key in sorted(old | new):
-        a, b = old.get(key), new.get(key)
-        whole[key] = (a | b if isinstance(a, dict) else sorted({*a, *b})) if a and b else a or b or {}
-    return whole
+def merge(old: Any, new: Any) -> Any:
+    """Returns the union of two records at every depth, down to the parameters of a function."""
+    if old is None or new is None:
+        return new if old is None else old
+    if isinstance(old, dict):
+        return {key: merge(old.get(key), new.get(key)) for key in old | new}
+    return list(dict.fromkeys([*old, *new]))
+
+
+def add_to_record(new: dict[str, Any]) -> None:
+    """Merges `new` into released_api.json."""
+    record = merge(json.loads(FILE.read_text()), new)
+    lines = [f"{json.dumps(key)}: {json.dumps(record[key])}" for key in sorted(record)]
+    FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 if __name__ == "__main__":
-    before = json.loads(FILE.read_text()) if FILE.exists() else {}
-    lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in joined(before, surface()).items()]
-    FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    add_to_record(surface())

@@ -1,4 +1,4 @@
-"""Programs written for commits c301b51, 5ab42f5 and 95c9835 keep working: their names, settings and scripts are there."""
+"""The names, settings, scripts and flags of commits c301b51, 5ab42f5, 95c9835 and ea194f9 are still there."""
 
 import importlib
 import json
@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from scape_gasloc._here import NAMES
-from tests.released_api import FILE, ROOT, parameters
+from tests.released_api import FILE, ROOT, merge, parameters
+from tests.released_scripts import import_script, script_interface
 from training.config import Config, dotted
 from training.config.presets import PRESETS
 
@@ -90,6 +91,43 @@ def test_a_pickled_state_finds_its_class(names: str):
 
 def test_scripts():
     assert not [path for path in RELEASED["scripts"] if not (ROOT / path).is_file()]
+
+
+# Helpers of the first two releases that the third no longer had. Nothing may be added here.
+LOST_BEFORE_95C9835 = {
+    "scripts/bench_convergence.py": "PRESETS asked held run_file",
+    "scripts/bench_gossip.py": "GOALS",
+    "scripts/bench/gossip.py": "GOALS",
+    "scripts/chaos.py": "ROOT give_back most_lost note_resumed",
+    "scripts/generate.py": "Shown",
+    "scripts/plan.py": "INTERRUPTED",
+    "scripts/prepare_data.py": "Shown",
+    "scripts/sweep.py": "finished",
+    "scripts/bench/sweep.py": "finished",
+    "scripts/update_api.py": "PACKAGES PAGE VALUES page section sentence",
+    "scripts/update_docs.py": "PAGE STUDIES comm_table convergence_table straggler_table",
+    "scripts/bench/update_docs.py": "PAGE STUDIES comm_table convergence_table straggler_table peers_table "
+    "shared_memory_table sharing_table tables_of update_table",
+}
+
+
+@pytest.mark.parametrize("path", [key for key in RELEASED if key.startswith("scripts/")])
+def test_scripts_keep_their_flags_choices_and_names(path: str):
+    module, present = import_script(path), set(script_interface(ROOT, path))
+    present |= {x for x in RELEASED[path] if hasattr(module, x)}
+    if path.endswith("gossip.py"):  # its points are parsed, not listed
+        present |= {
+            x for x in RELEASED[path] if x.startswith("--points=") and module.parse(x.partition("=")[2])
+        }
+    if path == "scripts/plan.py":  # it hands this flag to the trainer's parser
+        present.add("--config")
+    assert set(RELEASED[path]) - present == set(LOST_BEFORE_95C9835.get(path, "").split())
+
+
+def test_updating_the_record_only_adds():
+    old = {"module": {"f": ["a"], "X": None}, "scripts/a.py": ["--flag"]}
+    new = {"module": {"f": ["b="]}, "scripts/a.py": []}
+    assert merge(old, new) == old | {"module": {"f": ["a", "b="], "X": None}}
 
 
 def test_an_old_path_is_the_same_module():
