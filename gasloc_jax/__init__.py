@@ -1,5 +1,9 @@
 """GASLoC for JAX: workers train alone for some steps, then average over a random graph (arXiv 2606.11081)."""
 
+from _scape_common.collectives.traffic import traffic
+from _scape_common.legacy import legacy_getattr
+from _scape_common.memory.heap import keep_heap
+from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
 from gasloc_jax._gossip.graphs import Graph, Pool
 from gasloc_jax._gossip.payload import Payload, make_payload
 from gasloc_jax._gossip.topology import (
@@ -26,7 +30,6 @@ from gasloc_jax._outer.gasloc import GaslocState, NesterovGossipState, gasloc, n
 from gasloc_jax._round.adapt import AdaptiveLocalSteps
 from gasloc_jax._round.fragments import layers_are_stacked
 from gasloc_jax._round.inputs import make_mesh
-from gasloc_jax._round.local_step import InnerState as _InnerState
 from gasloc_jax._round.local_step import LocalStep, make_local_step
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState
@@ -35,10 +38,6 @@ from gasloc_jax.swarm._onlooker import Onlooker
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
-from pallas_kernels import _moved
-from pallas_kernels.workers._links.traffic import traffic
-from pallas_kernels.workers._memory.heap import keep_heap
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, shared_mesh
 
 __all__ = [
     "STATIC_ARGS",
@@ -83,9 +82,4 @@ __all__ = [
     "traffic",
     "with_gossip",
 ]
-
-_moved.found_by_pickle(
-    __name__,
-    "_adapt _baselines _gasloc _graphs _local_step _payload _topology _worker_round",
-    [*map(globals().get, __all__), _InnerState],
-)
+__getattr__ = legacy_getattr(__name__)

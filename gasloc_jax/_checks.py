@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers._arrays.trees import named_leaves, path_name
+from _scape_common.arrays.trees import named_leaves, path_name
 
 # Names that optax and both libraries give to what must stay below 1.
 _DECAYS = ("momentum", "gamma", "decay", "payload_decay", "b1", "b2", "b3")

@@ -7,6 +7,9 @@ import jax
 import optax
 from jax.sharding import Mesh
 
+from _scape_common.memory.host_memory import has_host_memory
+from _scape_common.mesh.replica import Replica
+from _scape_common.mesh.shared_mesh import SharedMesh, check_unshared, resolve_mesh
 from gasloc_jax._checks import check_one_of, check_transformation, check_whole_number
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments, layers_are_stacked
@@ -15,9 +18,6 @@ from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import WorkerRound
 from gasloc_jax.swarm._round import SwarmRound
 from gasloc_jax.swarm._swarm import Swarm
-from pallas_kernels.workers._memory.host_memory import has_host_memory
-from pallas_kernels.workers._mesh.replica import Replica
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, as_workers, check_unshared
 
 
 @overload
@@ -113,7 +113,7 @@ def make_round(
       >>> model = round.mean_params(state)
     """
     swarm = mesh if isinstance(mesh, Swarm) else None
-    mesh = as_workers(mesh.workers if isinstance(mesh, Swarm) else mesh, axis_name)
+    mesh = resolve_mesh(mesh.workers if isinstance(mesh, Swarm) else mesh, axis_name)
     if axis_name not in mesh.axis_names:
         raise ValueError(
             f"axis_name must name the workers' axis of the mesh, got {axis_name!r}; the mesh has "

@@ -1,7 +1,9 @@
-"""`scape_gasloc.models` under its earlier name."""
+"""Keeps `models` working as a legacy import path of `scape_gasloc.models`."""
 
 import sys
 
-from scape_gasloc._old_names import stand_in
+import scape_gasloc.models
+from _scape_common.legacy import legacy_getattr
 
-sys.modules[__name__] = stand_in(__name__)
+__getattr__ = legacy_getattr(__name__)
+sys.modules[__name__] = scape_gasloc.models

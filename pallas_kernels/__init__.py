@@ -13,7 +13,6 @@
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix
     decoder       the trainer's models        CPU            attention, norms, products and the loss
-    workers       scape_jax and gasloc_jax    none           meshes, shared devices, and users' models and steps
 
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
@@ -27,15 +26,9 @@ supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "
 NotImplementedError. Under `jax.shard_map` kernels see a worker's own arrays; XLA cannot divide one over devices by itself.
 """
 
-import importlib
-import sys
-
+from _scape_common.legacy import legacy_getattr
 from pallas_kernels._dispatch import IMPLEMENTATIONS, divided_by_xla
 from pallas_kernels._rows import MAX_KERNEL_BLOCK
 
 __all__ = ["IMPLEMENTATIONS", "MAX_KERNEL_BLOCK", "divided_by_xla"]
-
-# Programs import these by their earlier paths, too: pallas_kernels.gloo is pallas_kernels.workers.gloo.
-for _name in ("digest", "gloo", "host_memory", "replica", "resized", "start", "trees", "weights"):
-    _module = importlib.import_module(f"pallas_kernels.workers.{_name}")
-    sys.modules[f"{__name__}.{_name}"] = globals()[_name] = _module
+__getattr__ = legacy_getattr(__name__)

@@ -12,9 +12,9 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
+from _scape_common.mesh.shared_map import is_shared, on_own_device
 from pallas_kernels._dispatch import _divided
 from pallas_kernels._pallas import equally_varying
-from pallas_kernels.workers._mesh.shared_map import is_shared, on_own_device
 
 
 def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any, is_placed: bool = False) -> Any:

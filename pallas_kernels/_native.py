@@ -27,7 +27,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers._mesh.shared_map import is_shared
+from _scape_common.mesh.shared_map import is_shared
 
 _HEADERS = Path(__file__).parent
 _FLAGS = ("-std=gnu11", "-fno-math-errno", "-shared", "-fPIC")

@@ -1,10 +1,18 @@
-"""AdamS and SCAPE for optax: sparse data-parallel training with one small all-reduce a step (arXiv 2607.01678)."""
+"""Compresses the gradient exchange of data-parallel training, as optax transformations.
 
-from pallas_kernels import _moved
-from pallas_kernels.workers._links.traffic import traffic
-from pallas_kernels.workers._memory.heap import keep_heap
-from pallas_kernels.workers._mesh.replica import make_replica
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, shared_mesh
+Start with `compress`, a 2-bit all-reduce for any optimizer, and `value_and_grad`, which gives it per-worker gradients:
+
+    grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
+    tx = optax.chain(scape_jax.compress(axis_name="data"), optax.adamw(1e-3))
+
+`scape` (arXiv 2607.01678) and `onebit` are optimizers that send fewer bytes, but need their own learning rates.
+"""
+
+from _scape_common.collectives.traffic import traffic
+from _scape_common.legacy import legacy_getattr
+from _scape_common.memory.heap import keep_heap
+from _scape_common.mesh.replica import make_replica
+from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
 from scape_jax._baselines.all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
 from scape_jax._baselines.demo import DemoState, demo
 from scape_jax._baselines.distributed_lion import DistributedLionState, distributed_lion
@@ -13,24 +21,24 @@ from scape_jax._baselines.topk import TopKState, topk, topk_gradients
 from scape_jax._compress.transformation import CompressState, compress
 from scape_jax._core.adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.elastic import resize_workers
 from scape_jax._core.exchange import StepStats
+from scape_jax._core.resize import resize_workers
 from scape_jax._core.wire import WireBytes, wire_bytes
-from scape_jax._entry.make_method import make_method
-from scape_jax._entry.preflight import check_equal_on_workers
+from scape_jax._grad.value_and_grad import value_and_grad
 from scape_jax._onebit.optimizer import onebit, scale_by_onebit
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
+from scape_jax._optax.make_method import make_method
+from scape_jax._optax.preflight import check_equal_on_workers
 from scape_jax._scape.optimizer import scale_by_scape, scape
 from scape_jax._scape.options import STATIC_ARGS
 from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
 from scape_jax._scape.telemetry import telemetry
-from scape_jax._step.bytes_sent import collective_operand_bytes
-from scape_jax._step.layout import state_specs
-from scape_jax._step.make_train_step import make_train_step
-from scape_jax._step.on_parts import on_parts
-from scape_jax._step.train_step import TrainStep
-from scape_jax._step.value_and_grad import value_and_grad
-from scape_jax._step.worker_step import loss_and_grads
+from scape_jax._train_step.bytes_sent import collective_operand_bytes
+from scape_jax._train_step.layout import state_specs
+from scape_jax._train_step.make_train_step import make_train_step
+from scape_jax._train_step.per_shard import on_parts
+from scape_jax._train_step.train_step import TrainStep
+from scape_jax._train_step.worker_step import loss_and_grads
 from scape_jax._whiten.transformation import WhitenState, whiten
 
 __all__ = [
@@ -84,10 +92,4 @@ __all__ = [
     "whiten",
     "wire_bytes",
 ]
-
-_moved.found_by_pickle(
-    __name__,
-    "_adams _all_reduce _baselines _demo _distributed_lion _exchange _onebit _owner_step _scape _scape_state _sparseloco "
-    "_topk _wire",
-    map(globals().get, __all__),
-)
+__getattr__ = legacy_getattr(__name__)

@@ -1,4 +1,4 @@
-"""All that this package reads of stack frames and of JAX's internals. Nothing is written to, and no result depends on it.
+"""Isolates this package's read-only uses of stack frames and JAX internals, on which no numerical result depends.
 
 Each function says why there is no public way. Where what it looks for is gone it finds nothing, and its caller then gives no
 advice, or asks for an argument.
@@ -16,8 +16,8 @@ import jax
 from jax.extend.core import Literal
 
 
-def _frames() -> Iterator[tuple[str, FrameType]]:
-    """The package and the frame of the caller, and of its callers."""
+def _iter_frames() -> Iterator[tuple[str, FrameType]]:
+    """Yields the top-level package and the frame of each caller, from the innermost outwards."""
     here = inspect.currentframe()
     frame = here and here.f_back
     while frame is not None:
@@ -27,23 +27,23 @@ def _frames() -> Iterator[tuple[str, FrameType]]:
 
 def warn(message: str) -> None:
     """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
-    ours = ("scape_jax", "pallas_kernels", "optax", "jax", "flax", "equinox", "contextlib")
-    depth = next((i for i, (package, _) in enumerate(list(_frames())) if package not in ours), 1)
+    ours = ("scape_jax", "pallas_kernels", "_scape_common", "optax", "jax", "flax", "equinox", "contextlib")
+    depth = next((i for i, (package, _) in enumerate(list(_iter_frames())) if package not in ours), 1)
     warnings.warn(message, stacklevel=depth + 1)
 
 
 def optax_callers() -> list[str]:
-    """The qualified names of the functions of optax that are running. A wrapper does not show itself to what it wraps."""
-    return [frame.f_code.co_qualname for package, frame in _frames() if package == "optax"]
+    """Returns the qualified names of the optax functions on the stack, since wrappers are otherwise invisible."""
+    return [frame.f_code.co_qualname for package, frame in _iter_frames() if package == "optax"]
 
 
 def running_chains(function: str) -> Iterator[dict[str, Any]]:
-    """Copies of the variables of optax's chains whose "init_fn" or "update_fn" is running, from the inside out.
+    """Yields copies of the local variables of each optax chain whose "init_fn" or "update_fn" is on the stack.
 
     A chain tells its links nothing of each other.
     """
     names = [f"{chain}.<locals>.{function}" for chain in ("chain", "named_chain")]
-    for package, frame in _frames():
+    for package, frame in _iter_frames():
         if package == "jax":  # beyond lies another trace
             return
         if package == "optax" and frame.f_code.co_qualname in names:
@@ -51,26 +51,26 @@ def running_chains(function: str) -> Iterator[dict[str, Any]]:
 
 
 def is_in_pmap() -> bool:
-    """To the function inside, pmap looks like any shard_map."""
-    return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in _frames())
+    """Returns whether `pmap` is on the stack, since from the inside it looks like any `shard_map`."""
+    return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in _iter_frames())
 
 
-def origin(x: Any) -> tuple[str | None, dict[str, Any], list[Any]]:
-    """(primitive, its parameters, its inputs) that make `x` in the surrounding jit; JAX shows no open trace."""
+def tracer_origin(x: Any) -> tuple[str | None, dict[str, Any], list[Any]]:
+    """Returns the primitive, parameters and inputs that produced a tracer. JAX has no public view of an open trace."""
     try:
         return x.parent.primitive.name, x.parent.params, x.parent.in_tracers
     except AttributeError:
         return None, {}, []
 
 
-def literal_of(x: Any) -> Any:
-    """The value of a tracer that stands for a constant, or None."""
+def literal_value(x: Any) -> Any:
+    """Returns the value of a tracer that stands for a constant, or None."""
     literal = getattr(x, "val", None) if isinstance(x, jax.core.Tracer) else None
     return literal.val if isinstance(literal, Literal) else None
 
 
 def program_results(ctx: Any) -> list[tuple[Any, str]]:
-    """While an operation is lowered: the type of each result of the whole program, and the axes of its sharding.
+    """Returns the type and the sharding axes of each result of the program that is being lowered.
 
     "?" among these leaves one to XLA. A trace does not see the out_shardings of its jit.
     """
@@ -91,5 +91,5 @@ def program_results(ctx: Any) -> list[tuple[Any, str]]:
 
 
 def program_devices(ctx: Any) -> int:
-    """While an operation is lowered: the devices of the whole program. A trace does not see the in_shardings of its jit."""
+    """Returns the device count of the program that is being lowered, since a trace does not see its in_shardings."""
     return getattr(getattr(ctx.module_context, "axis_context", None), "num_devices", 1)

@@ -1,11 +1,11 @@
-"""SCAPE, onebit, compress and whitening in a few lines each: one step of all workers for one matrix, beside its equations.
+"""Writes SCAPE, onebit, compress and whitening in a few readable lines each, as one step of all workers on one matrix.
 
 Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours;
 `_onebit/optimizer.py` says where its parts come from.
 
 All workers live in one array with a leading axis W, and every `.mean(0)` over it is what crosses the network.
 `scape_jax.scape` and `scape_jax.onebit` take the same steps with each worker on devices of its own. They add what a model
-needs: many matrices, small parameters that are exchanged whole, a warm-up of the density, and steps that are skipped where a
+needs: many matrices, small parameters that are sent densely, a warm-up of the density, and steps that are skipped where a
 gradient is not finite.
 """
 
@@ -30,19 +30,19 @@ def scape_step(
     weight_decay: float = 0.0,
     clip_norm: float = 1.0,
 ) -> tuple[Array, Array, Array, Array]:
-    """Step t = 1, 2, ... of SCAPE; returns the new (theta, m, e, mask).
+    """Takes step t = 1, 2, ... of SCAPE, and returns the new (theta, m, e, mask).
 
-    With g^n the gradient of worker n, e^n what it has not sent yet, and M the mask, which is the same on all workers:
+    With g^n the gradient of worker n, e^n its residual, and M the mask, which is the same on all workers:
 
         mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n_{t-1}     the first moment, as far as worker n knows it
         e^n_t = mt^n off M_{t-1}, 0 on it               error feedback: what is not sent now is sent later
-        bbar  = mean_n mt^n on M_{t-1}                  THE ONLY all-reduce: d N numbers
+        bbar  = mean_n mt^n on M_{t-1}                  the only all-reduce: d N numbers
         ghat  = (bbar - b1 m_{t-1}) / (1-b1)            the averaged gradient, which nobody sent
         ghat  = ghat min(1, c / |ghat|)                 clipped by its norm
         m_t   = b1 m_{t-1} + (1-b1) ghat on M_{t-1}, 0 off it
         v_t   = b2 m_{t-1}^2 + (1-b2) ghat^2            rebuilt in every step, never stored
         theta = theta - eta (m_t / (1-b1^t) / (sqrt(v_t / (1-b2^t)) + eps) + lam theta)
-        M_t   = the largest d N / W entries |mt^n| in the part of each worker n
+        M_t   = the largest d N / W entries |mt^n| in the shard of each worker n
 
     Args:
       theta, m, mask: the matrix, its first moment (0 at first) and the mask (True at first), each of N entries.
@@ -72,9 +72,9 @@ def scape_step(
     theta = theta - learning_rate * (u + weight_decay * theta)
 
     n = jnp.arange(len(g))
-    own = jnp.abs(semi).reshape(len(g), len(g), -1)[n, n]  # (W, N/W): what worker n knows of part n
-    _, largest = jax.lax.top_k(own, round(density * own.shape[1]))
-    mask = jnp.zeros(own.shape, bool).at[n[:, None], largest].set(True)
+    local = jnp.abs(semi).reshape(len(g), len(g), -1)[n, n]  # (W, N/W): what worker n knows of shard n
+    _, largest = jax.lax.top_k(local, round(density * local.shape[1]))
+    mask = jnp.zeros(local.shape, bool).at[n[:, None], largest].set(True)
     return theta, m_new, e, mask.reshape(theta.shape)
 
 
@@ -92,12 +92,12 @@ def onebit_step(
     weight_decay: float = 0.0,
     clip_norm: float = 1.0,
 ) -> tuple[Array, Array, Array]:
-    """Step t = 1, 2, ... of onebit; returns the new (theta, m, r).
+    """Takes step t = 1, 2, ... of onebit, and returns the new (theta, m, r).
 
     The matrix is read as R rows of B entries, which H rotates. T_t are the next d B entries of every row, in turns; in step
     1 all of them. With g^n the gradient of worker n, clipped by its own norm:
 
-        r^n   = b1 r^n + H g^n                 what is not yet sent
+        r^n   = b1 r^n + H g^n                 the residual
         s^n   = mean|r^n| sign(r^n) on T_t     one bit an entry, to its owner
         r^n   = r^n - s^n
         s     = mean_n s^n
@@ -105,7 +105,7 @@ def onebit_step(
         q     = sign(s + mu m) on T_t          one bit an entry, to everybody
         theta = theta - eta (sign(H q) + lam theta)
 
-    Rows and columns of the matrix in which no worker has a gradient stand still: a bit cannot say "nothing".
+    Rows and columns of the matrix in which no worker has a gradient are not updated, since one bit cannot encode 0.
 
     Args:
       theta: the matrix, (rows, columns).
@@ -130,31 +130,33 @@ def onebit_step(
     moves = (g != 0).any((0, 2))[:, None] & (g != 0).any((0, 1))[None]
     g = g * jnp.minimum(1.0, clip_norm / jnp.linalg.norm(g, axis=(1, 2), keepdims=True))
 
-    r = b1 * r + _rotated(g.reshape(r.shape))
-    sent = _one_bit(r, now)
+    r = b1 * r + _hadamard_transform(g.reshape(r.shape))
+    sent = _quantize_to_signs(r, now)
     r = r - sent
     s = sent.mean(0)
     m = jnp.where(now[None], b1**turns * m + s, m)
-    q = _one_bit(s + momentum * m, now)  # times a size for each row, which the sign below does not see
-    step = jnp.where(moves, jnp.sign(_rotated(q)).reshape(theta.shape), 0.0)
+    q = _quantize_to_signs(
+        s + momentum * m, now
+    )  # times a size for each row, which the sign below does not see
+    step = jnp.where(moves, jnp.sign(_hadamard_transform(q)).reshape(theta.shape), 0.0)
     return theta - learning_rate * (step + weight_decay * theta), m, r
 
 
 def compress_step(
     e: Array, z: Array, y: Array, c: Array, g: Array, signs: Array, *, bits: int = 2
 ) -> tuple[Array, Array, Array, Array, Array]:
-    """One exchange of `compress`; returns the gradient M for the optimizer, and the new (e, z, y, c).
+    """Runs one exchange of `compress`, and returns the gradient M for the optimizer and the new (e, z, y, c).
 
-    With G^n the gradient of worker n, of m >= n rows and columns, and E^n what it has not sent yet:
+    With G^n the gradient of worker n, of m >= n rows and columns, and E^n its residual:
 
-        V, U = the Q of Z and of Y                the strong directions of the shorter and of the longer side
+        V, U = the Q of Z and of Y                the low-rank bases of the shorter and of the longer side
         X^n  = G^n + E^n
-             = A^n V^T + U B^nT + R^n             with A = X V and B = (X - A V^T)^T U; R is the rest
-        A, B = mean_n of A^n and B^n in 4 bits    each column divided by its usual size, which the R of Z or Y tells
+             = A^n V^T + U B^nT + R^n             with A = X V and B = (X - A V^T)^T U; R is the remainder
+        A, B = mean_n of A^n and B^n in 4 bits    each column divided by its typical scale, from the R of Z or Y
         R    = mean_n of R^n in `bits`            each column divided by the root of c, and each row rotated
         M    = A V^T + U B^T + R
-        E^n  = the same sum of what was lost      so that mean_n E^n = mean_n X^n - M
-        Z    = 0.95 Z + M^T A / |M|^2             a power iteration on what all have received, so nothing travels for it
+        E^n  = the same sum of the errors         so that mean_n E^n = mean_n X^n - M
+        Z    = 0.95 Z + M^T A / |M|^2             a power iteration on the replicated mean, which costs no traffic
         Y    = 0.95 Y + (M - A V^T) B / |M|^2
         c    = 0.95 c + sum_i R_ij^2 / |M|^2
 
@@ -172,42 +174,46 @@ def compress_step(
       True
     """
 
-    def size(power: Array, floor: float) -> Array:
+    def scale(power: Array, floor: float) -> Array:
         return jnp.diag(jnp.sqrt(power / power.mean() + floor))
 
-    def directions(sketch: Array) -> tuple[Array, Array]:
+    def orthonormalize(sketch: Array) -> tuple[Array, Array]:
         q, r = jnp.linalg.qr(sketch)
-        return q * jnp.sign(r.diagonal())[None], size(abs(r.diagonal()), 1e-4)
+        return q * jnp.sign(r.diagonal())[None], scale(abs(r.diagonal()), 1e-4)
 
     with jax.default_matmul_precision("highest"):
-        (v, v_size), (u, u_size), x = directions(z), directions(y), g + e
+        (v, v_scale), (u, u_scale), x = orthonormalize(z), orthonormalize(y), g + e
         a = x @ v
         b = (x - a @ v.T).mT @ u
-        turn = jnp.kron(jnp.eye(len(c) // 16), _rotated(jnp.eye(16))) @ size(c, 1e-2) @ jnp.diag(signs)
-        r, lost_r = _mean_in_bits(x - a @ v.T - u @ b.mT, turn, bits)
-        (a, lost_a), (b, lost_b) = _mean_in_bits(a, v_size, 4), _mean_in_bits(b, u_size, 4)
-        m, e = a @ v.T + u @ b.T + r, lost_a @ v.T + u @ lost_b.mT + lost_r
+        rotation = (
+            jnp.kron(jnp.eye(len(c) // 16), _hadamard_transform(jnp.eye(16)))
+            @ scale(c, 1e-2)
+            @ jnp.diag(signs)
+        )
+        r, error_r = _quantized_mean(x - a @ v.T - u @ b.mT, rotation, bits)
+        (a, error_a), (b, error_b) = _quantized_mean(a, v_scale, 4), _quantized_mean(b, u_scale, 4)
+        m, e = a @ v.T + u @ b.T + r, error_a @ v.T + u @ error_b.mT + error_r
         squares = jnp.sum(m**2)
         z = 0.95 * z + m.T @ a / squares + 1e-6 * v
         y = 0.95 * y + (m - a @ v.T) @ b / squares + 1e-6 * u
         return m, e, z, y, 0.95 * c + jnp.sum(r**2, 0) / squares + 1e-6 / len(c)
 
 
-def _mean_in_bits(x: Array, basis: Array, bits: int) -> tuple[Array, Array]:
-    """(the mean of rows (W, m, n) as it arrives, what each worker has yet to send). They are rounded in this basis."""
+def _quantized_mean(x: Array, basis: Array, bits: int) -> tuple[Array, Array]:
+    """Averages rows (W, m, n) with quantization in `basis`, and returns the mean and each worker's error."""
 
-    def rounded(x: Array) -> Array:
+    def quantize(x: Array) -> Array:
         step = abs(x).max(-1) / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * abs(x).mean(-1)
-        step = 2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None]  # it travels in one byte
+        step = 2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None]  # it is sent in one byte
         half = 2 ** (bits - 1)
         return step * (jnp.clip(jnp.floor(x / (step + 1e-30)), -half, half - 1) + 0.5)  # a row may be 0
 
     x, (workers, rows, _) = x @ jnp.linalg.inv(basis), x.shape
     is_owner = jnp.repeat(jnp.eye(workers, dtype=bool), rows // workers, axis=1)[..., None]
-    sent = jnp.where(is_owner, x, rounded(x))  # an owner's own rows do not travel
-    mean = sent.mean(0)  # THE FIRST collective, to the owners
-    answer = rounded(mean)  # THE SECOND, from the owners to all
-    return answer @ basis, jnp.where(is_owner, workers * (mean - answer)[None], x - sent) @ basis
+    sent = jnp.where(is_owner, x, quantize(x))  # an owner's local rows are not sent
+    mean = sent.mean(0)  # the reduce-scatter
+    result = quantize(mean)  # the all-gather
+    return result @ basis, jnp.where(is_owner, workers * (mean - result)[None], x - sent) @ basis
 
 
 def whiten_step(
@@ -221,7 +227,7 @@ def whiten_step(
     eps: float = 1e-3,
     every: int = 10,
 ) -> tuple[Array, Array, Array, Array]:
-    """Step t = 1, 2, ... of whitening; returns the whitened g, for either step above, and the new (factor, root, c).
+    """Takes step t = 1, 2, ... of whitening, and returns the whitened g and the new (factor, root, c).
 
     There is no `.mean(0)`: nothing crosses the network. With G the gradient of one worker, of n <= m rows and columns:
 
@@ -258,15 +264,15 @@ def whiten_step(
     return norm * x / jnp.linalg.norm(x, axis=(1, 2), keepdims=True), factor, root, c
 
 
-def _rotated(x: Array) -> Array:
-    """H x of every row (..., B): a Hadamard matrix, whose entry (i, j) is -1 to the number of bits that i and j share."""
+def _hadamard_transform(x: Array) -> Array:
+    """Applies the orthonormal Hadamard transform to every row (..., B)."""
     i = jnp.arange(x.shape[-1])
     signs = 1.0 - 2.0 * (jax.lax.population_count(i[:, None] & i[None]) % 2)
     return jnp.matmul(x, signs, precision="highest") / jnp.sqrt(x.shape[-1])
 
 
-def _one_bit(x: Array, now: Array) -> Array:
-    """What arrives of rows (..., B): on T_t the signs times their mean size, 0 elsewhere.
+def _quantize_to_signs(x: Array, now: Array) -> Array:
+    """Quantizes the entries `now` of each row to their signs times their mean magnitude, and zeroes the others.
 
     Nearly equal gradients, which H makes one large entry, would be lost in that mean. So the first entry of T_t is sent as a
     number where it holds nine tenths of the squares.
@@ -276,5 +282,5 @@ def _one_bit(x: Array, now: Array) -> Array:
     large = first & (squares > 0.9 * squares.sum(-1, keepdims=True))
     size = jnp.mean(jnp.abs(x), -1, keepdims=True, where=now & ~large)
     arrives = jnp.where(large, x, jnp.where(x >= 0, size, -size))
-    # Both numbers travel in bfloat16. Sums of so short ones are exact, so that as many q as -q give 0.
+    # Both floats are sent in bfloat16. Sums of so short ones are exact, so that as many q as -q give 0.
     return jnp.where(now, jax.lax.reduce_precision(arrives, exponent_bits=8, mantissa_bits=7), 0.0)

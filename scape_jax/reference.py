@@ -1,4 +1,4 @@
-"""SCAPE and AdamS for W workers in NumPy float64, literally as the papers write them: JAX is tested against this.
+"""Implements SCAPE and AdamS for W workers in NumPy float64, literally as published, as a reference for tests.
 
 Sources: SCAPE (arXiv 2607.01678), Algorithm 1; AdamS (arXiv 2505.16363). One worker after the other, m and e
 apart, boolean masks, full-size arrays: slow, and meant to be read. It imports only numpy, and the package does not import
@@ -20,7 +20,7 @@ MAX_WAIT = 255  # one byte counts the steps in which an entry was not sent
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """The arguments of `scape_jax.scape` that change values; `num_workers` is W."""
+    """Holds the arguments of `scape_jax.scape` that affect its results, and the number of workers."""
 
     num_workers: int = 1
     learning_rate: float | Callable[[int], float] = 1e-3
@@ -45,7 +45,7 @@ class Settings:
 
 
 def adams(m_prev: np.ndarray, m: np.ndarray, g_in_v: np.ndarray, t: int, s: Settings) -> np.ndarray:
-    """The update u_t from m_{t-1}, m_t and the gradient that enters v_t."""
+    """Computes the AdamS update u_t from m_{t-1}, m_t and the gradient that enters v_t."""
     b1, b2, eps, correction = s.b1, s.b2, s.eps, s.bias_correction
     if correction == "none":
         v = b2 * m_prev**2 + (1 - b2) * g_in_v**2
@@ -65,12 +65,12 @@ def global_norm(tree: Tree) -> float:
 
 
 def clip_factor(norm: float, clip_norm: float | None) -> float:
-    """clip_by_global_norm multiplies by min(1, c / norm)."""
+    """Returns min(1, clip_norm / norm), as in clipping by the global norm."""
     return 1.0 if clip_norm is None or norm <= clip_norm else clip_norm / norm
 
 
 def clip_own(grads: Sequence[Tree], clip_norm: float | None) -> tuple[list[Tree], float, float]:
-    """Each worker's gradient clipped by its own norm, the root of the mean squared norm, the mean factor."""
+    """Clips each worker's gradient by its local norm, and also returns the RMS norm and the mean clip factor."""
     norms = [global_norm(worker) for worker in grads]
     factors = [clip_factor(norm, clip_norm) for norm in norms]
     clipped = [{path: f * g for path, g in worker.items()} for f, worker in zip(factors, grads, strict=True)]
@@ -89,12 +89,12 @@ def round_to_bfloat16(x: np.ndarray) -> np.ndarray:
 
 
 def sent(x: np.ndarray, payload_dtype: str) -> np.ndarray:
-    """A payload as it arrives. The sum over workers is not rounded here."""
+    """Returns a payload as it is received, rounded to `payload_dtype`."""
     return round_to_bfloat16(x) if payload_dtype == "bfloat16" else x
 
 
 def is_dense(path: str, shape: tuple[int, ...], s: Settings) -> bool:
-    """True for scalars, vectors, norm scales, biases, leaves smaller than a block and leaves that the user names."""
+    """Returns whether a leaf is sent densely: a scalar, vector, norm scale, bias, small leaf, or one that the user names."""
     parts = re.split(r"[/_.]", path.lower())
     named = any(p in ("bias", "scale") or p.startswith("norm") or p.endswith("norm") for p in parts)
     small = len(shape) < 2 or int(np.prod(shape)) < s.block_size
@@ -106,7 +106,7 @@ def keep_of(length: int, density: float) -> int:
 
 
 def largest(score: np.ndarray, k: int) -> np.ndarray:
-    """Mask of the k largest scores; ties go to the lower index."""
+    """Returns a mask of the k largest scores. Ties go to the lower index."""
     mask = np.zeros(score.shape, bool)
     mask[np.argsort(-score, kind="stable")[:k]] = True
     return mask
@@ -116,7 +116,7 @@ def largest(score: np.ndarray, k: int) -> np.ndarray:
 
 
 def owned_rows(size: int, s: Settings) -> list[list[slice]]:
-    """For each worker the rows of a leaf in which it selects.
+    """Returns, for each worker, the rows of a leaf in which it selects the mask.
 
     Block: rows of B entries, worker n owns rows n R_w .. (n+1) R_w with R_w = ceil(R / W). Leaf: one row per
     worker, of ceil(N / W) entries rounded up to 32.
@@ -130,7 +130,7 @@ def owned_rows(size: int, s: Settings) -> list[list[slice]]:
 
 
 def refresh(scores: Sequence[Tree], dense: dict[str, bool], density: float, s: Settings) -> Masks:
-    """M_t: every owner's choice in its own rows, from its own |mt^n|; together the mask of all workers."""
+    """Selects the next mask M_t, as the union of each worker's top-k of its local |mt^n| in the rows that it owns."""
     masks = {}
     for path, is_whole in dense.items():
         shape = scores[0][path].shape
@@ -145,7 +145,7 @@ def refresh(scores: Sequence[Tree], dense: dict[str, bool], density: float, s: S
 
 
 def density_of_mask_selected_in(t: int, s: Settings) -> float:
-    """d^(min(1, t/T)) rounded up to one of the levels d^(j/n), j = 0..n."""
+    """Returns the density d^(min(1, t/T)), rounded up to one of the levels d^(j/n), j = 0..n."""
     if s.density >= 1 or not s.density_warmup_steps:
         return s.density
     n = max(2, min(8, round(np.log2(1 / s.density) + 0.5)))
@@ -171,7 +171,7 @@ class _Method:
         return {path: np.zeros_like(p) for path, p in self.params.items()}
 
     def step(self, grads: Sequence[Tree], **options) -> None:
-        """One step of all workers. If any gradient is not finite, only `skipped` changes."""
+        """Takes one step on all workers. If any gradient is not finite, only `skipped` changes."""
         if len(grads) != self.s.num_workers:
             raise ValueError(f"grads must hold {self.s.num_workers} dicts, one per worker, got {len(grads)}.")
         if not all_finite(grads):
@@ -185,7 +185,7 @@ class _Method:
         self.count += 1
 
     def _update(self, grads: Sequence[Tree], t: int) -> Tree:
-        """u_t of all workers; changes m and whatever else the method keeps."""
+        """Returns the update u_t, and advances the method's moments and other state."""
         raise NotImplementedError
 
     def _clip(self, ghat: Tree) -> Tree:
@@ -195,7 +195,7 @@ class _Method:
 
 
 class Scape(_Method):
-    """SCAPE, Algorithm 1, with clipping before m is rebuilt (`clip_order="paper"`: the literal listing)."""
+    """Implements SCAPE's Algorithm 1, clipping before m is rebuilt unless `clip_order="paper"`."""
 
     def __init__(self, params: Tree, settings: Settings):
         super().__init__(params, settings)
@@ -246,9 +246,9 @@ class Scape(_Method):
 
 
 class Replay(_Method):
-    """SCAPE whose entries take all steps that they missed at once: `rule="replay"`, with `adam` "replay_adam".
+    """Implements SCAPE's rules "replay" and "replay_adam", in which an entry takes all its missed steps at once.
 
-    r is the sum of a worker's gradients that it has not sent, m the moment, which stands still while an entry waits.
+    r is the sum of a worker's gradients that it has not sent, m the moment, which is frozen while an entry waits.
     """
 
     def __init__(self, params: Tree, settings: Settings, adam: bool = False):
@@ -297,7 +297,7 @@ class Replay(_Method):
 
 
 class Dense(_Method):
-    """AdamS or AdamW on the mean gradient; `payload_dtype` rounds each worker's gradient before the mean."""
+    """Applies AdamS or AdamW to the mean gradient, after rounding each worker's to `payload_dtype`."""
 
     def __init__(self, params: Tree, settings: Settings, rule: str = "adams"):
         super().__init__(params, settings)
@@ -307,9 +307,9 @@ class Dense(_Method):
     def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         dtype = self.s.payload_dtype
         mean = {path: np.mean([sent(g[path], dtype) for g in grads], axis=0) for path in self.m}
-        return self._rule(self._clip(mean), t)
+        return self._adam_update(self._clip(mean), t)
 
-    def _rule(self, ghat: Tree, t: int) -> Tree:
+    def _adam_update(self, ghat: Tree, t: int) -> Tree:
         s, m_prev = self.s, self.m
         self.m = {path: s.b1 * m_prev[path] + (1 - s.b1) * g for path, g in ghat.items()}
         if self.rule == "adams":
@@ -321,7 +321,7 @@ class Dense(_Method):
 
 
 class TopK(Dense):
-    """Top-k per leaf of each worker's raw gradient plus what it has not sent; then AdamW or AdamS."""
+    """Applies AdamW or AdamS to the mean of the workers' per-leaf top-k gradients, with error feedback."""
 
     def __init__(self, params: Tree, settings: Settings, rule: str = "adamw"):
         super().__init__(params, settings, rule)
@@ -334,13 +334,13 @@ class TopK(Dense):
             {path: g[path] + r[path] for path in self.m} for g, r in zip(grads, self.residual, strict=True)
         ]
         self.scores: list[Tree] = [{path: np.abs(x) for path, x in worker.items()} for worker in total]
-        self.masks = [self._choose(score) for score in self.scores] if masks is None else masks
+        self.masks = [self._select_masks(score) for score in self.scores] if masks is None else masks
         pairs = list(zip(total, self.masks, strict=True))
         self.residual = [{path: np.where(on[path], 0.0, x[path]) for path in self.m} for x, on in pairs]
         mean = {p: np.mean([np.where(on[p], x[p], 0.0) for x, on in pairs], axis=0) for p in self.m}
-        return self._rule(self._clip(mean), t)
+        return self._adam_update(self._clip(mean), t)
 
-    def _choose(self, score: Tree) -> Masks:
+    def _select_masks(self, score: Tree) -> Masks:
         return {
             path: np.ones(x.shape, bool)
             if self.dense[path]

@@ -1,4 +1,4 @@
-"""DeMo and SparseLoCo for W workers in NumPy float64: JAX is tested against this.
+"""Implements DeMo and SparseLoCo for W workers in NumPy float64, as a reference for tests.
 
 Sources: arXiv 2411.19870 with the optimizer released with it; arXiv 2508.15706, Algorithm 1 with H = 1. One chunk and one
 worker after the other. It imports only numpy and `reference`, and the package does not import it.
@@ -13,12 +13,12 @@ from scape_jax.reference import Settings, Tree, all_finite, clip_own, keep_of, l
 
 
 def is_vector(path: str, x: np.ndarray) -> bool:
-    """True also for a stack of vectors: norm scales and biases, whatever their shape."""
+    """Returns whether a leaf is a vector or a stack of them, as norm scales and biases are."""
     return x.ndim < 2 or any(word in path for word in ("norm", "scale", "bias"))
 
 
 def chunks(path: str, x: np.ndarray, s: Settings) -> Iterator[np.ndarray]:
-    """Views of every chunk (h, w) of a leaf, which is a stack of matrices or of vectors."""
+    """Yields a view of every chunk (h, w) of a leaf, which is a stack of matrices or of vectors."""
     side = math.isqrt(s.block_size)
     matrices = x.reshape((-1, 1, *(x.shape or (1,))[-1:]) if is_vector(path, x) else (-1, *x.shape[-2:]))
     h, w = (max(d for d in range(1, side + 1) if n % d == 0) for n in matrices.shape[1:])
@@ -29,13 +29,13 @@ def chunks(path: str, x: np.ndarray, s: Settings) -> Iterator[np.ndarray]:
 
 
 def kept(chunk: np.ndarray, of_vector: bool, s: Settings) -> np.ndarray:
-    """Mask of the entries that are sent."""
+    """Returns the mask of a chunk's entries that are sent."""
     k = min(keep_of(math.isqrt(s.block_size) ** 2 if of_vector else chunk.size, s.density), chunk.size)
     return largest(np.abs(chunk).reshape(-1), k).reshape(chunk.shape)
 
 
 def waves(n: int) -> np.ndarray:
-    """The orthonormal DCT-II, one frequency a row. Zeros are exact: the sign of a rounding error would move parameters."""
+    """Returns the orthonormal DCT-II matrix with exact zeros, since a rounding error's sign would move parameters."""
     out = np.array([[math.cos(math.pi * (i + 0.5) * k / n) for i in range(n)] for k in range(n)])
     out[np.abs(out) < 1e-12] = 0.0
     return out / np.linalg.norm(out, axis=1, keepdims=True)
@@ -51,7 +51,7 @@ class _Chunked:
         return {path: np.zeros_like(p) for path, p in self.params.items()}
 
     def step(self, grads: Sequence[Tree]) -> None:
-        """One step of all workers, each of which clips its own gradient."""
+        """Takes one step on all workers, each of which clips its local gradient."""
         if not all_finite(grads):
             self.skipped += 1
             return
@@ -66,7 +66,7 @@ class _Chunked:
 
 
 class DeMo(_Chunked):
-    """Momentum of each worker, whose largest coefficients are averaged over the workers that sent them."""
+    """Implements DeMo, which averages the local momenta's largest DCT coefficients over the workers that sent them."""
 
     def __init__(self, params: Tree, settings: Settings, decay: float = 0.999):
         super().__init__(params, settings, decay)
@@ -92,7 +92,7 @@ class DeMo(_Chunked):
 
 
 class SparseLoCo(_Chunked):
-    """The step of each worker's own AdamW, of which the largest entries travel in four levels."""
+    """Implements SparseLoCo, which quantizes the largest entries of each local AdamW step to four levels."""
 
     def __init__(self, params: Tree, settings: Settings, decay: float = 0.95, outer_rate: float = 1.0):
         super().__init__(params, settings, decay)
@@ -125,7 +125,7 @@ class SparseLoCo(_Chunked):
 
 
 def quantised(x: np.ndarray) -> np.ndarray:
-    """Each value as its sign times a mean size: that of the values above the mean size of all, or of those below."""
+    """Quantizes each value to its sign times the mean magnitude of its group, those above or below the overall mean."""
     size = np.abs(x)
     large = size > size.mean()
     out = np.zeros_like(x)

@@ -1,4 +1,4 @@
-"""`compress` for a stack of matrices of one shape in NumPy float64, from the equations in `plain.compress_step`.
+"""Implements `compress` for a stack of matrices in NumPy float64, from the equations in `plain.compress_step`.
 
 JAX and examples/torch_hook.py are tested against this. It imports only numpy, and the package does not import it.
 """
@@ -9,7 +9,7 @@ import numpy as np
 
 
 def sign(number: int) -> float:
-    """+1 or -1, by the last stage of MurmurHash3."""
+    """Hashes an integer to +1 or -1 by MurmurHash3's finalizer."""
     x = number % 2**32
     x = (x ^ x >> 16) * 0x85EBCA6B % 2**32
     x = (x ^ x >> 13) * 0xC2B2AE35 % 2**32
@@ -17,7 +17,7 @@ def sign(number: int) -> float:
 
 
 def rounded(row: np.ndarray, bits: int) -> np.ndarray:
-    """The middles of 2^bits equal steps, whose size is a power of the root of 2."""
+    """Quantizes and dequantizes a row with 2^bits uniform levels, whose step is a power of sqrt(2)."""
     if not row.any():
         return row
     wanted = np.abs(row).max() / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * np.abs(row).mean()
@@ -26,20 +26,20 @@ def rounded(row: np.ndarray, bits: int) -> np.ndarray:
 
 
 def exchanged(parts: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
-    """(W, ..., n) -> (the mean as it arrives, what each worker has yet to send), row by row."""
+    """Runs a quantized all-reduce of (W, ..., n) row by row, and returns the mean and each worker's error."""
     workers, rows = len(parts), parts.reshape(len(parts), math.prod(parts.shape[1:-1]), parts.shape[-1])
-    mean, lost = np.zeros(rows.shape[1:]), np.zeros(rows.shape)
+    mean, errors = np.zeros(rows.shape[1:]), np.zeros(rows.shape)
     for i in range(len(mean)):
         owner = i // math.ceil(len(mean) / workers)
         sent = np.array([row if w == owner else rounded(row, bits) for w, row in enumerate(rows[:, i])])
         mean[i] = rounded(sent.mean(0), bits)
-        lost[:, i] = rows[:, i] - sent
-        lost[owner, i] = workers * (sent.mean(0) - mean[i])
-    return mean.reshape(parts.shape[1:]), lost.reshape(parts.shape)
+        errors[:, i] = rows[:, i] - sent
+        errors[owner, i] = workers * (sent.mean(0) - mean[i])
+    return mean.reshape(parts.shape[1:]), errors.reshape(parts.shape)
 
 
 def orthonormal(sketch: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """(the columns of a matrix after Gram and Schmidt, the length that each had left)."""
+    """Orthonormalizes a matrix's columns by Gram-Schmidt, and returns them with the diagonal of R."""
     q, lengths = sketch.copy(), np.zeros(sketch.shape[1])
     for j in range(len(lengths)):
         q[:, j] -= q[:, :j] @ (q[:, :j].T @ q[:, j])
@@ -48,13 +48,13 @@ def orthonormal(sketch: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return q, lengths
 
 
-def _size(power: np.ndarray, floor: float) -> np.ndarray:
+def _relative_scale(power: np.ndarray, floor: float) -> np.ndarray:
     return np.sqrt(power * power.shape[-1] / power.sum(-1, keepdims=True) + floor)[:, None]
 
 
-def _directions(sketches: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _bases_and_scales(sketches: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     q, lengths = map(np.array, zip(*map(orthonormal, sketches), strict=True))
-    return q, _size(lengths, 1e-4)
+    return q, _relative_scale(lengths, 1e-4)
 
 
 class Compress:
@@ -75,13 +75,13 @@ class Compress:
         self.turn = np.kron(np.eye(width // block), np.array(hadamard) / math.sqrt(block))[:n]
 
     def step(self, grads: np.ndarray) -> np.ndarray:
-        """The gradient that the optimizer gets."""
+        """Takes one step, and returns the gradient that the optimizer receives."""
         norm = math.sqrt(np.sum(np.square(grads, dtype=np.float64)) / len(grads))
         if not math.isfinite(norm):
             return np.full(grads.shape[1:], np.nan)
         x, n = grads + self.residual, grads.shape[-1]
-        (v, v_size), (u, u_size) = _directions(self.across), _directions(self.down)
-        columns = _size(self.power, 1e-2) * [sign(self.count * n + j) for j in range(n)]
+        (v, v_size), (u, u_size) = _bases_and_scales(self.across), _bases_and_scales(self.down)
+        columns = _relative_scale(self.power, 1e-2) * [sign(self.count * n + j) for j in range(n)]
         a = x @ v
         b = (x - a @ v.mT).mT @ u
         rest = x - a @ v.mT - u @ b.mT
@@ -92,12 +92,12 @@ class Compress:
         )
         is_used = (abs(x).max((0, 3))[:, :, None] > 0) & (abs(x).max((0, 2))[:, None] > 0)
 
-        def joined(which: int) -> tuple[np.ndarray, ...]:
+        def reconstruct(which: int) -> tuple[np.ndarray, ...]:
             a, b = parts[0][which] * v_size, parts[1][which] * u_size
             rest = parts[2][which] @ self.turn.T * columns
             return is_used * (a @ v.mT + u @ b.mT + rest), a, b, rest
 
-        (mean, a, b, rest), self.residual = joined(0), joined(1)[0]
+        (mean, a, b, rest), self.residual = reconstruct(0), reconstruct(1)[0]
         squares = np.sum(mean**2, (1, 2), keepdims=True) + 1e-300
         self.across = 0.95 * self.across + mean.mT @ a / squares + 1e-6 * v
         self.down = 0.95 * self.down + (mean - a @ v.mT) @ b / squares + 1e-6 * u

@@ -1,4 +1,4 @@
-"""Distributed Lion (arXiv 2404.00438) for W workers in NumPy float64, with the rules of `_baselines/vote.py` for signs of 0.
+"""Implements Distributed Lion (arXiv 2404.00438) in NumPy float64, treating signs of 0 as `_baselines/vote.py` does.
 
 JAX is tested against this. It takes scalars, vectors and matrices, and the package does not import it.
 """
@@ -12,7 +12,7 @@ from scape_jax.reference_onebit import moves
 
 
 def coins(word: int) -> np.ndarray:
-    """1 or -1 for each entry of word number 1, 2, ... in step 1."""
+    """Returns the 32 tie-breaking signs of word number 1, 2, ... in step 1."""
     for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35), (16, 1)):
         word = (word ^ word >> shift) * factor % 2**32
     return np.array([1.0 if word >> bit & 1 else -1.0 for bit in range(32)])

@@ -1,4 +1,4 @@
-"""`onebit` for W workers in NumPy float64, from the equations in `_onebit/optimizer.py`: JAX is tested against this.
+"""Implements `onebit` for W workers in NumPy float64, from `_onebit/optimizer.py`, as a reference for tests.
 
 One row and one worker after the other. It imports only numpy and `reference`, and the package does not import it.
 """
@@ -13,15 +13,15 @@ from scape_jax.reference import Dense, Settings, Tree, clip_own, is_dense
 
 
 def hadamard(size: int) -> np.ndarray:
-    """Entry (i, j) is -1 to the power of the number of bits that i and j share, over the root of the size."""
+    """Returns the orthonormal Hadamard matrix of this size."""
     signs = [[(-1) ** (i & j).bit_count() for j in range(size)] for i in range(size)]
     return np.array(signs) / np.sqrt(size)
 
 
 def one_bit(x: np.ndarray, with_first: bool = False) -> np.ndarray:
-    """A row as it arrives: signs times one size, rounded to bfloat16.
+    """Quantizes a row to its signs times one magnitude, which is rounded to bfloat16.
 
-    with_first: a first entry that holds nearly all of the row arrives as a number.
+    with_first: a first entry that holds nearly all of the row is sent as a float.
     """
     signs = np.where(x >= 0, 1.0, -1.0)
     if not with_first:
@@ -38,13 +38,13 @@ def rounded(x: float) -> float:
 
 
 def moves(grads: Sequence[np.ndarray]) -> np.ndarray:
-    """bool: whether both the row and the column of an entry of a matrix have a gradient on any worker."""
+    """Returns a mask of the entries whose row and column both have a nonzero gradient on some worker."""
     has_gradient = np.any([g != 0 for g in grads], axis=0)
     return has_gradient.any(axis=1, keepdims=True) & has_gradient.any(axis=0, keepdims=True)
 
 
 class OneBit(Dense):
-    """Holds r^n and m of each leaf in rows of B entries. Leaves that travel whole take steps of AdamW."""
+    """Holds r^n and m of each leaf in rows of B entries. Dense leaves take AdamW steps."""
 
     def __init__(
         self, params: Tree, settings: Settings, momentum: float = 0.3, revision: int = 2, linger: int = 0
@@ -56,10 +56,10 @@ class OneBit(Dense):
         in_part = dataclasses.replace(settings, density=0.5)
         self.dense = {path: is_dense(path, p.shape, in_part) for path, p in self.params.items()}
         self.rotate = hadamard(settings.block_size)
-        self.residual = [self._rows() for _ in range(settings.num_workers)]
-        self.momentum = self._rows()
+        self.residual = [self._zero_rows() for _ in range(settings.num_workers)]
+        self.momentum = self._zero_rows()
 
-    def _rows(self) -> Tree:
+    def _zero_rows(self) -> Tree:
         size = self.s.block_size
         in_bits = [path for path, dense in self.dense.items() if not dense]
         return {path: np.zeros((-(-self.params[path].size // size), size)) for path in in_bits}
@@ -68,15 +68,15 @@ class OneBit(Dense):
         grads, self.grad_norm, self.clip_factor = clip_own(grads, self.s.clip_norm)
         self.recent.append(grads)
         whole = [path for path, dense in self.dense.items() if dense]
-        update = self._rule({path: np.mean([g[path] for g in grads], axis=0) for path in whole}, t)
-        turns = self._turns(t)
+        update = self._adam_update({path: np.mean([g[path] for g in grads], axis=0) for path in whole}, t)
+        turns = self._period(t)
         length = self.s.block_size // turns
         start = (t - 1) % turns * length
         for path, m in self.momentum.items():
             moved = np.zeros(m.shape)
             for i in range(len(m)):
                 row = np.zeros(m.shape[1])
-                row[start : start + length] = self._signs(path, i, slice(start, start + length), grads)
+                row[start : start + length] = self._exchange_row(path, i, slice(start, start + length), grads)
                 moved[i] = self.rotate @ row
             size, shape = self.params[path].size, self.params[path].shape
             moved[np.abs(moved) < 1e-9] = 0.0  # as many q as -q
@@ -85,8 +85,8 @@ class OneBit(Dense):
                 update[path] *= moves([g[path] for of_step in self.recent for g in of_step])
         return update
 
-    def _signs(self, path: str, i: int, now: slice, grads: Sequence[Tree]) -> np.ndarray:
-        """q of row i, on the entries `now` that are sent in this step."""
+    def _exchange_row(self, path: str, i: int, now: slice, grads: Sequence[Tree]) -> np.ndarray:
+        """Exchanges the entries `now` of row `i`, and returns the signs q that all workers receive."""
         size = self.s.block_size
         arrived = np.zeros(now.stop - now.start)
         for residual, g in zip(self.residual, grads, strict=True):
@@ -103,8 +103,8 @@ class OneBit(Dense):
         q = one_bit(arrived + self.mu * m, with_first=self.revision > 1)
         return q / abs(q[1]) if q[1] else np.sign(q)
 
-    def _turns(self, t: int) -> int:
-        """1/d of step t: 1 in the first, then doubled until the end of the warm-up."""
+    def _period(self, t: int) -> int:
+        """Returns 1/d for step t, which starts at 1 and doubles until the end of the warm-up."""
         doublings, warmup = round(np.log2(1 / self.s.density)), self.s.density_warmup_steps
         if t == 1:
             return 1

@@ -1,4 +1,4 @@
-"""`whiten` for one matrix of one worker in NumPy float64, from the equations in `_whiten/transformation.py`.
+"""Implements `whiten` for one matrix of one worker in NumPy float64, from `_whiten/transformation.py`.
 
 JAX is tested against this. It imports only numpy, and the package does not import it.
 """
@@ -7,7 +7,7 @@ import numpy as np
 
 
 def inverse_root(factor: np.ndarray, eps: float) -> np.ndarray:
-    """(F + damping I)^(-1/2) by the eigenvalues of F; I if F is 0."""
+    """Computes (F + damping I)^(-1/2) by eigendecomposition, or I if F is 0."""
     values, vectors = np.linalg.eigh(factor)
     damping = eps * values.mean() + 1e-5 * np.sqrt(np.sum(values**2))
     return vectors @ np.diag((values + damping) ** -0.5) @ vectors.T if damping > 0 else np.eye(len(factor))
@@ -31,12 +31,12 @@ class Whitening:
         self.steps = 0
 
     def step(self, gradient: np.ndarray) -> np.ndarray:
-        """The whitened gradient."""
+        """Updates the statistics, and returns the whitened gradient."""
         is_tall = gradient.shape[0] > gradient.shape[1]
-        whitened = self._step(np.asarray(gradient.T if is_tall else gradient, np.float64))
+        whitened = self._whiten_wide(np.asarray(gradient.T if is_tall else gradient, np.float64))
         return whitened.T if is_tall else whitened
 
-    def _step(self, g: np.ndarray) -> np.ndarray:
+    def _whiten_wide(self, g: np.ndarray) -> np.ndarray:
         self.steps += 1
         norm = np.linalg.norm(g)
         usable = 0 < norm < np.inf

@@ -9,7 +9,7 @@ import importlib.util
 import pkgutil
 import sys
 
-LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels")
+LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 OF_JAX = ("jax", "jaxlib", "numpy", "scipy", "ml_dtypes", "opt_einsum")
 # optax before 0.2.7 brings chex, and chex the last two.
 OF_OPTAX = ("optax", "absl", "chex", "toolz", "typing_extensions")

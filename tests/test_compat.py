@@ -12,7 +12,7 @@ import pytest
 
 from tests.test_layering import MAY_IMPORT, ROOT
 
-PACKAGES = ("pallas_kernels", "scape_jax", "gasloc_jax", "scape_gasloc")
+PACKAGES = ("pallas_kernels", "_scape_common", "scape_jax", "gasloc_jax", "scape_gasloc")
 FRAMES = {"f_locals", "f_back", "f_globals", "tb_frame", "gi_frame", "cr_frame"}
 FRAME_FUNCTIONS = {
     "inspect.currentframe", "inspect.stack", "inspect.getouterframes", "sys._getframe", "sys._current_frames",

@@ -1,4 +1,4 @@
-"""Who may import whom: scripts -> scape_gasloc -> {scape_jax, gasloc_jax} -> pallas_kernels -> jax; no circle anywhere.
+"""Checks the import order scripts -> scape_gasloc -> {scape_jax, gasloc_jax} -> pallas_kernels -> _scape_common.
 
 Read from the source with `ast`, so an import inside a function or under TYPE_CHECKING counts too.
 """
@@ -18,14 +18,15 @@ ROOT = Path(__file__).resolve().parents[1]
 
 # Package -> the packages of this repository that it may import, besides itself.
 MAY_IMPORT = {
-    "pallas_kernels": set(),
-    "scape_jax": {"pallas_kernels"},
-    "gasloc_jax": {"pallas_kernels"},
-    "scape_gasloc": {"scape_jax", "gasloc_jax", "pallas_kernels"},
-    "scripts": {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels"},
+    "_scape_common": set(),
+    "pallas_kernels": {"_scape_common"},
+    "scape_jax": {"pallas_kernels", "_scape_common"},
+    "gasloc_jax": {"pallas_kernels", "_scape_common"},
+    "scape_gasloc": {"scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common"},
+    "scripts": {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common"},
     # What is left of earlier names.
-    "models": {"scape_gasloc"},
-    "training": {"scape_gasloc"},
+    "models": {"scape_gasloc", "_scape_common"},
+    "training": {"scape_gasloc", "_scape_common"},
 }
 
 # The folders of `scape_gasloc`, each above those that it may import; `scape_gasloc` itself holds what all of them use.
@@ -36,7 +37,14 @@ ROOMS = (
 
 # The folders of the libraries from the top down; those of one entry do not import each other.
 LAYERS = {
-    "scape_jax": ("_step", "_compress _scape _onebit _whiten _baselines", "_entry", "_core", "_compat"),
+    "scape_jax": (
+        "_train_step",
+        "_grad",
+        "_compress _scape _onebit _whiten _baselines",
+        "_optax",
+        "_core",
+        "_compat",
+    ),
     "gasloc_jax": ("_with_gossip _make_round", "swarm", "_round", "_outer", "_gossip", "_checks _compat"),
 }
 

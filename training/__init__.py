@@ -1,5 +1,7 @@
-"""`scape_gasloc` under its earlier name, for programs that import `training.config` and the like."""
+"""Keeps `training` working as a legacy import path of `scape_gasloc`, as in `import training.config`."""
 
-from scape_gasloc._old_names import stand_in
+import scape_gasloc
+from _scape_common.legacy import legacy_getattr
 
-__path__ = list(stand_in(__name__).__path__)
+__getattr__ = legacy_getattr(__name__)
+__path__ = list(scape_gasloc.__path__)

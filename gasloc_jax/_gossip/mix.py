@@ -18,6 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.collectives import gloo, low_latency
+from _scape_common.mesh.axis import is_simulated
 from gasloc_jax._gossip.chained import num_workers_of
 from gasloc_jax._gossip.graphs import Graph, Pool
 from gasloc_jax._gossip.payload import Payload, make_payload
@@ -25,8 +27,6 @@ from gasloc_jax._gossip.pieces import Pieces, piece_sizes
 from gasloc_jax._gossip.spice import Sparse, sparse
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
-from pallas_kernels.workers._links import few_trips, gloo
-from pallas_kernels.workers._mesh.axis import is_simulated
 
 Collective = Callable[[jax.Array, str], jax.Array]
 
@@ -238,7 +238,7 @@ class Mixer:
 
     def _sum(self, tree: Any) -> Any:
         assert self.axis_name is not None
-        return few_trips.psum(tree, self.axis_name)
+        return low_latency.psum(tree, self.axis_name)
 
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
         """What this worker receives along each permutation of graph number `index`; zeros where it receives nothing."""
@@ -267,7 +267,9 @@ class Mixer:
     def _all_gather(self, tree: Any) -> Any:
         rows = jax.tree.map(lambda x: x[None], tree)
         return self._moved(
-            rows, lambda x, axis: lax.all_gather(x[0], axis), lambda x, axis: few_trips.all_gather(x[0], axis)
+            rows,
+            lambda x, axis: lax.all_gather(x[0], axis),
+            lambda x, axis: low_latency.all_gather(x[0], axis),
         )
 
     def _moved(self, tree: Any, plain: Collective, of_gloo: Collective) -> Any:
@@ -275,9 +277,9 @@ class Mixer:
         axis = self.axis_name
         assert axis is not None
         each = functools.partial(jax.tree.map, lambda x: plain(x, axis))
-        if is_typed(tree, axis) or not few_trips.is_between_processes(axis):
+        if is_typed(tree, axis) or not low_latency.is_between_processes(axis):
             return each(tree)
-        joined = functools.partial(gloo.as_one, lambda x: of_gloo(x, axis))
+        joined = functools.partial(gloo.map_packed, lambda x: of_gloo(x, axis))
         return lax.platform_dependent(tree, cpu=joined, default=each)
 
 
@@ -300,5 +302,5 @@ def _on_cpu(graph: Graph, axis_name: str | None) -> Callable[[Any], tuple[Any, .
     if pairs is not None:
         return lambda tree: (gloo.swap(tree, axis_name, pairs),)
     if matchings is not None:
-        return lambda tree: gloo.swap_in_turn(tree, axis_name, *matchings)
-    return lambda tree: gloo.permute_in_turn(tree, axis_name, graph.messages)
+        return lambda tree: gloo.swap_sequentially(tree, axis_name, *matchings)
+    return lambda tree: gloo.permute_sequentially(tree, axis_name, graph.messages)

@@ -20,14 +20,14 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.shared_map import is_shared
 from gasloc_jax._checks import check_momentum
 from gasloc_jax._gossip.payload import Payload
 from pallas_kernels import masked
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
-from pallas_kernels.workers._arrays.trees import named_leaves
-from pallas_kernels.workers._mesh.shared_map import is_shared
 
 CHUNK = 4096  # entries, which 12 bits number
 

@@ -9,6 +9,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays import finite
+from _scape_common.arrays.trees import describe_mismatch
 from gasloc_jax._checks import check_floating
 from gasloc_jax._gossip.chained import warn_if_chained
 from gasloc_jax._gossip.graphs import Pool
@@ -16,8 +18,6 @@ from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.pieces import piece_sizes
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_positions
 from pallas_kernels.compact.reference import materialize
-from pallas_kernels.workers._arrays import finite
-from pallas_kernels.workers._arrays.trees import difference
 
 # For optax.inject_hyperparams with any factory here: arguments that are not numbers which may change while training.
 # Add payload_density if you give it.
@@ -47,7 +47,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
 
         def checked(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
             like = jax.eval_shape(init, updates if params is None else params)
-            if differs := difference(state, like):
+            if differs := describe_mismatch(state, like):
                 raise ValueError(
                     f"the state must be this worker's, as init makes it for these parameters, got another one: {differs}. "
                     "Inside shard_map give each worker its own part, as gasloc_jax.make_round does."

@@ -16,9 +16,9 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
+from _scape_common.adapters.model_state import is_key, per_worker_keys
+from _scape_common.arrays.resize import resize_worker_axis
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers._arrays.resized import resized
-from pallas_kernels.workers._models.state import is_key, own_keys
 
 
 def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "drop"]) -> RoundState:
@@ -38,7 +38,7 @@ def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "
     if drift == "drop" and num_workers < state.round.shape[0]:
         state = jax.tree.map(lambda x: x[:num_workers], state)
     merged = {
-        name: jax.tree.map(lambda x: resized(x, num_workers), getattr(state, name))
+        name: jax.tree.map(lambda x: resize_worker_axis(x, num_workers), getattr(state, name))
         for name in ("params", "anchor")
     }
     copied = {
@@ -52,7 +52,9 @@ def _copied(x: jax.Array, num_workers: int) -> jax.Array:
     """Worker i takes the values of worker i mod W, but draws random numbers of its own."""
     number = jnp.arange(num_workers)
     values = x[number % x.shape[0]]
-    return jax.vmap(own_keys)(values, jnp.where(number < x.shape[0], 0, number)) if is_key(x) else values
+    return (
+        jax.vmap(per_worker_keys)(values, jnp.where(number < x.shape[0], 0, number)) if is_key(x) else values
+    )
 
 
 def _outer(state: Any, like: Any, num_workers: int) -> Any:
@@ -62,7 +64,7 @@ def _outer(state: Any, like: Any, num_workers: int) -> Any:
     def convert(node: Any, like: Any) -> Any:
         if not has_residual(node):
             joins = num_workers > node.shape[0] and jnp.issubdtype(node.dtype, jnp.floating)
-            return resized(node, num_workers) if joins else _copied(node, num_workers)
+            return resize_worker_axis(node, num_workers) if joins else _copied(node, num_workers)
         fields = {}
         for name, value in node._asdict().items():
             convert_field = _residual if name in type(node).per_worker else _outer
@@ -78,7 +80,7 @@ def _residual(pieces: Any, like: Any, num_workers: int) -> Any:
         return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), like)
 
     def convert(x: jax.Array, like: Any) -> jax.Array:
-        x, size = resized(x, num_workers), like.shape[-2] * like.shape[-1]
+        x, size = resize_worker_axis(x, num_workers), like.shape[-2] * like.shape[-1]
         entries = x.reshape(*x.shape[:-2], -1)[..., :size]
         padding = [(0, 0)] * (entries.ndim - 1) + [(0, size - entries.shape[-1])]
         return jnp.pad(entries, padding).reshape(like.shape)

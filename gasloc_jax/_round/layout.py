@@ -7,10 +7,10 @@ from typing import Any
 
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.mesh.replica import Replica, restrict_specs, state_specs
+from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers._mesh.mapped import mapped
-from pallas_kernels.workers._mesh.replica import Replica, only, state_specs
-from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,7 +77,7 @@ class Layout:
     # Use ----------------------------------------------------------------------------------------------------------
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
-        return NamedSharding(devices_of(self.mesh), spec)
+        return NamedSharding(device_mesh(self.mesh), spec)
 
     def shard_map(self, fn: Callable, in_specs: Any, out_specs: Any, *, local: bool = False) -> Callable:
         """`fn` on every device, with its part of the arguments.
@@ -91,5 +91,5 @@ class Layout:
         if local and self.replica is not None:
             manual = (self.axis_name, *self.inner_axes)
             options["axis_names"] = set(manual)
-            in_specs, out_specs = only(in_specs, manual), only(out_specs, manual)
-        return mapped(fn, self.mesh, in_specs, out_specs, **options)
+            in_specs, out_specs = restrict_specs(in_specs, manual), restrict_specs(out_specs, manual)
+        return shard_map_any_mesh(fn, self.mesh, in_specs, out_specs, **options)

@@ -9,11 +9,11 @@ import jax
 import optax
 from jax.tree_util import Partial
 
+from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
+from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
+from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
 from gasloc_jax._checks import check_whole_number, reads_loss
 from gasloc_jax._round.preflight import NO_GRADIENTS
-from pallas_kernels.workers._models.gradients import Evaluated, evaluate
-from pallas_kernels.workers._models.model import WHOLE, Rest, replaced
-from pallas_kernels.workers._models.weights import share_of, weighted
 
 # Its axes, while a round traces a step.
 _island: ContextVar[tuple[str, ...]] = ContextVar("island", default=())
@@ -102,10 +102,10 @@ def make_local_step(
     # scape_jax's optimizers can write into the parameters, without an update tree of the same size.
     apply = getattr(tx, "apply", None)
 
-    def evaluated(params: Any, rest: Rest, batch: Any, share: Any) -> Evaluated:
+    def evaluated(params: Any, rest: Rest, batch: Any, share: Any) -> LossAndGrads:
         if not is_own:
             shares = _shares(loss_fn, batch, accumulate, share)
-            return evaluate(
+            return accumulate_gradients(
                 loss_fn, params, rest, batch, accumulate=accumulate, has_aux=has_aux, share=shares
             )
         if jax.tree.leaves(rest):
@@ -116,11 +116,11 @@ def make_local_step(
         whole = functools.wraps(loss_fn)(lambda params, batch: loss_fn(rest.join(params), batch))
         loss, grads = value_and_grad(whole)(params, batch)
         if share is not None:
-            loss, grads = weighted((loss, grads), share)
-        return Evaluated(loss, grads, {}, [])
+            loss, grads = scale_by_share((loss, grads), share)
+        return LossAndGrads(loss, grads, {}, [])
 
     def step(params, state, batch, share=None):
-        rest, opt_state = WHOLE, state
+        rest, opt_state = EMPTY_REST, state
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
         found = evaluated(params, rest, batch, share)
@@ -134,7 +134,7 @@ def make_local_step(
             updates, opt_state = update(found.grads, opt_state, params, value=value)
             params = optax.apply_updates(params, updates)
         if isinstance(state, InnerState):
-            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], replaced(rest, found.changes)))
+            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], apply_changes(rest, found.changes)))
         else:
             state = opt_state
         return params, state, {"loss": found.loss} | ({"aux": found.aux} if has_aux else {})
@@ -170,4 +170,6 @@ def _shares(
     if accumulate == 1 or weight_of is None or (weight := weight_of(batch)) is None:
         return None if share is None else Partial(lambda share, part: share / accumulate, share)
     whole = 1.0 if share is None else share
-    return Partial(lambda whole, weight, part: whole * share_of(weight_of(part), weight), whole, weight)
+    return Partial(
+        lambda whole, weight, part: whole * relative_weight(weight_of(part), weight), whole, weight
+    )

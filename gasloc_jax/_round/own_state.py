@@ -9,10 +9,10 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.adapters.partition import EMPTY_REST, Rest
+from _scape_common.arrays.trees import describe_mismatch, named_leaves, tree_signature
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState
-from pallas_kernels.workers._arrays.trees import difference, kind_of, named_leaves
-from pallas_kernels.workers._models.model import WHOLE, Rest
 
 
 class OwnState:
@@ -36,7 +36,7 @@ class OwnState:
     def check(self, state: Any) -> None:
         """Raises ValueError if `state` belongs to another round, and says what differs."""
         comparable = _comparable(state)
-        if (kind := kind_of(comparable)) in self._known:
+        if (kind := tree_signature(comparable)) in self._known:
             return
         if np.shape(state.round) != (self._num_workers,):
             raise ValueError(
@@ -45,7 +45,7 @@ class OwnState:
                 "round.init(its_own_round.mean_params(state))."
             )
         like = self._like(self._one_worker(state), _rest_of(state))
-        differs = difference(comparable, _comparable(like))
+        differs = describe_mismatch(comparable, _comparable(like))
         if differs is None and like.anchor is not None and state.anchor is None:
             differs = "it lacks the anchor, which rounds with fragments or a delay keep"
         if differs:
@@ -59,7 +59,7 @@ class OwnState:
         """As `check`, but for a state of any number of workers. Returns the ShapeDtypeStructs of such a state here."""
         _comparable(state)
         like = self._like(self._one_worker(state), _rest_of(state))
-        differs = difference(one_worker(state.inner), one_worker(like.inner))
+        differs = describe_mismatch(one_worker(state.inner), one_worker(like.inner))
         if differs is None and _kinds(state.outer) != _kinds(like.outer):
             differs = f"its outer state is a {type(state.outer).__name__} of another optimizer"
         if differs:
@@ -80,7 +80,7 @@ class OwnState:
                     "One worker's parameters are for init(params)."
                 )
         params = one_worker(state.params)
-        if self._model is not None and (differs := difference(params, self._model)):
+        if self._model is not None and (differs := describe_mismatch(params, self._model)):
             raise ValueError(
                 f"a state must be of the model that this round began with, got one of another: {differs}. Make a round for "
                 "each model."
@@ -95,7 +95,7 @@ def one_worker(tree: Any) -> Any:
 
 def _rest_of(state: RoundState) -> Rest:
     """What one device has of the model beside its trained parameters, as ShapeDtypeStructs."""
-    return one_worker(one_worker(state.inner.rest)) if isinstance(state.inner, InnerState) else WHOLE
+    return one_worker(one_worker(state.inner.rest)) if isinstance(state.inner, InnerState) else EMPTY_REST
 
 
 def _kinds(outer: Any) -> list[Any]:

@@ -11,17 +11,17 @@ import jax
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from _scape_common.adapters.model_state import per_worker_keys
+from _scape_common.adapters.partition import Rest
+from _scape_common.memory.host_memory import HOST
+from _scape_common.mesh.axis import assume_replicated
+from _scape_common.mesh.replica import is_spec
+from _scape_common.mesh.shared_mesh import SharedMesh, result_sharding
 from gasloc_jax._checks import reads_loss
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.preflight import check_collectives
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
-from pallas_kernels.workers._memory.host_memory import HOST
-from pallas_kernels.workers._mesh.axis import alike
-from pallas_kernels.workers._mesh.replica import is_spec
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, result_sharding
-from pallas_kernels.workers._models.model import Rest
-from pallas_kernels.workers._models.state import own_keys
 
 
 class Programs:
@@ -100,7 +100,7 @@ class Programs:
 
         def of_one_worker(params: Any, rest: Rest) -> RoundState:
             device = lax.axis_index((layout.axis_name, *layout.inner_axes))
-            return self._worker.init(params, own_keys(rest, device))
+            return self._worker.init(params, per_worker_keys(rest, device))
 
         init = lambda out_specs: layout.shard_map(of_one_worker, (layout.model, PartitionSpec()), out_specs)  # noqa: E731
         like = jax.eval_shape(init(PartitionSpec()), params, rest)
@@ -145,7 +145,9 @@ class Programs:
 
         def of_one_worker(state: RoundState) -> RoundState:
             # Workers that share a device then choose one fragment and one graph for all of them.
-            return self._worker.exchange(state._replace(round=alike(state.round, (self._layout.axis_name,))))
+            return self._worker.exchange(
+                state._replace(round=assume_replicated(state.round, (self._layout.axis_name,)))
+            )
 
         mapped = self._layout.shard_map(
             self._checked("exchange", of_one_worker), (_with_anchor(specs),), after

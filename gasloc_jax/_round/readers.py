@@ -9,11 +9,11 @@ import numpy as np
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from _scape_common.adapters.model_state import broadcast_from, exact_mean, synchronize_state
+from _scape_common.mesh.replica import Parts
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState, without_axis
-from pallas_kernels.workers._mesh.replica import Parts
-from pallas_kernels.workers._models.state import agreed, exact_mean, of_one
 
 
 class Readers:
@@ -52,8 +52,8 @@ class Readers:
             )
 
         def of_rest(rest, worker):
-            rest = agreed(without_axis(without_axis(rest)), layout.inner_axes)
-            return of_one(rest, lax.axis_index(layout.axis_name) == worker, (layout.axis_name,))
+            rest = synchronize_state(without_axis(without_axis(rest)), layout.inner_axes)
+            return broadcast_from(rest, lax.axis_index(layout.axis_name) == worker, (layout.axis_name,))
 
         return self._joined("pick", pick, of_rest, state, np.int32(worker))
 

@@ -12,6 +12,16 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.adapters.initial_params import (
+    check_initial_params,
+    copy_aliased_buffers,
+    place_host_array,
+    place_param,
+)
+from _scape_common.adapters.model_state import unwrap_keys
+from _scape_common.adapters.partition import Rest, partition_model
+from _scape_common.mesh.replica import Replica, is_spec
+from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_narrow
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.elastic import resized_state
@@ -21,11 +31,6 @@ from gasloc_jax._round.own_state import OwnState, one_worker
 from gasloc_jax._round.programs import Programs
 from gasloc_jax._round.readers import Readers
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
-from pallas_kernels.workers._mesh.replica import Replica, is_spec
-from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
-from pallas_kernels.workers._models.model import Rest, divided
-from pallas_kernels.workers._models.start import check_start, place, placed, unshared
-from pallas_kernels.workers._models.state import numbers_of
 
 
 class Round:
@@ -38,7 +43,7 @@ class Round:
 
     def __init__(self, worker: WorkerRound, mesh: Workers, axis_name: str, replica: Replica | None = None):
         self.worker, self.axis_name, self.replica = worker, axis_name, replica
-        self.workers, self.mesh = mesh, devices_of(mesh)
+        self.workers, self.mesh = mesh, device_mesh(mesh)
         self._layout = Layout(mesh, axis_name, worker.inner_axes, worker.fragments.count, replica)
         self.num_workers, self.island_size = self._layout.num_workers, self._layout.island_size
         self._build = Programs(worker, self._layout)
@@ -64,16 +69,16 @@ class Round:
           ValueError: workers start from different parameters, a parameter is not finite, the topology is for another
             number of workers, or there are fewer layers than fragments.
         """
-        params, rest = divided(params, self.worker.local_step.wrt)
+        params, rest = partition_model(params, self.worker.local_step.wrt)
         self._check_params(params)
         specs = jax.tree.broadcast(self._layout.model, params, is_leaf=is_spec)
-        params = jax.tree.map(lambda x, spec: placed(x, self._layout.sharding(spec)), params, specs)
+        params = jax.tree.map(lambda x, spec: place_param(x, self._layout.sharding(spec)), params, specs)
         parts = () if self.replica is None else self.replica.axes
         self._own_state.began_with(params)
-        check_start(params, self.mesh, (self.axis_name,), self._layout.model, parts, finite=True)
-        rest = jax.tree.map(lambda x: placed(x, self._layout.sharding(PartitionSpec())), rest)
+        check_initial_params(params, self.mesh, (self.axis_name,), self._layout.model, parts, finite=True)
+        rest = jax.tree.map(lambda x: place_param(x, self._layout.sharding(PartitionSpec())), rest)
         if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
-            check_start(numbers_of(rest), self.mesh, (self.axis_name,))
+            check_initial_params(unwrap_keys(rest), self.mesh, (self.axis_name,))
         state = self._build.init(params, rest)
         check_hyperparams(state)
         warn_if_narrow(params)
@@ -102,7 +107,9 @@ class Round:
         """
         self._check_half(state, after_first=False)
         batches, steps = self._checked(batches, local_steps)
-        return self._with_bytes(self._program("round", state)(unshared(state, batches), batches, steps))
+        return self._with_bytes(
+            self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
+        )
 
     def local(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
@@ -113,7 +120,10 @@ class Round:
         """
         self._check_half(state, after_first=self.worker.delay > 0)
         batches, steps = self._checked(batches, local_steps)
-        state, arrival = unshared(state._replace(arrival=None), (batches, state.arrival)), state.arrival
+        state, arrival = (
+            copy_aliased_buffers(state._replace(arrival=None), (batches, state.arrival)),
+            state.arrival,
+        )
         return self._with_bytes(self._program("local", state)(state, batches, steps, arrival))
 
     def exchange(self, state: RoundState) -> RoundState:
@@ -122,7 +132,7 @@ class Round:
         anchor = None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
-        return self._program("exchange", state)(unshared(state, anchor), anchor)
+        return self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
 
     def resize(self, state: RoundState, *, drift: Literal["merge", "drop"] = "merge") -> RoundState:
         """A state of another number of workers, converted for those of this round; between two rounds, as at a restart.
@@ -173,7 +183,9 @@ class Round:
         """
         check_batches(batches, self.num_workers, self.island_size)
         sharding = self.batch_sharding
-        return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else place(x, sharding), batches)
+        return jax.tree.map(
+            lambda x: x if isinstance(x, jax.Array) else place_host_array(x, sharding), batches
+        )
 
     @property
     def batch_sharding(self) -> NamedSharding:
@@ -221,7 +233,7 @@ class Round:
         Returns:
           The closed form; 0 for an outer optimizer that is wrapped by optax, since it is then unknown.
         """
-        return self._bytes_of(divided(params, self.worker.local_step.wrt)[0])
+        return self._bytes_of(partition_model(params, self.worker.local_step.wrt)[0])
 
     def _bytes_of(self, params: Any) -> int:
         if not isinstance(self.worker.outer, OuterOptimizer):
@@ -237,7 +249,7 @@ class Round:
 
     def abstract_state(self, params: Any) -> RoundState:
         """The state's ShapeDtypeStructs with their shardings, for a checkpoint's restore. Nothing is allocated."""
-        params, rest = divided(params, self.worker.local_step.wrt)
+        params, rest = partition_model(params, self.worker.local_step.wrt)
         self._own_state.began_with(params)
         return self._abstract_state(params, rest)
 
@@ -296,5 +308,5 @@ class Round:
         if steps not in self._placed_steps:
             # Only the last ones are kept: numbers of steps that are adapted may take many values.
             sharding = self._layout.sharding(self._layout.per_worker)
-            self._placed_steps = {steps: place(np.array(steps, np.int32), sharding)}
+            self._placed_steps = {steps: place_host_array(np.array(steps, np.int32), sharding)}
         return batches, self._placed_steps[steps]

@@ -12,13 +12,13 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.adapters.micro_batches import relative_weight
+from _scape_common.adapters.partition import Rest
+from _scape_common.arrays.trees import named_leaves
 from gasloc_jax._checks import path_name
 from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, once_on_cpu
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.local_step import InnerState, LocalStep
-from pallas_kernels.workers._arrays.trees import named_leaves
-from pallas_kernels.workers._models.model import Rest
-from pallas_kernels.workers._models.weights import share_of
 
 
 class RoundState(NamedTuple):
@@ -143,7 +143,7 @@ class WorkerRound:
         metrics = jax.tree.map(lambda total: total / steps, sums)
         if weights is not None:  # the loss is then a sum over targets, of the steps that were taken
             total = jnp.sum(jnp.where(jnp.arange(weights.total.size) < steps, weights.total, 0.0))
-            metrics |= jax.tree.map(lambda x: share_of(x, total), _by_target(sums)) | {"weight": total}
+            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _by_target(sums)) | {"weight": total}
         metrics |= metrics.pop("aux", {})
         if self.inner_axes:
             metrics = lax.pmean(metrics, self.inner_axes)
@@ -210,7 +210,7 @@ class WorkerRound:
             return None
         total = lax.psum(weights, self.inner_axes) if self.inner_axes else weights
         devices = lax.axis_size(self.inner_axes) if self.inner_axes else 1
-        return Weights(total, share_of(weights, total / devices))
+        return Weights(total, relative_weight(weights, total / devices))
 
     def _run(self, carry: Any, batches: Any, weights: "Weights | None", start: Any, stop: Any) -> Any:
         """Local steps number `start` to `stop` - 1 on (parameters, inner state, sums of the metrics)."""

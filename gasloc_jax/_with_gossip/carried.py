@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers._arrays.trees import path_name
-from pallas_kernels.workers._models import form as forms
-from pallas_kernels.workers._models.form import Form, is_object, is_variable, nnx, nodes_of
+from _scape_common.adapters import flatten as forms
+from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object, is_nnx_variable, nnx
+from _scape_common.arrays.trees import path_name
 
 _ATTRIBUTE = "gossip"
 
@@ -43,9 +43,9 @@ class GossipState(NamedTuple):
 
 def holds_optimizer(x: Any) -> bool:
     """Whether the state of an optax transformation is in it."""
-    if is_object(x):
+    if is_nnx_object(x):
         return hasattr(x, "opt_state")
-    return bool(nodes_of(x, lambda node: type(node).__module__.startswith("optax.")))
+    return bool(find_nodes(x, lambda node: type(node).__module__.startswith("optax.")))
 
 
 def children_of(node: Any) -> tuple[list[tuple[Any, Any]], Any]:
@@ -53,7 +53,7 @@ def children_of(node: Any) -> tuple[list[tuple[Any, Any]], Any]:
     return jax.tree.flatten_with_path(node, is_leaf=lambda x: x is not node)
 
 
-def split(args: Sequence[Any]) -> tuple[Form, list[Any]]:
+def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
     """(form, arrays) of the arguments, without the gossip's state."""
     # The user's step must see its objects as they were.
     held = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip(x)}.values()
@@ -72,16 +72,16 @@ def gossip_of(arg: Any) -> GossipState | None:
         return arg._replace(inner=None)
     if not _has_gossip(arg):
         return None
-    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_variable)
+    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_nnx_variable)
 
 
 def holding(arg: Any, gossip: GossipState) -> Any:
     """The argument with the gossip's state."""
-    if not is_object(arg):
+    if not is_nnx_object(arg):
         return gossip._replace(inner=arg)
     if _has_gossip(arg) and jax.tree.structure(gossip_of(arg)) == jax.tree.structure(gossip):
         # Into the same variables, of which the user may hold an nnx.State.
-        variables = nodes_of(getattr(arg, _ATTRIBUTE), is_variable)
+        variables = find_nodes(getattr(arg, _ATTRIBUTE), is_nnx_variable)
         for variable, x in zip(variables, jax.tree.leaves(gossip), strict=True):
             variable.set_value(x)
     else:
@@ -90,24 +90,24 @@ def holding(arg: Any, gossip: GossipState) -> Any:
 
 
 def _has_gossip(x: Any) -> bool:
-    return is_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
+    return is_nnx_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
 
 
-def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) -> Any:
+def exchanged(args: Sequence[Any], form: Structure, leaves: Sequence[Any], wrt: Any) -> Any:
     """The tree of the parameters that gossip exchanges, with their positions among `leaves` in place of the arrays.
 
     Raises:
       ValueError: `wrt` selects nothing, or the optimizer's state as well.
     """
-    first = form.numbered()[0]
-    if is_object(args[0]):
-        own = (x.wrt for x in args if is_object(x) and holds_optimizer(x) and hasattr(x, "wrt"))
+    first = form.index_trees()[0]
+    if is_nnx_object(args[0]):
+        own = (x.wrt for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt"))
         wrt = next(own, nnx().Param) if wrt is None else wrt
         part = nnx().to_pure_dict(nnx().filter_state(first, wrt))
     else:
         entries = {path_name(path): child for path, child in children_of(first)[0]}
         kept = None
-        if nodes_of(first, is_variable):  # an nnx.State, in which an optimizer's may be
+        if find_nodes(first, is_nnx_variable):  # an nnx.State, in which an optimizer's may be
             kept, wrt = (nnx().Param, wrt) if isinstance(wrt, str | int | None) else (wrt, None)
         if wrt is not None and str(wrt) not in entries:
             raise ValueError(
@@ -124,9 +124,9 @@ def exchanged(args: Sequence[Any], form: Form, leaves: Sequence[Any], wrt: Any) 
             selects = nnx().filterlib.to_predicate(kept)
             names = lambda path: tuple(getattr(key, "key", key) for key in path)  # noqa: E731
             part = jax.tree.map_with_path(
-                lambda path, x: x if not is_variable(x) or selects(names(path), x) else None,
+                lambda path, x: x if not is_nnx_variable(x) or selects(names(path), x) else None,
                 part,
-                is_leaf=is_variable,
+                is_leaf=is_nnx_variable,
             )
     found = jax.tree.leaves_with_path(part, is_leaf=lambda x: x is None)
     floats = {

@@ -8,11 +8,11 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers._arrays.trees import named_leaves
-from pallas_kernels.workers._mesh.replica import axes_in
-from pallas_kernels.workers._models.form import Form, is_array, is_object, nodes_of, split
-from pallas_kernels.workers._models.start import place, placed
-from pallas_kernels.workers._models.state import is_raw_key
+from _scape_common.adapters.flatten import Structure, find_nodes, is_array, is_nnx_object, split
+from _scape_common.adapters.initial_params import place_host_array, place_param
+from _scape_common.adapters.model_state import is_raw_key
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.replica import axes_in
 
 
 def spec_of(x: Any) -> PartitionSpec:
@@ -21,19 +21,19 @@ def spec_of(x: Any) -> PartitionSpec:
     return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()
 
 
-def names_of(given: Form, first: int) -> list[str]:
+def names_of(given: Structure, first: int) -> list[str]:
     """The path of each array or number, after its keyword or its argument's position, counted from `first`."""
-    args, kwargs = given.numbered()
+    args, kwargs = given.index_trees()
     return [name for tree in ([None] * first + list(args), kwargs) for name, _ in named_leaves(tree)]
 
 
-def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Form, list[Any]]:
+def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Structure, list[Any]]:
     """(form, arrays and numbers) of the arguments after the state.
 
     Raises:
       TypeError: one is an object of flax.nnx.
     """
-    if objects := nodes_of((args, kwargs), is_object):
+    if objects := find_nodes((args, kwargs), is_nnx_object):
         raise TypeError(
             f"objects of flax.nnx must be state of the step, got a {type(objects[0]).__name__} among its other arguments. "
             "Put it before the batch, and pass it to step.init too."
@@ -88,5 +88,5 @@ def put(x: Any, sharding: NamedSharding) -> Any:
     if isinstance(x, jax.ShapeDtypeStruct):
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
     if isinstance(x, jax.Array):
-        return placed(x, sharding)
-    return place(np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)), sharding)
+        return place_param(x, sharding)
+    return place_host_array(np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)), sharding)

@@ -9,10 +9,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.adapters.flatten import Structure, is_array, is_nnx_object
+from _scape_common.adapters.model_state import is_key
 from gasloc_jax._round.worker_round import check_same_types
 from gasloc_jax._with_gossip.carried import children_of, split
-from pallas_kernels.workers._models.form import Form, is_array, is_object
-from pallas_kernels.workers._models.state import is_key
 
 
 @jax.tree_util.register_static
@@ -28,8 +28,8 @@ class OwnStep:
     """A user's step, for one form of its arguments."""
 
     step: Callable[..., Any]
-    form: Form
-    given: Form
+    form: Structure
+    given: Structure
 
     def __call__(self, leaves: Sequence[Any], values: Sequence[Any]) -> tuple[list[Any], Any]:
         """(new arrays of the state, the step's result with `Returned` in place of its state), inside a trace.
@@ -91,12 +91,12 @@ def _returned(state: list[Any], result: Any) -> tuple[list[Any], Any]:
     for position, old in enumerate(state):
         like = [i for i, x in enumerate(parts) if _is_like(x, old)]
         # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
-        like.sort(key=lambda i: not is_object(old) and _types(parts[i]) != _types(old))
-        if not is_object(old):
+        like.sort(key=lambda i: not is_nnx_object(old) and _types(parts[i]) != _types(old))
+        if not is_nnx_object(old):
             _check_told_apart(old, position, [parts[i] for i in like], state[position:])
         if like:
             new[position], parts[like[0]] = parts[like[0]], Returned(position)
-        elif not is_object(old):
+        elif not is_nnx_object(old):
             raise TypeError(
                 f"the step must return each argument that was given to step.init, but no part of its result has the "
                 f"structure of argument {position}, a {type(old).__name__}. Return it, as in `return state, loss`."
@@ -115,7 +115,7 @@ def _check_told_apart(old: Any, position: int, like: list[Any], waiting: list[An
 
 
 def _is_like(x: Any, old: Any) -> bool:
-    if is_object(x) or is_object(old):
+    if is_nnx_object(x) or is_nnx_object(old):
         return type(x) is type(old)
     return jax.tree.structure(x) == jax.tree.structure(old)
 

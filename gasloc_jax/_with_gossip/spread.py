@@ -10,13 +10,13 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from _scape_common.adapters.flatten import is_array
+from _scape_common.adapters.initial_params import place_param
+from _scape_common.adapters.model_state import per_worker_key, synchronize_state
+from _scape_common.mesh.replica import axes_in, restrict_specs
+from _scape_common.mesh.shard_map import shard_map_any_mesh
 from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
 from gasloc_jax._with_gossip.given import spec_of
-from pallas_kernels.workers._mesh.mapped import mapped
-from pallas_kernels.workers._mesh.replica import axes_in, only
-from pallas_kernels.workers._models.form import is_array
-from pallas_kernels.workers._models.start import placed
-from pallas_kernels.workers._models.state import agreed, own_key
 
 
 def mesh_of(leaves: Sequence[Any], axis_name: str) -> Mesh:
@@ -64,7 +64,9 @@ def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str
                 "If it is of an optimizer with that axis_name, build the optimizer without one; "
                 f"if of one with another axis_name, make {axis!r} an Explicit axis."
             )
-    entries = list(only(spec, [a for a in mesh.axis_names if a not in workers and mesh.shape[a] > 1]))
+    entries = list(
+        restrict_specs(spec, [a for a in mesh.axis_names if a not in workers and mesh.shape[a] > 1])
+    )
     while entries and entries[-1] is None:
         entries.pop()
     return PartitionSpec(*entries)
@@ -84,14 +86,16 @@ class Spread:
 
     def to_all(self, leaves: Sequence[Any], specs: Sequence[PartitionSpec]) -> list[jax.Array]:
         """A copy for each worker, with keys of its own. Nothing is sent between them."""
-        whole = [placed(x, NamedSharding(self.mesh, spec)) for x, spec in zip(leaves, specs, strict=True)]
+        whole = [
+            place_param(x, NamedSharding(self.mesh, spec)) for x, spec in zip(leaves, specs, strict=True)
+        ]
         return self._spread(tuple(specs))(whole)
 
     def mean(self, leaves: Sequence[Any]) -> list[jax.Array]:
         """The mean of floating-point arrays, and of others worker 0's. Communicates one all-reduce of them."""
         others = [a for a in self.mesh.axis_names if a != self.axis_name]
-        specs = tuple(only(PartitionSpec(*spec_of(x)[1:]), others) for x in leaves)
-        leaves = [placed(x, self.sharding(spec)) for x, spec in zip(leaves, specs, strict=True)]
+        specs = tuple(restrict_specs(PartitionSpec(*spec_of(x)[1:]), others) for x in leaves)
+        leaves = [place_param(x, self.sharding(spec)) for x, spec in zip(leaves, specs, strict=True)]
         return self._mean(specs)(leaves)
 
     def sound(self, params: list[Any], rest: list[Any], anchor: list[Any], skipped: jax.Array) -> Any:
@@ -101,16 +105,16 @@ class Spread:
 
     def _make_spread(self, specs: tuple[PartitionSpec, ...]) -> Any:
         def own(leaves: list[jax.Array]) -> list[jax.Array]:
-            return with_axis([own_key(x, lax.axis_index(self.axis_name)) for x in leaves])
+            return with_axis([per_worker_key(x, lax.axis_index(self.axis_name)) for x in leaves])
 
         results = [self.sharding(spec) for spec in specs]
-        fn = mapped(own, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False)
+        fn = shard_map_any_mesh(own, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False)
         return jax.jit(fn, out_shardings=results)
 
     def _make_mean(self, specs: tuple[PartitionSpec, ...]) -> Any:
-        mean = lambda leaves: agreed(without_axis(leaves), (self.axis_name,))  # noqa: E731
+        mean = lambda leaves: synchronize_state(without_axis(leaves), (self.axis_name,))  # noqa: E731
         spread = [self.sharding(spec).spec for spec in specs]
-        return jax.jit(mapped(mean, self.mesh, (spread,), list(specs), check_vma=False))
+        return jax.jit(shard_map_any_mesh(mean, self.mesh, (spread,), list(specs), check_vma=False))
 
     def _make_drop(self, of_params: tuple[Any, ...], of_rest: tuple[Any, ...]) -> Any:
         def drop(*args: Any) -> Any:
@@ -122,5 +126,7 @@ class Spread:
         own = PartitionSpec(self.axis_name)
         results = list(of_params), list(of_rest), self.sharding(PartitionSpec())
         specs = jax.tree.map(lambda x: x.spec, results)
-        fn = mapped(drop, self.mesh, own, own, results=specs, axis_names={self.axis_name}, check_vma=False)
+        fn = shard_map_any_mesh(
+            drop, self.mesh, own, own, results=specs, axis_names={self.axis_name}, check_vma=False
+        )
         return jax.jit(fn, donate_argnums=(0, 1, 3), out_shardings=results)

@@ -11,13 +11,13 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, synchronize_state
+from _scape_common.mesh.replica import axes_in, restrict_specs
+from _scape_common.mesh.retrace import constant_specs, map_with_retrace
+from _scape_common.mesh.user_mesh import on_mesh, shard_map_workers
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._round.worker_round import with_axis, without_axis
 from gasloc_jax._with_gossip.own_step import OwnStep
-from pallas_kernels.workers._mesh.replica import axes_in, only
-from pallas_kernels.workers._mesh.retraced import constant_specs, in_workers
-from pallas_kernels.workers._mesh.user_mesh import on_mesh, over_workers
-from pallas_kernels.workers._models.state import agreed, is_key, is_raw_key, own_key
 
 
 class _Communicates(ValueError):
@@ -45,16 +45,20 @@ def step_program(
 
         def of_one_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
             worker, leaves = lax.axis_index(axis_name), without_axis(leaves)
-            values = [x if spec else own_key(x, worker) for x, spec in zip(values, of_values, strict=True)]
+            values = [
+                x if spec else per_worker_key(x, worker) for x, spec in zip(values, of_values, strict=True)
+            ]
             _check_alone(traced_once.trace(consts, leaves, values).jaxpr, axis_name)
             leaves, result = traced_once(consts, leaves, values)
             is_one = lambda x: not x.shape or is_raw_key(x)  # noqa: E731
             scalars = jax.tree.map(lambda x: _for_mean(x) if is_one(x) else None, result)
             others = jax.tree.map(lambda x: None if is_one(x) else x, result)
-            return with_axis(leaves), steps + 1, (agreed(scalars, axes), others)
+            return with_axis(leaves), steps + 1, (synchronize_state(scalars, axes), others)
 
         in_specs = (constant_specs(consts, axes), list(of_state), own, list(of_values))
-        return over_workers(of_one_worker, axes, in_specs, (own, own, (PartitionSpec(), own)))(consts, *args)
+        return shard_map_workers(of_one_worker, axes, in_specs, (own, own, (PartitionSpec(), own)))(
+            consts, *args
+        )
 
     def step_with_gossip(leaves: Any, steps: jax.Array, values: Any) -> Any:
         def like() -> tuple[Any, ...]:
@@ -62,7 +66,7 @@ def step_program(
             return state, [_rows_of_one(*found, axis_name) for found in zip(values, of_values, strict=True)]
 
         with on_mesh(mesh.abstract_mesh):
-            return in_workers(
+            return map_with_retrace(
                 lambda take, consts: mapped(take, consts, leaves, steps, values),
                 step,
                 axes,
@@ -75,9 +79,9 @@ def step_program(
 
 
 def _like(x: Any, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:
-    """An argument of `in_workers`: `x` in another shape."""
+    """An argument of `map_with_retrace`: `x` in another shape."""
     mesh = jax.sharding.get_abstract_mesh()
-    sharding = NamedSharding(mesh, only(PartitionSpec(*spec), mesh.explicit_axes))
+    sharding = NamedSharding(mesh, restrict_specs(PartitionSpec(*spec), mesh.explicit_axes))
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding, weak_type=jax.typeof(x).weak_type)
 
 
@@ -88,7 +92,7 @@ def _rows_of_one(x: Any, spec: PartitionSpec, axis_name: str) -> jax.ShapeDtypeS
         if axis_name in axes_in(PartitionSpec(entry)):
             shape[d] //= mesh.shape[axis_name]
             if shape[d] % mesh.shape[axis_name]:
-                spec = only(spec, set(mesh.axis_names) - {axis_name})
+                spec = restrict_specs(spec, set(mesh.axis_names) - {axis_name})
     return _like(x, shape, spec)
 
 

@@ -10,6 +10,10 @@ import numpy as np
 import optax
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
+from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object
+from _scape_common.adapters.initial_params import copy_aliased_buffers, place_param
+from _scape_common.arrays.trees import describe_mismatch
+from _scape_common.mesh.replica import make_replica
 from gasloc_jax._checks import check_hyperparams
 from gasloc_jax._gossip.chained import UnboundAxis, is_outer_state
 from gasloc_jax._outer.base import OuterOptimizer
@@ -22,10 +26,6 @@ from gasloc_jax._with_gossip import carried as _carried
 from gasloc_jax._with_gossip.carried import GossipState
 from gasloc_jax._with_gossip.given import spec_of
 from gasloc_jax._with_gossip.spread import Spread, as_array, inner_spec, mesh_of
-from pallas_kernels.workers._arrays.trees import difference
-from pallas_kernels.workers._mesh.replica import make_replica
-from pallas_kernels.workers._models.form import Form, is_object, nodes_of
-from pallas_kernels.workers._models.start import placed, unshared
 
 # The user's step takes the local steps, and keeps their state.
 _NO_STEP = LocalStep(lambda params: (), lambda params, state, batch: (params, state, {}))
@@ -90,7 +90,9 @@ class Stepping:
         self._gossip = jax.tree.map(describe, gossip)
         return leaves, gossip
 
-    def read(self, state: Sequence[Any], values: Sequence[Any]) -> tuple[Form, list[Any], GossipState, int]:
+    def read(
+        self, state: Sequence[Any], values: Sequence[Any]
+    ) -> tuple[Structure, list[Any], GossipState, int]:
         """(form, arrays, gossip's state, steps taken) of a call's first arguments, on their devices and fit to be donated.
 
         Raises:
@@ -109,24 +111,26 @@ class Stepping:
                 "It is jitted already: call it as it is. gasloc_jax.make_round compiles whole rounds."
             )
         if form != self.form and form.names() != self._names:
-            self._refuse(difference(form.trees(leaves), self.form.trees(self._of_all())))
+            self._refuse(describe_mismatch(form.trees(leaves), self.form.trees(self._of_all())))
         arrays = [*leaves, *jax.tree.leaves(gossip)]
         if len(arrays) == len(self._last) and all(
             x is last() for x, last in zip(arrays, self._last, strict=True)
         ):
             return form, leaves, gossip, self._steps
-        if differs := difference(gossip, self._gossip):
+        if differs := describe_mismatch(gossip, self._gossip):
             self._refuse(differs)
         leaves = [self._fitted(i, x) for i, x in enumerate(leaves)]
-        gossip = jax.tree.map(lambda x, like: placed(x, like.sharding), gossip, self._gossip)
-        leaves, gossip = unshared((leaves, gossip), values)
+        gossip = jax.tree.map(lambda x, like: place_param(x, like.sharding), gossip, self._gossip)
+        leaves, gossip = copy_aliased_buffers((leaves, gossip), values)
         return form, leaves, gossip, int(np.asarray(gossip.steps.addressable_data(0))[0])
 
     def remember(self, leaves: list[Any], gossip: GossipState, steps: int) -> None:
         """Notes the state that a call returns. If the next call gets it, nothing is checked, and no count is waited for."""
         self._last, self._steps = [weakref.ref(x) for x in (*leaves, *jax.tree.leaves(gossip))], steps
 
-    def written(self, state: Sequence[Any], form: Form, leaves: list[Any], gossip: GossipState) -> list[Any]:
+    def written(
+        self, state: Sequence[Any], form: Structure, leaves: list[Any], gossip: GossipState
+    ) -> list[Any]:
         """The arguments with these arrays."""
         args = form.write(state, leaves)
         args[self._holder] = _carried.holding(args[self._holder], gossip)
@@ -177,7 +181,7 @@ class Stepping:
         """Array i of all workers. What the user has set anew, such as a rate or a metric, goes to each of them."""
         shape, own = np.shape(x), self.like[i].shape
         if shape == (self.spread.num_workers, *own):
-            return placed(x, self.shardings[i])
+            return place_param(x, self.shardings[i])
         if shape != own or i in self._of_params:
             self._refuse(f"{self._names[i]!r} has shape {shape} and not {(self.spread.num_workers, *own)}")
         return self.spread.to_all([as_array(self._names[i], x)], [self._specs[i]])[0]
@@ -210,8 +214,8 @@ def _axes_of(outer: Any, params: Any) -> tuple[str, ...]:
 
 
 def _check_inner_optimizer(state: Sequence[Any]) -> None:
-    trees = [getattr(x, "opt_state", None) if is_object(x) else x for x in state]
-    if nodes_of(trees, is_outer_state):
+    trees = [getattr(x, "opt_state", None) if is_nnx_object(x) else x for x in state]
+    if find_nodes(trees, is_outer_state):
         raise ValueError(
             "the step's own optimizer must be the inner one alone, got one with an outer optimizer of gasloc_jax in it. "
             "Take that out of the chain: with_gossip applies it in every exchange."

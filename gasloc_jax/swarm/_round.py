@@ -20,6 +20,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.mesh.replica import Replica
+from _scape_common.mesh.shared_mesh import Workers
 from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.inputs import check_batches, steps_of_workers
@@ -34,8 +36,6 @@ from gasloc_jax.swarm._swarm import Swarm
 from gasloc_jax.swarm._terms import check_fits, terms_of
 from gasloc_jax.swarm._transfers import Form, Parcel
 from gasloc_jax.swarm._whole import Whole, like_mean
-from pallas_kernels.workers._mesh.replica import Replica
-from pallas_kernels.workers._mesh.shared_mesh import Workers
 
 _LARGE = 64  # members
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import jax
 
+from _scape_common.arrays.trees import named_leaves
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import WorkerRound
-from pallas_kernels.workers._arrays.trees import named_leaves
 
 PROTOCOL = "1"
 

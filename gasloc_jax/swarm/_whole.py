@@ -13,7 +13,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers._models.start import place
+from _scape_common.adapters.initial_params import place_host_array
 
 T = TypeVar("T")
 _DECISION_BYTES = 4096
@@ -66,7 +66,8 @@ class Whole:
             zeros = lambda x: np.zeros(x.shape, x.dtype)  # noqa: E731
             new = new if self.is_first else jax.tree.map(zeros, like_mean(tree))
             new = jax.tree.map(
-                lambda x: place(np.asarray(x), self._everywhere), multihost_utils.broadcast_one_to_all(new)
+                lambda x: place_host_array(np.asarray(x), self._everywhere),
+                multihost_utils.broadcast_one_to_all(new),
             )
         else:
             new = jax.device_put(new, self._everywhere)

@@ -13,9 +13,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.finite import is_computed
+from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
-from pallas_kernels.workers._mesh.shared_map import is_shared
 
 # Fills a row's list of columns behind its last kept entry; no row is so long.
 NO_COLUMN = 0xFFFF
@@ -149,14 +150,6 @@ def _on_any_worker(turn: jax.Array) -> jax.Array:
 
 
 _on_any_worker.def_vmap(lambda size, batched, turn: (_on_any_worker(jnp.any(turn)), False))
-
-
-def is_computed(x: jax.Array) -> jax.Array:
-    """bool (): always True, but only known once x is computed, which XLA does not see through."""
-    if x.size == 0:
-        return jnp.ones((), bool)
-    first = jnp.ravel(x)[0].astype(jnp.float32)
-    return (first == first) | (first != first)
 
 
 def put_kept(

@@ -13,11 +13,11 @@ import numpy as np
 from jax import Array
 from jax import ShapeDtypeStruct as Like
 
+from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels._either import run_on_own_device
 from pallas_kernels._native import Library, numbers
 from pallas_kernels._rows import Rows, no_kernel
 from pallas_kernels.masked import reference
-from pallas_kernels.workers._mesh.shared_map import is_shared
 
 LIBRARY = Library(Path(__file__).with_name("native.c"))
 

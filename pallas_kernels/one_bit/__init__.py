@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 from jax import ShapeDtypeStruct as Like
 
+from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import touched
 from pallas_kernels._dispatch import divided_by_xla
 from pallas_kernels._either import run_on_own_device
 from pallas_kernels._native import Library
 from pallas_kernels.one_bit import reference
-from pallas_kernels.workers._mesh.shared_map import is_shared
 
 MAX_ROW = 16384
 SOURCE = Path(__file__).with_name("native.c")

@@ -10,11 +10,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.mesh.shared_map import on_own_device
 from pallas_kernels import _dispatch, _pallas, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
 from pallas_kernels.one_bit import pallas, reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
-from pallas_kernels.workers._mesh.shared_map import on_own_device
 
 
 def no_kernel(row: int, size: int = 1, k: int = 32) -> str | None:

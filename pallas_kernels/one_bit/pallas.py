@@ -11,11 +11,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import _pallas
 from pallas_kernels._pallas import pl, plt
 from pallas_kernels.few_bits import NEARLY_ALL
 from pallas_kernels.one_bit._tiles import SIGNS_A_WORD, TINY, rotating_warps, rotation, sides, tiles_of, warps
-from pallas_kernels.workers._mesh.shared_map import is_shared
 
 # Named, so that a user's default precision changes nothing.
 _dot = functools.partial(jnp.dot, precision=lax.Precision.DEFAULT, preferred_element_type=jnp.float32)

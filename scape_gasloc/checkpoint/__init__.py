@@ -1,6 +1,6 @@
 """A run's state on disk, and the folders of runs."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.checkpoint._checkpoints import (
     CHECKPOINT_FOLDER,
     Checkpoints,
@@ -9,4 +9,4 @@ from scape_gasloc.checkpoint._checkpoints import (
     finished,
 )
 
-__getattr__ = elsewhere(__name__, "_checkpoints", "_saved", "_integrity")
+__getattr__ = legacy_getattr(__name__)

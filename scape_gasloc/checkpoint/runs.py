@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
 from scape_gasloc._here import here, quoted
-from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import _run_data
 from scape_gasloc.checkpoint._about import CPU_DEVICES, about
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
@@ -22,7 +22,7 @@ from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
-__getattr__ = elsewhere(__name__)
+__getattr__ = legacy_getattr(__name__)
 
 
 def new_folder(config: Config) -> Place:

@@ -12,14 +12,14 @@ from collections.abc import Sequence
 from rich import box
 from rich.table import Table
 
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc._files import on_disk
 from scape_gasloc._here import here
-from scape_gasloc._old_names import elsewhere
 from scape_gasloc.commands._command import print_anywhere
 from scape_gasloc.report import compare, read_run
 from scape_gasloc.report._terminal import console_on
 
-__getattr__ = elsewhere(__name__)
+__getattr__ = legacy_getattr(__name__)
 
 
 def console_table(rows: Sequence[tuple[str, ...]], title: str) -> Table:

@@ -28,8 +28,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from _scape_common.mesh.shared_mesh import largest_divisor
 from pallas_kernels._dispatch import MIN_CAPABILITY
-from pallas_kernels.workers._mesh.shared_mesh import largest_divisor
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._here import here

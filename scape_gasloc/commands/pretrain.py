@@ -35,10 +35,10 @@ import jax
 from rich.console import Console
 from rich.table import Table
 
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc import config as settings
 from scape_gasloc._files import Place, place
 from scape_gasloc._here import here
-from scape_gasloc._old_names import elsewhere
 from scape_gasloc._pipes import exit_if_closed
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _continuing, _settings
@@ -61,7 +61,7 @@ from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
-__getattr__ = elsewhere(__name__)
+__getattr__ = legacy_getattr(__name__)
 
 
 def main(arguments: list[str] | None = None) -> int:

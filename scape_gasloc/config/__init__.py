@@ -1,6 +1,6 @@
 """Settings of a run, their checks, and presets."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.config._config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._fields import dotted, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
@@ -21,4 +21,4 @@ from scape_gasloc.config._settings_file import read_values
 from scape_gasloc.config._swarm_section import SwarmConfig
 from scape_gasloc.config.presets import preset
 
-__getattr__ = elsewhere(__name__, "_config")
+__getattr__ = legacy_getattr(__name__)

@@ -1,6 +1,6 @@
 """Several processes that act as one."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.distributed._facts import gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._join import (
     START_TIMEOUT_SECS,
@@ -13,4 +13,4 @@ from scape_gasloc.distributed._join import (
     take_flags,
 )
 
-__getattr__ = elsewhere(__name__, "_join")
+__getattr__ = legacy_getattr(__name__)

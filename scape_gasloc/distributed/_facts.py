@@ -14,7 +14,7 @@ import jax
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
 # Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
 _OF_A_HOST = ("data.source", "data.cache")
-_PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels")
+_PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 _VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", "optax", "numpy")
 _GPUS = Path("/proc/driver/nvidia/gpus")
 _MAX_SHOWN = 8  # processes or differences in a message

@@ -14,7 +14,7 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
-from pallas_kernels.workers._links import few_trips
+from _scape_common.collectives import low_latency
 
 _MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
 
@@ -87,7 +87,7 @@ def _gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
     """For a row of each process. On CPUs JAX's `process_allgather` waits a round trip for each process, and this for one."""
     devices = sorted(jax.devices(), key=lambda device: device.process_index)
     mesh = Mesh(np.array(devices).reshape(jax.process_count(), -1), ("process", "device"))
-    gather = functools.partial(few_trips.all_gather, axis_name="process")
+    gather = functools.partial(low_latency.all_gather, axis_name="process")
     rows, whole = PartitionSpec("process"), PartitionSpec()
     mapped = jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=whole, check_vma=False)
     return NamedSharding(mesh, rows), jax.jit(mapped)

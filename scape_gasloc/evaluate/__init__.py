@@ -1,6 +1,6 @@
 """Loads trained models and scores them."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.evaluate._evaluate import Evaluation, evaluate, evaluate_each, place
 
-__getattr__ = elsewhere(__name__, "_evaluate")
+__getattr__ = legacy_getattr(__name__)

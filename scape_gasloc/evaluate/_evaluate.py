@@ -13,8 +13,8 @@ from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
-from pallas_kernels.workers._mesh.mapped import mapped
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, Workers, devices_of
+from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.mesh.shared_mesh import SharedMesh, Workers, device_mesh
 from scape_gasloc import models
 
 
@@ -47,7 +47,7 @@ def place(
     batch: dict[str, np.ndarray], mesh: Workers, axis_name: str | tuple[str, ...]
 ) -> dict[str, jax.Array]:
     """Makes a global batch, sharded over the workers, from the rows that each process passes."""
-    sharding = NamedSharding(devices_of(mesh), PartitionSpec(axis_name))
+    sharding = NamedSharding(device_mesh(mesh), PartitionSpec(axis_name))
     return {name: jax.make_array_from_process_local_data(sharding, rows) for name, rows in batch.items()}
 
 
@@ -62,7 +62,7 @@ def _sums(
     # As in a training step, each worker has its own rows, and XLA divides the model over the devices of a worker.
     inner = {name for name, _ in division.sizes} if division else set()
     workers = tuple(name for name in mesh.axis_names if name not in inner)
-    of_each = mapped(
+    of_each = shard_map_any_mesh(
         lambda params, batch: jnp.stack(sums(params, batch))[None],
         mesh,
         (PartitionSpec(), PartitionSpec(workers)),
@@ -75,7 +75,7 @@ def _sums(
 
 
 def _everywhere(mesh: Workers) -> NamedSharding:
-    return NamedSharding(devices_of(mesh), PartitionSpec())
+    return NamedSharding(device_mesh(mesh), PartitionSpec())
 
 
 def evaluate(
@@ -145,7 +145,7 @@ def _sums_of_each(
     def worker_sums(params, batch):
         return lax.psum(jnp.stack(sums(jax.tree.map(lambda x: x[0], params), batch)), axis_name)[:, None]
 
-    of_each = mapped(
+    of_each = shard_map_any_mesh(
         worker_sums,
         mesh,
         (PartitionSpec(worker_axis), PartitionSpec(axis_name)),

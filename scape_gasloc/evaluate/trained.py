@@ -12,10 +12,10 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc import models
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, place
-from scape_gasloc._old_names import elsewhere
 from scape_gasloc.checkpoint import CHECKPOINT_FOLDER, Checkpoints, runs
 from scape_gasloc.checkpoint._run_tokenizer import of_run
 from scape_gasloc.config import Config, update
@@ -31,7 +31,7 @@ from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier 
 
 FLAG = "--checkpoint.parameters_from"
 """The option of scape-gasloc train that also takes the folder or the name of a Hugging Face model."""
-__getattr__ = elsewhere(__name__)
+__getattr__ = legacy_getattr(__name__)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc.distributed import join
 from scape_gasloc.launch.workers import answer, commands
 

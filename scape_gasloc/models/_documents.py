@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from pallas_kernels.workers._mesh.shared_map import is_batched
+from _scape_common.mesh.shared_map import is_batched
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._layers import Attend, attention_implementation, by_cpu_kernel
 from scape_gasloc.models._partitioning import Partitioning

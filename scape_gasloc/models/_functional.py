@@ -17,7 +17,7 @@ from flax import nnx
 from jax import Array
 from jax.extend.core import get_opaque_trace_state
 
-from pallas_kernels.workers._arrays.trees import named_leaves, path_name
+from _scape_common.arrays.trees import named_leaves, path_name
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._decoder import Decoder, build
 from scape_gasloc.models._loss import loss_sums

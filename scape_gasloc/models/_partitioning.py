@@ -15,7 +15,7 @@ import jax
 from jax import Array
 from jax.sharding import PartitionSpec
 
-from pallas_kernels.workers._arrays.trees import path_name
+from _scape_common.arrays.trees import path_name
 
 # End of a parameter's path -> its logical axes, without the leading one of stacked layers. Others are small: whole.
 _AXES = {

@@ -1,6 +1,6 @@
 """Token files from text."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.prepare._prepare import Notes, Settings, State, prepare, told
 
-__getattr__ = elsewhere(__name__, "_prepare", "_source")
+__getattr__ = legacy_getattr(__name__)

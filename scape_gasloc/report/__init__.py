@@ -1,6 +1,6 @@
 """What a run reports while it runs and afterwards."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.report._report import (
     CONFIG_FILE,
     REPORT_FILE,
@@ -14,4 +14,4 @@ from scape_gasloc.report._report import (
     write_report,
 )
 
-__getattr__ = elsewhere(__name__, "_report")
+__getattr__ = legacy_getattr(__name__)

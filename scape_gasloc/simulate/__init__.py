@@ -1,6 +1,6 @@
 """The time and memory of a run, before it starts."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import METHODS, Exchange, Method, exchange_of
 from scape_gasloc.simulate._run import Run, Segment
@@ -10,4 +10,4 @@ __all__ = [
     "METHODS", "SOCKETS", "Comparison", "Exchange", "Links", "Machine", "Method", "Network", "Prediction", "Run",
     "Segment", "compare", "exchange_of", "predict", "simulate", "tcp_share",
 ]  # fmt: skip
-__getattr__ = elsewhere(__name__, "_simulate")
+__getattr__ = legacy_getattr(__name__)

@@ -1,6 +1,6 @@
 """The run: set-up, steps or rounds, the loop and its log."""
 
-from scape_gasloc._old_names import elsewhere
+from _scape_common.legacy import legacy_getattr
 from scape_gasloc.train._run import Outcome
 from scape_gasloc.train._setup import Setup, build
 from scape_gasloc.train._sharing import prepare_for
@@ -20,4 +20,4 @@ __all__ = [
     "start",
     "train",
 ]
-__getattr__ = elsewhere(__name__, "_train")
+__getattr__ = legacy_getattr(__name__)

@@ -17,7 +17,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from pallas_kernels.workers._links.gloo import Pairs, tournament
+from _scape_common.collectives.gloo import Pairs, tournament
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS
 from scape_gasloc.distributed._anew import starts
 from scape_gasloc.distributed._lost import lost_peer
@@ -56,7 +56,7 @@ def connect(setup: Setup, peers: Peers | None) -> None:
 
 
 def meetings(setup: Setup) -> dict[str, set[Pairs]]:
-    """Mesh axis -> the sets of pairs in which gloo exchanges along it (pallas_kernels/workers/_links/gloo.py)."""
+    """Mesh axis -> the sets of pairs in which gloo exchanges along it (_scape_common/collectives/gloo.py)."""
     config, shape = setup.config, setup.mesh.shape
     pairs: dict[str, set[Pairs]] = {}
     if config.optimizer.payload_dtype != "float32" and shape[AXIS_NAME] % 2 == 0:

@@ -13,7 +13,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from pallas_kernels.workers._arrays.digest import digest
+from _scape_common.arrays.digest import digest
 from scape_gasloc.checkpoint._leaves import by_path
 
 

@@ -16,8 +16,8 @@ from pallas_kernels.low_rank.reference import BLOCK
 from scape_gasloc import models
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._problems import did_you_mean
-from scape_jax._compress.layout import stacks_of
-from scape_jax._whiten.cost import cost_of
+from scape_jax._compress.layout import leaf_stacks
+from scape_jax._whiten.cost import whitening_cost
 
 
 @dataclasses.dataclass(frozen=True)
@@ -122,7 +122,7 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
 
 def compression_secs(device: Device, model: models.Config) -> float:
     """Seconds that `optimizer.bits` adds to a step, without its small QR decompositions."""
-    stacks = filter(None, stacks_of(models.abstract_params(model)))
+    stacks = filter(None, leaf_stacks(models.abstract_params(model)))
     # Five products with the strong directions and three rotations, in full precision: at a sixteenth of the peak.
     operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * BLOCK) for x in stacks)
     moved = _COMPRESS_BYTES * models.num_params(model)
@@ -132,7 +132,7 @@ def compression_secs(device: Device, model: models.Config) -> float:
 
 def whitening_secs(device: Device, model: models.Config) -> float:
     """Seconds that `optimizer.whiten` adds to a step, on average."""
-    cost = cost_of(models.abstract_params(model))
+    cost = whitening_cost(models.abstract_params(model))
     # Products in float32 run on tensor cores at half the peak; those of the roots, in full precision, at a sixteenth.
     products = (2 * cost.operations + 16 * cost.root_operations) / (UTILISATION * device.flops)
     return products + cost.moved_bytes / (_MEMORY_SHARE * device.memory_bytes_per_sec)

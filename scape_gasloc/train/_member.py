@@ -13,7 +13,7 @@ import numpy as np
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers._memory.heap import return_gaps
+from _scape_common.memory.heap import trim_heap
 from scape_gasloc.config import to_dict
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.report.members import as_record
@@ -87,9 +87,9 @@ class MemberRounds(Rounds):
         stepped = time.perf_counter()
         self.on_wait()
         # Proposals come and go at their own times and leave gaps, by which the heap would grow for dozens of rounds.
-        return_gaps()
+        trim_heap()
         state = self._round.exchange(state)
-        return_gaps()
+        trim_heap()
         self._secs = {"local_secs": stepped - began, "exchange_secs": time.perf_counter() - stepped}
         self._fates.update({fate: len(getattr(self._swarm.last, fate)) for fate in _FATES})
         return state, measured, [min(count, self._round.steps_allowed) for count in counts]

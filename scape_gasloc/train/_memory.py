@@ -11,9 +11,9 @@ from typing import Any
 
 import jax
 
+from _scape_common.mesh.replica import make_replica
 from pallas_kernels import decoder
 from pallas_kernels._dispatch import old_gpu
-from pallas_kernels.workers._mesh.replica import make_replica
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update
@@ -23,7 +23,7 @@ from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device, usable_share
 from scape_gasloc.train._sharing import devices_for, devices_here, works_together
 from scape_jax._compress.layout import state_entries
-from scape_jax._whiten.cost import Cost, cost_of
+from scape_jax._whiten.cost import Cost, whitening_cost
 
 _TRUSTED = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
@@ -192,7 +192,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         each = 3 if optimizer.sharded else 1 if config.outer.name == "none" else 4
     total = _whitening(config).scratch_bytes
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
-        each, total = max(each, 6), total + 2 * cost_of(_part(config)["layers"]).state_bytes
+        each, total = max(each, 6), total + 2 * whitening_cost(_part(config)["layers"]).state_bytes
     return total + each * models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
@@ -217,7 +217,7 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
 
 def _whitening(config: Config) -> Cost:
     """What `optimizer.whiten` costs for a device's part of the model; nothing if it is off."""
-    return cost_of(_part(config) if config.optimizer.whiten else {})
+    return whitening_cost(_part(config) if config.optimizer.whiten else {})
 
 
 def _part(config: Config) -> Any:

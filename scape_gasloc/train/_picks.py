@@ -21,7 +21,7 @@ from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per
 from scape_gasloc.train._memory import _on_cpu, as_flags, estimate_memory, fits_with_checkpoint
 from scape_gasloc.train._sharing import cores
 from scape_gasloc.train.mesh import left_out, prepare_devices
-from scape_jax._whiten.cost import cost_of
+from scape_jax._whiten.cost import whitening_cost
 
 _PASSES, _MANY_TOKENS = 2, 20 * 10**6  # over a text with fewer tokens; a larger one is read once
 _STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever their text, they are taken
@@ -220,7 +220,7 @@ def _whitening(config: Config, given: _Given) -> dict[str, Any]:
         return {}
     model, flops = config.model.build(), _step_flops(config) / config.mesh.data
     if _on_cpu(given.gpu):
-        share = cost_of(models.abstract_params(model)).operations * _WITH_ROOTS / flops
+        share = whitening_cost(models.abstract_params(model)).operations * _WITH_ROOTS / flops
         is_cheap = config.run.steps * (1 + share) <= _steps_in_time(config, given.gpu)
     else:
         gpu = DEVICES["h100"]

@@ -10,7 +10,7 @@ import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers._mesh.shared_mesh import Workers, shared_mesh
+from _scape_common.mesh.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.train import preflight

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import jax
 
-from pallas_kernels.workers._memory.heap import keep_heap, share_one_arena
-from pallas_kernels.workers._mesh.shared_mesh import SharedMesh, largest_divisor, shared_mesh
+from _scape_common.memory.heap import keep_heap, share_one_arena
+from _scape_common.mesh.shared_mesh import SharedMesh, largest_divisor, shared_mesh
 from scape_gasloc.config import Config
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train.mesh import TooFewDevices, left_out, prepare_devices

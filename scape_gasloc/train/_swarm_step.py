@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers._mesh.shared_mesh import Workers
+from _scape_common.mesh.shared_mesh import Workers
 from scape_gasloc.config import AXIS_NAME, Config, dotted
 from scape_gasloc.train.optimizers import make_optimizer, with_methods
 from scape_gasloc.train.schedules import Schedule

@@ -14,7 +14,7 @@ import scape_jax
 from scape_gasloc.config import Config, OptimizerConfig, path_predicate
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train.schedules import Schedule
-from scape_jax._core.chain import behind
+from scape_jax._core.chain import chain_with_metadata
 
 
 def density_warmup_steps(config: Config) -> int:
@@ -30,8 +30,8 @@ def make_optimizer(
     tx = _at_one_rate(config, schedule, None if bits else axis_name)
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
     plain: Any = "xla" if config.optimizer.implementation == "xla" else None
-    tx = behind(scape_jax.compress(axis_name, bits, implementation=plain), tx) if bits else tx
-    return behind(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
+    tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=plain), tx) if bits else tx
+    return chain_with_metadata(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
 
 
 def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:

@@ -8,7 +8,7 @@ import optax
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers._mesh.shared_mesh import Workers, devices_of
+from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of, update
 from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP
@@ -48,7 +48,7 @@ def replica_of(config: Config, mesh: Workers) -> Any:
     if division is None:
         return None
     specs, axes = models.param_specs(model, division), (WORKER_AXIS, AXIS_NAME)
-    return scape_jax.make_replica(models.abstract_params(model), specs, devices_of(mesh), axes)
+    return scape_jax.make_replica(models.abstract_params(model), specs, device_mesh(mesh), axes)
 
 
 def local_step(loss_fn: Any, tx: optax.GradientTransformation, accumulate: int) -> gasloc_jax.LocalStep:

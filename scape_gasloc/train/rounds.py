@@ -18,7 +18,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers._mesh.mapped import mapped
+from _scape_common.mesh.shard_map import shard_map_any_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader
@@ -192,7 +192,7 @@ class Rounds(Method):
         """Means over the islands of SCAPE's figures, and the largest max_age. Communicates a few scalars."""
         if self._telemetry is None:
             replica = self._round.replica
-            of_all = mapped(
+            of_all = shard_map_any_mesh(
                 functools.partial(_telemetry, None if replica is None else replica.parts),
                 mesh=self._round.workers,
                 in_specs=(self._round.specs(opt_state).inner,),

@@ -12,7 +12,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers._mesh.shared_map import shared_map
+from _scape_common.mesh.shared_map import shared_map
 
 
 class Simulated(NamedTuple):

@@ -1,1 +1,5 @@
-"""The methods that SCAPE and `onebit` are compared with, one file each, and the exchanges that they need."""
+"""Implements the baselines: dense AdamW and AdamS, top-k, DeMo, SparseLoCo and Distributed Lion."""
+
+from _scape_common.legacy import legacy_getattr
+
+__getattr__ = legacy_getattr(__name__)

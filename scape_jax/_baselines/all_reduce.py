@@ -1,4 +1,4 @@
-"""Dense training in the interface of SCAPE: AdamW and AdamS on gradients that one all-reduce averages.
+"""Defines dense AdamW and AdamS, whose gradients one all-reduce averages.
 
 As all optimizers here they average over the workers themselves, clip once, and skip a step on all workers if a gradient is
 not finite, so that a comparison with SCAPE changes one thing at a time.
@@ -11,19 +11,19 @@ import jax.numpy as jnp
 import optax
 
 from pallas_kernels.apply_pass import usable_eps
-from scape_jax._baselines.dense_step import DenseStep
+from scape_jax._baselines.fused_adam import FusedAdam
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
-from scape_jax._core.chain import Optimizer, make_optimizer, widening_float16
-from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, usable_decay
+from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
+from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import check_real, path_name
-from scape_jax._core.wire import WireBytes, bytes_of, gathered_bytes, num_entries
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes, all_gather_method_bytes, num_entries, register_wire_bytes
+from scape_jax._optax.auto_shard_map import auto_shard_map
 
 
 class AllReduceState(NamedTuple):
-    """State of `all_reduce_gradients`.
+    """Holds the state of `all_reduce_gradients`.
 
     Attributes:
       stats: statistics of the last exchange.
@@ -67,7 +67,7 @@ def all_reduce_gradients(
         means, stats, _ = exchange.clip_average(means, control, state.stats, gradients.parts)
         return gradients.updates(means, params), AllReduceState(stats)
 
-    return entering(optax.GradientTransformationExtraArgs(init, update), axis_name, compresses=False)
+    return auto_shard_map(optax.GradientTransformationExtraArgs(init, update), axis_name, compresses=False)
 
 
 def adams(
@@ -85,7 +85,7 @@ def adams(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """AdamS on the gradient averaged by one dense all-reduce. State: 4 bytes per parameter.
+    """Builds AdamS on the densely all-reduced gradient, with 4 bytes of state per parameter.
 
     The arguments mean what they do in `scape`. Communicated per worker and step: 2 (W-1)/W times all gradients in
     `payload_dtype`, plus 8 bytes.
@@ -101,11 +101,11 @@ def adams(
     References:
       AdamS, arXiv 2505.16363.
     """
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rates = learning_rate, weight_decay, weight_decay_mask
-    return _dense(moments, exchange, payload_dtype, rates, b1, b2, eps, bias_correction)
+    return _make_dense_optimizer(moments, exchange, payload_dtype, rates, b1, b2, eps, bias_correction)
 
 
 def adamw(
@@ -122,7 +122,7 @@ def adamw(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """optax's AdamW on the gradient averaged by one dense all-reduce: the usual training without SCAPE.
+    """Builds optax's AdamW on the densely all-reduced gradient, which is ordinary data-parallel training.
 
     The arguments mean what they do in `scape`; bytes as in `adams`. State: 8 bytes per parameter.
 
@@ -135,33 +135,35 @@ def adamw(
       >>> state = tx.init({"w": jnp.ones((2, 2))})
     """
     check_hyperparameters(b1, b2, eps)
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rates = learning_rate, weight_decay, weight_decay_mask
-    return _dense(moments, exchange, payload_dtype, rates, b1, b2, eps)
+    return _make_dense_optimizer(moments, exchange, payload_dtype, rates, b1, b2, eps)
 
 
-def _dense(
+def _make_dense_optimizer(
     moments: optax.GradientTransformation,
     exchange: Exchange,
     payload_dtype: Any,
     rates: tuple[Any, Any, Any],
     *constants: Any,
 ) -> Optimizer:
-    """rates: learning rate, weight decay and its mask. constants: those of `moments`."""
+    """Chains a dense all-reduce, `moments` with its `constants`, and `rates`: learning rate, weight decay and its mask."""
     payload_dtype = payload_dtype or "float32"
     averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
-    rule = widening_float16(optax.chain(averaged, moments))
+    rule = upcast_float16(optax.chain(averaged, moments))
     wire: dict[str, Any] = {"method": "all_reduce", "payload_dtype": payload_dtype}
     chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
-    tx = DenseStep(chain, exchange, payload_dtype, *rates, *constants).optimizer()
-    return entering(tx, exchange.axis_name, rates[0], compresses=False)
+    tx = FusedAdam(chain, exchange, payload_dtype, *rates, *constants).optimizer()
+    return auto_shard_map(tx, exchange.axis_name, rates[0], compresses=False)
 
 
-@bytes_of("all_reduce")
-def _bytes(
+@register_wire_bytes("all_reduce")
+def _wire_bytes(
     params: Any, num_workers: int, step: int | None, payload_dtype: Any = "float32", **_: Any
 ) -> WireBytes:
     total = num_entries(params)
-    return gathered_bytes(params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0)
+    return all_gather_method_bytes(
+        params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0
+    )

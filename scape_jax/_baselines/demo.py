@@ -1,4 +1,4 @@
-"""DeMo: each worker's own momentum, of which the largest DCT coefficients are sent and taken out.
+"""Implements DeMo, which sends the largest DCT coefficients of each worker's local momentum and subtracts them.
 
 Source: Peng, Quesnelle and Kingma, arXiv 2411.19870, Algorithm 1, and the optimizer released with it, which decides what the
 paper leaves open. On worker n, with learning rate eta:
@@ -18,20 +18,20 @@ import numpy as np
 import optax
 from jax import lax
 
-from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
+from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
-from scape_jax._core.checks import check_number, check_payload_dtype, check_rates, usable_decay
+from scape_jax._core.checks import check_number, check_payload_dtype, check_rates, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
-from scape_jax._core.wire import WireBytes, bytes_of
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes, register_wire_bytes
+from scape_jax._optax.auto_shard_map import auto_shard_map
 
 DENSITY = 32 / 4096  # as published
 
 
 class DemoState(NamedTuple):
-    """State of `demo`.
+    """Holds the state of `demo`.
 
     Attributes:
       count: int32 (), steps taken.
@@ -48,9 +48,9 @@ DemoState.per_worker = ("residual",)  # type: ignore[attr-defined]
 
 
 def dct_basis(n: int) -> np.ndarray:
-    """float32 (n, n): the orthonormal DCT-II; row k holds frequency k.
+    """Returns the orthonormal DCT-II matrix (n, n) in float32, whose row k holds frequency k.
 
-    Rounded, so that an entry at a zero of a wave gets no sign from a rounding error.
+    It is rounded, so that a zero of a cosine does not get a sign from a rounding error.
     """
     k, i = np.arange(n)[:, None], np.arange(n)[None]
     waves = np.sqrt(2 / n) * np.cos(np.pi * (2 * i + 1) * k / (2 * n))
@@ -59,7 +59,7 @@ def dct_basis(n: int) -> np.ndarray:
 
 
 def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = False) -> list[jax.Array]:
-    """The two-dimensional transform of every chunk."""
+    """Applies the two-dimensional DCT, or its inverse, to every chunk."""
     transformed = []
     for x, chunks in zip(rows, exchange.chunks, strict=True):
         down, along = (dct_basis(n).T if inverse else dct_basis(n) for n in chunks.sides)
@@ -70,8 +70,8 @@ def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = Fals
     return transformed
 
 
-def _floats(dtype: Any) -> Codec:
-    """Sends values in float32 or bfloat16."""
+def _float_codec(dtype: Any) -> Codec:
+    """Returns a codec that sends values as float32 or bfloat16."""
     narrow = jnp.uint16 if dtype == jnp.bfloat16 else jnp.uint32
 
     def encode(values):
@@ -98,7 +98,7 @@ def demo(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """DeMo, decoupled momentum: workers send the largest DCT coefficients of their own momenta and step by the mean's sign.
+    """Builds DeMo, whose workers send the largest DCT coefficients of their momenta and step by the sign of the mean.
 
     Communicated per worker and step: (W-1) times one message of 4 d P bytes of values and 1.5 d P of indices (12 bits in a
     chunk of 64 x 64; the released code sends 64), and 16 bytes in an all-reduce. State: 4 bytes per parameter and worker.
@@ -111,7 +111,7 @@ def demo(
       momentum_decay: beta, in [0, 1).
       weight_decay: lam.
       weight_decay_mask: as in `scape`.
-      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
       block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
       payload_dtype: type of the coefficients, float32 or bfloat16, whose rounding errors stay in the momentum.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
@@ -130,32 +130,32 @@ def demo(
     """
     check_rates(learning_rate, weight_decay)
     check_number("momentum_decay", momentum_decay, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: 0.999.")
-    momentum_decay = usable_decay(momentum_decay)
+    momentum_decay = clamp_decay(momentum_decay)
     payload_dtype = payload_dtype or "float32"
     check_payload_dtype(payload_dtype)
-    codec = _floats(jnp.dtype(payload_dtype))
+    codec = _float_codec(jnp.dtype(payload_dtype))
 
-    def step(grads, own, params, count, in_chunks):
+    def step(grads, fields, params, count, chunked):
         del params
         rate = learning_rate(count) if callable(learning_rate) else learning_rate
-        momentum = jax.tree.map(lambda e, g: momentum_decay * e + rate * g, own["residual"], grads)
-        left, places, values = in_chunks.send_largest(_dct(in_chunks.split(momentum), in_chunks), codec)
-        mean = in_chunks.join(_dct(in_chunks.mean_of_senders(places, values), in_chunks, inverse=True))
-        return jax.tree.map(jnp.sign, mean), {"residual": in_chunks.join(_dct(left, in_chunks, inverse=True))}
+        momentum = jax.tree.map(lambda e, g: momentum_decay * e + rate * g, fields["residual"], grads)
+        residual, indices, values = chunked.send_largest(_dct(chunked.split(momentum), chunked), codec)
+        mean = chunked.join(_dct(chunked.mean_of_senders(indices, values), chunked, inverse=True))
+        return jax.tree.map(jnp.sign, mean), {"residual": chunked.join(_dct(residual, chunked, inverse=True))}
 
     size: dict[str, Any] = {
         "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rule = rule_in_chunks(DemoState, step, exchange, **size)
+    rule = make_chunked_rule(DemoState, step, exchange, **size)
     wire = {"method": "demo", "payload_dtype": payload_dtype, **size}
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
-    return entering(tx, axis_name, learning_rate)
+    return auto_shard_map(tx, axis_name, learning_rate)
 
 
-@bytes_of("demo")
-def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+@register_wire_bytes("demo")
+def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     value_bits = 8 * jnp.dtype(options.get("payload_dtype", "float32")).itemsize
     return chunk_bytes(params, num_workers, *size, value_bits, levels=0)

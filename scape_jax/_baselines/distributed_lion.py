@@ -1,4 +1,4 @@
-"""Distributed Lion: each worker sends the signs of its own Lion update, and all step as the majority says.
+"""Implements Distributed Lion, in which workers take a majority vote on the signs of their local Lion updates.
 
 Source: Liu et al., arXiv 2404.00438, the form with a majority vote. On worker n:
 
@@ -7,7 +7,7 @@ Source: Liu et al., arXiv 2404.00438, the form with a majority vote. On worker n
     D    = sign(sum_n d^n)                one bit an entry, to everybody
     theta <- theta - eta (D + lam theta)
 
-The paper has a server; here each worker is the server of a part. `vote.py` says what travels for a sign of 0.
+The paper has a parameter server; here each worker serves one shard. `vote.py` explains how a sign of 0 is sent.
 """
 
 from typing import Any, NamedTuple
@@ -16,17 +16,17 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from scape_jax._baselines.vote import majority, vote_bytes
+from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.checks import check_number, usable_decay
+from scape_jax._core.checks import check_number, clamp_decay
 from scape_jax._core.exchange import StepStats
-from scape_jax._core.wire import WireBytes, bytes_of, num_entries, owners_bytes
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.make_method import make_method
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes, num_entries, register_wire_bytes, scatter_gather_method_bytes
+from scape_jax._optax.make_method import make_method
 
 
 class DistributedLionState(NamedTuple):
-    """State of `distributed_lion`.
+    """Holds the state of `distributed_lion`.
 
     Attributes:
       count: int32 (), steps taken.
@@ -53,13 +53,13 @@ def distributed_lion(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> Optimizer:
-    """Distributed Lion: a majority vote on the signs of the workers' own Lion updates, at the bytes of `onebit`.
+    """Builds Distributed Lion, a majority vote on the signs of local Lion updates that sends as much as `onebit`.
 
     Communicated per worker and step: (W-1)/W times 2 1/32 bits for each parameter and 2 for each row and column of a matrix,
     and 16 bytes in an all-reduce. State: 4 bytes per parameter and worker.
 
-    A bit cannot say 0. Tied entries step up and down in turns. Rows and columns in which no worker has ever had a gradient
-    stand still, apart from weight decay, and a worker has no vote on a word of 32 entries in which it has had none. One
+    One bit cannot encode 0, so ties alternate in sign. Rows and columns in which no worker has ever had a gradient
+    stay fixed, apart from weight decay, and a worker has no vote on a word of 32 entries in which it has had none. One
     worker takes the steps of `optax.lion`, except that other entries without any gradient also step up and down.
 
     Args:
@@ -68,7 +68,7 @@ def distributed_lion(
       b2: decay of the momentum.
       weight_decay: lam, multiplied by eta: for the decay of an AdamW run, raise it by the factor by which eta is smaller.
       weight_decay_mask: as in `scape`.
-      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
 
     Raises:
@@ -86,18 +86,18 @@ def distributed_lion(
     """
     for name, value in (("b1", b1), ("b2", b2)):
         check_number(name, value, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: b1=0.9, b2=0.99.")
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
 
-    def step(grads, own, params, count):
+    def step(grads, fields, params, count):
         del params
-        proposed, treedef = jax.tree.flatten(optax.tree.update_moment(grads, own["momentum"], b1, 1))
-        momentum = optax.tree.update_moment(grads, own["momentum"], b2, 1)
-        return treedef.unflatten(majority(proposed, count, axis_name)), {"momentum": momentum}
+        proposed, treedef = jax.tree.flatten(optax.tree.update_moment(grads, fields["momentum"], b1, 1))
+        momentum = optax.tree.update_moment(grads, fields["momentum"], b2, 1)
+        return treedef.unflatten(majority_vote(proposed, count, axis_name)), {"momentum": momentum}
 
     return make_method(
         DistributedLionState,
         step,
-        _bytes,
+        _wire_bytes,
         axis_name=axis_name,
         learning_rate=learning_rate,
         weight_decay=weight_decay,
@@ -108,7 +108,9 @@ def distributed_lion(
     )
 
 
-@bytes_of("distributed_lion")
-def _bytes(params: Any, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
+@register_wire_bytes("distributed_lion")
+def _wire_bytes(params: Any, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
     to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
-    return owners_bytes(params, num_workers, num_entries(params), to_owner, answer, whole=0)
+    return scatter_gather_method_bytes(
+        params, num_workers, num_entries(params), to_owner, answer, num_dense=0
+    )

@@ -1,4 +1,4 @@
-"""SparseLoCo with one local step: a step of each worker's own AdamW, sent sparsely and in 2 bits, with error feedback.
+"""Implements SparseLoCo with one local AdamW step, which is sparsified and quantized to 2 bits with error feedback.
 
 Source: Sarfi, Thérien, Lidin and Belilovsky, arXiv 2508.15706, Algorithm 1 with H = 1. On worker n:
 
@@ -16,27 +16,33 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
-from pallas_kernels.workers._arrays.resized import resized
-from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, rule_in_chunks
+from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
-from scape_jax._core.checks import check_hyperparameters, check_number, check_rates, decays, usable_decay
+from scape_jax._core.checks import (
+    check_hyperparameters,
+    check_number,
+    check_rates,
+    clamp_decay,
+    has_weight_decay,
+)
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
-from scape_jax._core.wire import WireBytes, bytes_of
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes, register_wire_bytes
+from scape_jax._optax.auto_shard_map import auto_shard_map
 
 DENSITY = 64 / 4096  # as published
 
 
 class SparseLoCoState(NamedTuple):
-    """State of `sparseloco`. All but the count and `stats` have a leading worker axis, float32 (W, *shape).
+    """Holds the state of `sparseloco`. All fields but `count` and `stats` are per-worker, float32 (W, *shape).
 
     Attributes:
       count: int32 (), steps taken.
-      m: first moment of the worker's own AdamW.
+      m: first moment of the worker's local AdamW.
       v: second moment of it.
       residual: the part of the local steps that has not been sent.
       stats: statistics of the last exchange.
@@ -50,16 +56,18 @@ class SparseLoCoState(NamedTuple):
 
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         # Workers keep their own moments, new ones start at the mean. Corrected like residuals, v could become negative.
-        m, v = jax.tree.map(lambda x: resized(x, max(num_workers, len(x)))[:num_workers], (self.m, self.v))
-        residual = jax.tree.map(lambda x: resized(x, num_workers), self.residual)
+        m, v = jax.tree.map(
+            lambda x: resize_worker_axis(x, max(num_workers, len(x)))[:num_workers], (self.m, self.v)
+        )
+        residual = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), self.residual)
         return self._replace(m=m, v=v, residual=residual)
 
 
 SparseLoCoState.per_worker = ("m", "v", "residual")  # type: ignore[attr-defined]
 
 
-def _levels(values: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """(codes, levels) of a leaf's values, uint32 (n,) and float32 (2,).
+def _quantize(values: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Quantizes a leaf's values to 2-bit codes, and returns them with the two magnitudes that they stand for.
 
     Bit 0 of a code is set if |x| is above the mean, bit 1 if x is negative; the levels are the mean |x| below and above.
     """
@@ -69,11 +77,11 @@ def _levels(values: jax.Array) -> tuple[jax.Array, jax.Array]:
     return large.astype(jnp.uint32) + 2 * (values < 0).astype(jnp.uint32), jnp.stack(means)
 
 
-def _two_bits(exchange: ChunkExchange) -> Codec:
-    """Sends each value as one of four levels of its leaf."""
+def _two_bit_codec(exchange: ChunkExchange) -> Codec:
+    """Returns a codec that quantizes each value to one of its leaf's four levels."""
 
     def encode(values):
-        codes, levels = zip(*(_levels(v.reshape(-1)) for v in values), strict=True)
+        codes, levels = zip(*(_quantize(v.reshape(-1)) for v in values), strict=True)
         return [
             (jnp.concatenate(codes), 2),
             (lax.bitcast_convert_type(jnp.concatenate(levels), jnp.uint32), 32),
@@ -82,7 +90,7 @@ def _two_bits(exchange: ChunkExchange) -> Codec:
     def decode(numbers):
         levels = lax.bitcast_convert_type(numbers[1], jnp.float32)
         values = []
-        for i, codes in enumerate(exchange.by_leaf(numbers[0])):
+        for i, codes in enumerate(exchange.split_by_leaf(numbers[0])):
             low, high = levels[:, 2 * i, None], levels[:, 2 * i + 1, None]
             size = jnp.where(codes & 1 > 0, high, low)
             values.append(jnp.where(codes & 2 > 0, -size, size))
@@ -108,7 +116,7 @@ def sparseloco(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """SparseLoCo that exchanges in every step (H = 1), so that parameters stay equal on all workers.
+    """Builds a SparseLoCo that exchanges in every step (H = 1), so that the parameters stay replicated.
 
     Communicated per worker and step: (W-1) times one message of 1.75 d P bytes (an entry has 2 bits of value, 12 of index)
     and 8 bytes a leaf, and 16 bytes in an all-reduce. State: 12 bytes per parameter and worker.
@@ -116,8 +124,8 @@ def sparseloco(
     The paper divides the sum of what was sent by W. Its authors' code (CCLoco, templar) and DeMo's divide each entry by the
     number of its senders, and so does this: divided by W, it learned far more slowly at the same learning rate.
 
-    The paper says only "2-bit". Here an entry travels as its sign and whether it is above the mean magnitude of those that
-    its leaf sends, and arrives as the mean magnitude of its kind. The rounding error stays in the residual.
+    The paper says only "2-bit". Here an entry is sent as its sign and whether it is above the mean magnitude of those that
+    its leaf sends, and arrives as the mean magnitude of its kind. The quantization error stays in the residual.
 
     Args:
       learning_rate: of the local AdamW.
@@ -126,7 +134,7 @@ def sparseloco(
       outer_learning_rate: alpha.
       error_decay: beta, in [0, 1]; 1 forgets nothing.
       b1, b2, eps, weight_decay, weight_decay_mask: of the local AdamW.
-      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
+      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
       block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
 
@@ -143,43 +151,43 @@ def sparseloco(
       SparseLoCo, arXiv 2508.15706. The constants are those of Covenant-72B, arXiv 2603.08163.
     """
     check_hyperparameters(b1, b2, eps)
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     check_rates(learning_rate, weight_decay)
     check_number("error_decay", error_decay, "in [0, 1]", lambda b: 0 <= b <= 1, "Typical: 0.95.")
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
 
-    def local_step(grads, own, params, count):
-        """(theta - AdamW(theta), state of Adam) of this worker."""
+    def local_step(grads, fields, params, count):
+        """Returns this worker's AdamW step theta - AdamW(theta) and its new Adam state."""
         # With the worker axis of the state: XLA writes in place only where no reshape stands between.
-        grads, m, v = jax.tree.map(lambda x: x[None], (grads, own["m"], own["v"]))
+        grads, m, v = jax.tree.map(lambda x: x[None], (grads, fields["m"], fields["v"]))
         step, moments = adam.update(grads, optax.ScaleByAdamState(count, m, v))
         step, moments = jax.tree.map(lambda x: x[0], (step, moments._replace(count=None)))
-        if decays(weight_decay):
+        if has_weight_decay(weight_decay):
             decay = optax.add_decayed_weights(weight_decay, weight_decay_mask)
             step, _ = decay.update(step, decay.init(params), params)
         rate = learning_rate(count) if callable(learning_rate) else learning_rate
         return jax.tree.map(lambda x: rate * x, step), moments
 
-    def step(grads, own, params, count, in_chunks):
-        change, moments = local_step(grads, own, params, count)
-        unsent = jax.tree.map(lambda e, x: error_decay * e + x, own["residual"], change)
-        # Stored, or XLA on a CPU would compute it again for the residual, from copies of the old moments and parameters.
-        rows = materialize(in_chunks.split(unsent))
-        left, places, values = in_chunks.send_largest(rows, _two_bits(in_chunks))
-        mean = in_chunks.join(in_chunks.mean_of_senders(places, values))
-        return mean, {"m": moments.mu, "v": moments.nu, "residual": in_chunks.join(left)}
+    def step(grads, fields, params, count, chunked):
+        change, moments = local_step(grads, fields, params, count)
+        unsent = jax.tree.map(lambda e, x: error_decay * e + x, fields["residual"], change)
+        # Without this, XLA on a CPU would recompute it for the residual, from copies of the old moments and parameters.
+        rows = materialize(chunked.split(unsent))
+        residual, indices, values = chunked.send_largest(rows, _two_bit_codec(chunked))
+        mean = chunked.join(chunked.mean_of_senders(indices, values))
+        return mean, {"m": moments.mu, "v": moments.nu, "residual": chunked.join(residual)}
 
     size: dict[str, Any] = {
         "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rule = rule_in_chunks(SparseLoCoState, step, exchange, **size)
+    rule = make_chunked_rule(SparseLoCoState, step, exchange, **size)
     tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
-    return entering(tx, axis_name, learning_rate)
+    return auto_shard_map(tx, axis_name, learning_rate)
 
 
-@bytes_of("sparseloco")
-def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+@register_wire_bytes("sparseloco")
+def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     return chunk_bytes(params, num_workers, *size, value_bits=2, levels=2)

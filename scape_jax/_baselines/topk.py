@@ -1,4 +1,4 @@
-"""Top-k of the raw gradient with error feedback: the sparse method that SCAPE is measured against."""
+"""Implements top-k gradient sparsification with error feedback, the baseline for SCAPE."""
 
 import functools
 import itertools
@@ -15,23 +15,23 @@ from pallas_kernels.compact import row_indices
 from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
-from scape_jax._core.chain import make_optimizer, widening_float16
+from scape_jax._core.chain import make_optimizer, upcast_float16
 from scape_jax._core.checks import (
     check_density,
     check_hyperparameters,
+    check_integer,
     check_one_of,
-    check_whole_number,
-    usable_decay,
+    clamp_decay,
 )
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
-from scape_jax._core.layout import BLOCK_SIZE, DENSITY, keep_of, leaf_layouts
-from scape_jax._core.wire import WireBytes, bytes_of, gathered_bytes
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes, all_gather_method_bytes, register_wire_bytes
+from scape_jax._optax.auto_shard_map import auto_shard_map
 
 
 class TopKState(NamedTuple):
-    """State of `topk_gradients`.
+    """Holds the state of `topk_gradients`.
 
     Attributes:
       residual: like the parameters with a leading worker axis, float32 (W, *shape): gradient not yet sent;
@@ -56,7 +56,7 @@ def topk_gradients(
 ) -> optax.GradientTransformationExtraArgs:
     """Averages the workers' top-k gradients: each sends its largest entries of gradient plus residual, per leaf.
 
-    The masks differ between workers, so values travel with their positions in an all-gather, and the union grows with W
+    The masks differ between workers, so values are sent with their indices in an all-gather, and the union grows with W
     (fill-in). Communicated per worker and step: (W-1) * 8 * d * P bytes, plus the dense leaves as in SCAPE.
 
     Args:
@@ -70,19 +70,19 @@ def topk_gradients(
     density = DENSITY if density is None else density
     block_size = BLOCK_SIZE if block_size is None else block_size
     check_density(density)
-    check_whole_number("block_size", block_size, 1, "Typical: 4096.")
+    check_integer("block_size", block_size, 1, "Typical: 4096.")
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    layouts_of = functools.partial(leaf_layouts, density=density, block_size=block_size)
+    make_layouts = functools.partial(leaf_layouts, density=density, block_size=block_size)
 
     def init(params):
-        layouts, treedef = layouts_of(params)
+        layouts, treedef = make_layouts(params)
         residual = [jnp.zeros((1, *lay.shape), jnp.float32) if lay.sparse else None for lay in layouts]
         return TopKState(treedef.unflatten(residual), exchange.init_stats())
 
     def update(updates, state, params=None, **extra_args):
         # Selection passes over NaN, so only a check of all gradients can report one.
         gradients = exchange.gradients(updates, state, init, extra_args, always_check_finite=True)
-        layouts, treedef = layouts_of(updates)
+        layouts, treedef = make_layouts(updates)
         grads = [g.reshape(-1) for g in gradients.float32]
         residual = treedef.flatten_up_to(state.residual)
 
@@ -90,14 +90,14 @@ def topk_gradients(
         for lay, g, e in zip(layouts, grads, residual, strict=True):
             if not lay.sparse:
                 continue
-            (g,) = exchange.for_residual([g])
+            (g,) = exchange.zero_nonfinite([g])
             total.append(g + e.reshape(-1))
-            keep = keep_of(lay.size, density)
+            keep = num_kept_entries(lay.size, density)
             at.append(row_indices(pack(select(total[-1][None], keep)), keep)[0])
             sent.append(total[-1][at[-1]])
         dense = [g for g, lay in zip(grads, layouts, strict=True) if not lay.sparse]
         dense_means, control = all_reduce_mean(dense, gradients.control, axis_name)
-        sums, dense_means = iter(_gather_sum(total, at, sent, axis_name)), iter(dense_means)
+        sums, dense_means = iter(_all_gather_and_densify(total, at, sent, axis_name)), iter(dense_means)
         num_workers = collectives.axis_size(axis_name)
         means = [next(sums) / num_workers if lay.sparse else next(dense_means) for lay in layouts]
         means, stats, ok = exchange.clip_average(means, control, state.stats, gradients.parts)
@@ -112,13 +112,13 @@ def topk_gradients(
         means = [g.reshape(lay.shape) for g, lay in zip(means, layouts, strict=True)]
         return gradients.updates(means, params), TopKState(treedef.unflatten(new_residual), stats)
 
-    return entering(optax.GradientTransformationExtraArgs(init, update), axis_name)
+    return auto_shard_map(optax.GradientTransformationExtraArgs(init, update), axis_name)
 
 
-def _gather_sum(
+def _all_gather_and_densify(
     total: list[jax.Array], at: list[jax.Array], sent: list[jax.Array], axis_name: AxisName
 ) -> list[jax.Array]:
-    """Sum over workers of the sent entries of each leaf, dense; values and positions in ONE all-gather of uint32."""
+    """All-gathers the sparse values and indices in one collective, and returns each leaf's dense sum."""
     if not total:
         return []
     words = jnp.concatenate([lax.bitcast_convert_type(x, jnp.uint32) for x in [*sent, *at]])
@@ -126,13 +126,13 @@ def _gather_sum(
     ends = list(itertools.accumulate(i.size for i in at))[:-1]
 
     def add(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
-        values, places = (
+        values, indices = (
             jnp.split(lax.bitcast_convert_type(half, dtype), ends)
             for half, dtype in zip(jnp.split(message, 2), (jnp.float32, jnp.int32), strict=True)
         )
         return [
             x.at[i].add(v, unique_indices=True, mode="promise_in_bounds")
-            for x, i, v in zip(sums, places, values, strict=True)
+            for x, i, v in zip(sums, indices, values, strict=True)
         ], None
 
     # Worker after worker: on a GPU a scatter that meets an entry twice adds in any order, and the replicas would drift.
@@ -156,7 +156,7 @@ def topk(
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Per-leaf top-k of the raw gradient with error feedback, under AdamW or AdamS.
+    """Builds AdamW or AdamS on per-leaf top-k gradients with error feedback.
 
     See `topk_gradients` for `density`, `block_size` and what is communicated; the other arguments mean what they do in
     `scape`. State: 4 bytes per parameter and worker in addition to the optimizer's.
@@ -171,20 +171,20 @@ def topk(
     """
     check_one_of("optimizer", optimizer, ("adamw", "adams"))
     check_hyperparameters(b1, b2, eps)
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     if optimizer == "adamw":
         moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     else:
         moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = topk_gradients(density, axis_name, clip_norm, skip_nonfinite, block_size, skip_spike)
-    rule = widening_float16(optax.chain(exchange, moments))
+    rule = upcast_float16(optax.chain(exchange, moments))
     wire: dict[str, Any] = {"method": "topk", "density": density, "block_size": block_size}
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
-    return entering(tx, axis_name, learning_rate)
+    return auto_shard_map(tx, axis_name, learning_rate)
 
 
-@bytes_of("topk")
-def _bytes(
+@register_wire_bytes("topk")
+def _wire_bytes(
     params: Any,
     num_workers: int,
     step: int | None,
@@ -194,6 +194,6 @@ def _bytes(
 ) -> WireBytes:
     check_density(density)
     layouts = leaf_layouts(params, density=density, block_size=block_size)[0]
-    kept = sum(keep_of(lay.size, density) for lay in layouts if lay.sparse)
+    kept = sum(num_kept_entries(lay.size, density) for lay in layouts if lay.sparse)
     dense = sum(lay.size for lay in layouts if not lay.sparse)
-    return gathered_bytes(params, num_workers, kept + dense, dense * 4, gathered=kept * 8)
+    return all_gather_method_bytes(params, num_workers, kept + dense, dense * 4, gathered=kept * 8)

@@ -1,1 +1,1 @@
-"""`compress`: an all-reduce of few bits in front of any optimizer."""
+"""Implements `compress`, an all-reduce by low-rank projection and quantization that works with any optimizer."""

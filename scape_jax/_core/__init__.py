@@ -1,1 +1,1 @@
-"""What all methods share: the exchange, chains that stand still on a skip, bytes and resizing. It knows no method."""
+"""Holds what all methods share: collectives, clipping, skipped steps, byte counts and resizing."""

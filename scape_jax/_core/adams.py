@@ -1,4 +1,4 @@
-"""AdamS: Adam whose second moment is rebuilt from the first one.
+"""Implements AdamS, a variant of Adam that derives its second moment from the first.
 
 Source: arXiv 2505.16363; SCAPE (arXiv 2607.01678), Algorithm 1, the lines of v and u.
 
@@ -14,13 +14,13 @@ import jax.numpy as jnp
 import optax
 
 from pallas_kernels.apply_pass import BIAS_CORRECTIONS, adams, coefficients
-from scape_jax._core.checks import check_hyperparameters, check_one_of, usable_decay
+from scape_jax._core.checks import check_hyperparameters, check_one_of, clamp_decay
 
 BiasCorrection = Literal["both", "none", "momentum"]
 
 
 class ScaleByAdamSState(NamedTuple):
-    """State of `scale_by_adams`.
+    """Holds the state of `scale_by_adams`.
 
     Attributes:
       count: int32 (), steps taken.
@@ -42,7 +42,7 @@ def adams_rule(
     bias_correction: str,
     g_in_v: jax.Array | None = None,
 ) -> tuple[jax.Array, jax.Array]:
-    """One AdamS step on entries: (m_t, u_t) from the gradient and m_{t-1}, all float32 of one shape.
+    """Computes the AdamS moment m_t and update u_t elementwise from the gradient and m_{t-1}, in float32.
 
     Args:
       g: the gradient that enters m.
@@ -60,7 +60,7 @@ def adams_rule(
 def scale_by_adams(
     b1: float = 0.9, b2: float = 0.95, eps: float = 1e-8, bias_correction: BiasCorrection = "both"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""The update rule of AdamS, without communication and learning rate.
+    r"""Rescales gradients by the AdamS rule, without communication or a learning rate.
 
     .. math::
       m_t = b_1 m_{t-1} + (1-b_1) g_t, \quad v_t = b_2 m_{t-1}^2 + (1-b_2) g_t^2, \quad u_t = m_t/(\sqrt{v_t}+\epsilon)
@@ -89,7 +89,7 @@ def scale_by_adams(
       AdamS, arXiv 2505.16363.
     """
     check_hyperparameters(b1, b2, eps)
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     check_one_of("bias_correction", bias_correction, BIAS_CORRECTIONS)
 
     def init(params):
@@ -113,6 +113,6 @@ def scale_by_adams(
 
 
 def output_dtypes(leaves: list[jax.Array], treedef: Any, params: Any) -> list[Any]:
-    """Dtypes of the updates: those of the parameters, without parameters those of the gradients."""
+    """Returns the dtypes for the updates, which are the parameters' if given and otherwise the gradients'."""
     like = leaves if params is None else treedef.flatten_up_to(params)
     return [jnp.result_type(x) for x in like]

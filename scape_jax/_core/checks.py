@@ -1,4 +1,4 @@
-"""Checks of settings. Errors say what must hold, what was given and what to do.
+"""Validates the optimizers' settings, with errors that state the requirement, the given value and a remedy.
 
 Traced values, which optax.inject_hyperparams makes, pass without a check.
 """
@@ -32,26 +32,26 @@ def check_static_number(name: str, value: Any) -> None:
 
 
 def check_density(density: Any) -> None:
-    """Raises ValueError outside (0, 1]."""
+    """Raises ValueError unless the density is in (0, 1]."""
     check_static_number("density", density)
     check_number("density", density, "in (0, 1]", lambda d: 0 < d <= 1, "Use 1.0 for a dense exchange.")
 
 
-def check_whole_number(name: str, value: Any, minimum: int, hint: str) -> None:
+def check_integer(name: str, value: Any, minimum: int, hint: str) -> None:
     """Raises ValueError unless `value` is an int >= minimum."""
     check_static_number(name, value)
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
         raise ValueError(f"{name} must be a whole number >= {minimum}, got {value!r}. {hint}")
 
 
-def check_optional(name: str, value: Any, hint: str) -> None:
-    """Raises ValueError unless None or a finite number > 0."""
+def check_positive_or_none(name: str, value: Any, hint: str) -> None:
+    """Raises ValueError unless `value` is None or a finite number > 0."""
     if value is not None:
         check_number(name, value, "a finite number > 0", lambda x: 0 < x < math.inf, hint)
 
 
 def check_payload_dtype(dtype: Any, name: str = "payload_dtype") -> None:
-    """Raises ValueError unless float32 or bfloat16."""
+    """Raises ValueError unless `dtype` is float32 or bfloat16."""
     try:
         dtype = jnp.dtype(dtype)
     except TypeError:
@@ -73,21 +73,21 @@ def check_hyperparameters(b1: Any, b2: Any, eps: Any) -> None:
     check_number("eps", eps, "a finite number >= 0", lambda e: 0 <= e < math.inf, "Typical: 1e-8.")
 
 
-def usable_decay(rate: Any) -> Any:
-    """A decay below 1, in float32. optax.inject_hyperparams rounds it to the parameters' type: 0.999 is 1 in bfloat16."""
+def clamp_decay(rate: Any) -> Any:
+    """Clamps a 16-bit EMA decay to below 1 in float32, since optax.inject_hyperparams rounds 0.999 to 1 in bfloat16."""
     if not isinstance(rate, jax.Array) or rate.dtype not in (jnp.bfloat16, jnp.float16):
         return rate
     return jnp.minimum(rate.astype(jnp.float32), 1 - float(jnp.finfo(rate.dtype).eps) / 8)
 
 
 def check_rates(learning_rate: Any, weight_decay: Any) -> None:
-    """Raises ValueError if one is a plain number that is not finite or below 0; schedules pass."""
+    """Raises ValueError if the learning rate or weight decay is negative or not finite. Schedules are not checked."""
     for name, value in (("learning_rate", learning_rate), ("weight_decay", weight_decay)):
         if not callable(value) or name == "weight_decay":
             hint = "Use a number, or for the learning rate a schedule of the step count."
             check_number(name, value, "a finite number >= 0", lambda r: 0 <= r < math.inf, hint)
 
 
-def decays(weight_decay: Any) -> bool:
-    """Whether there may be decay. Only a plain zero rules it out: a traced one may become another number."""
+def has_weight_decay(weight_decay: Any) -> bool:
+    """Returns whether weight decay may be nonzero, which a traced value always may."""
     return not (isinstance(weight_decay, int | float) and weight_decay == 0)

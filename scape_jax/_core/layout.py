@@ -1,6 +1,6 @@
-"""How each parameter is cut into rows, how many entries of a row are kept, and which worker selects them.
+"""Partitions each parameter into rows for blockwise top-k, and assigns each row to the worker that selects in it.
 
-Source: SCAPE (arXiv 2607.01678), Algorithm 1, `refresh`; its form in rows is ours (docs/algorithms.md, "Rows").
+Source: SCAPE (arXiv 2607.01678), Algorithm 1, `refresh`; the blockwise variant is ours (docs/algorithms.md, "Rows").
 
 A leaf of N entries is read as R rows of B consecutive entries; the last row may be short. Exactly max(1, round(d * B))
 entries are kept in each row, so every count below is static. Worker n owns rows n*R_w .. (n+1)*R_w, R_w = ceil(R / W).
@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.workers._arrays.trees import path_name
+from _scape_common.arrays.trees import path_name
 
 BLOCK_SIZE = 4096
 DENSITY = 0.1
@@ -25,19 +25,19 @@ INDEX16_MAX_ROW = 1 << 16
 _DENSE_NAME = re.compile(r"(^|[/_.])(bias|scale|norm\w*|\w*norm)($|[/_.])", re.IGNORECASE)
 
 
-def is_named_dense(path: str) -> bool:
-    """Whether the path is that of a norm scale or a bias, which stacked layers make look like a matrix."""
+def is_norm_or_bias(path: str) -> bool:
+    """Returns whether the path names a norm scale or a bias, which stacked layers make look like a matrix."""
     return bool(_DENSE_NAME.search(path))
 
 
-def keep_of(length: int, density: float) -> int:
-    """Entries kept in a row of `length` entries."""
+def num_kept_entries(length: int, density: float) -> int:
+    """Returns how many entries top-k keeps in a row of `length` entries."""
     return max(1, int(np.floor(density * length + 0.5)))
 
 
 @dataclasses.dataclass(frozen=True)
 class LeafLayout:
-    """The rows of one leaf. Everything here is static."""
+    """Describes statically how one leaf is partitioned into rows."""
 
     path: str
     shape: tuple[int, ...]
@@ -74,8 +74,8 @@ class LeafLayout:
         return self.owned_rows * self.row
 
     def kept(self, density: float) -> tuple[int, int, int]:
-        """(k of a full row, k of the last row, entries kept in the leaf)."""
-        k, last = keep_of(self.row, density), keep_of(self.last_row, density)
+        """Returns (k of a full row, k of the last row, total kept entries) at this density."""
+        k, last = num_kept_entries(self.row, density), num_kept_entries(self.last_row, density)
         if self.rows == 1:
             k = last
         return k, last, (self.rows - 1) * k + last
@@ -87,16 +87,16 @@ def check_real(name: str, leaf: Any) -> None:
     if not jnp.issubdtype(dtype, jnp.floating):
         raise TypeError(
             f"every parameter must be a real floating-point array, got {name!r} of dtype {dtype}. "
-            "Keep it beside the trained part, which wrt= of make_train_step names, or give it to optax.set_to_zero by "
+            "Keep it outside the trainable part, which wrt= of make_train_step names, or give it to optax.set_to_zero by "
             "optax.partition."
         )
 
 
-def check_countable(name: str, entries: int) -> None:
-    """Raises ValueError if positions in a leaf, which has so many entries with its filling, do not fit into int32."""
+def check_int32_indexable(name: str, entries: int) -> None:
+    """Raises ValueError if the indices of a leaf with this many entries, including padding, do not fit into int32."""
     if entries >= 1 << 31:
         raise ValueError(
-            f"a leaf must have fewer than 2**31 entries on each device, with the filling of its rows, got {entries} for "
+            f"a leaf must have fewer than 2**31 entries on each device, with the padding of its rows, got {entries} for "
             f"{name!r}. Shard it over an axis inside the workers, or split it into several arrays."
         )
 
@@ -110,9 +110,9 @@ def leaf_layouts(
     dense: Callable[[str], bool] | None = None,
     num_workers: int = 1,
 ) -> tuple[list[LeafLayout], Any]:
-    """The layout of every leaf, in tree order, and the tree's structure.
+    """Returns the row layout of every leaf, in tree order, and the tree's structure.
 
-    Never sparse: scalars, vectors, leaves named as norm scales or biases, leaves smaller than one block, and leaves whose
+    Dense are scalars, vectors, leaves named as norm scales or biases, leaves smaller than one block, and leaves whose
     path `dense` returns True for.
 
     Raises:
@@ -129,11 +129,11 @@ def leaf_layouts(
             density < 1
             and len(shape) > 1
             and size >= block_size
-            and not is_named_dense(name)
+            and not is_norm_or_bias(name)
             and not (dense is not None and dense(name))
         )
         if sparse:
-            check_countable(name, size + block_size * num_workers)
+            check_int32_indexable(name, size + block_size * num_workers)
         row = block_size
         if selection == "leaf":
             row = (-(-size // num_workers) + 31) // 32 * 32
@@ -141,8 +141,8 @@ def leaf_layouts(
     return layouts, treedef
 
 
-def grouped(layouts: Sequence[LeafLayout], sizes: Sequence[int]) -> list[list[int]]:
-    """Numbers of neighbouring leaves whose rows are processed together: far less to compile, and fewer small operations.
+def group_leaves(layouts: Sequence[LeafLayout], sizes: Sequence[int]) -> list[list[int]]:
+    """Groups the indices of adjacent leaves to process together, which saves compile time and small operations.
 
     Rows of one group have one length. By the entries in `sizes` a group is no larger than the largest leaf, or than 4 MB.
     """

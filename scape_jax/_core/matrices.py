@@ -1,4 +1,4 @@
-"""Which parameters are matrices, and how each is read as a stack of them. The shapes of stored states depend on it."""
+"""Views parameters as stacks of matrices, based on their shapes and names. Stored states depend on this."""
 
 import dataclasses
 import math
@@ -7,8 +7,8 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from pallas_kernels.workers._arrays.trees import named_leaves
-from scape_jax._core.layout import is_named_dense
+from _scape_common.arrays.trees import named_leaves
+from scape_jax._core.layout import is_norm_or_bias
 
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
 _TO_HEADS = re.compile(r"(^|/)(query|key|value|[qkv]_proj)/kernel")
@@ -17,13 +17,13 @@ _FROM_HEADS = re.compile(r"(^|/)(out|o_proj)/kernel")
 
 @dataclasses.dataclass(frozen=True)
 class Matrices:
-    """A parameter as `count` matrices. Everything here is static.
+    """Describes a parameter statically as `count` matrices.
 
     Attributes:
-      is_embedding: whether its longer side is left as it is. A step that is as long for a rare token as for a frequent one
-        is what the optimizers make of it anyway, and a tied head would get too much of the noise of rare tokens.
-      is_unclear: whether its last two axes do not look like the matrix. It then passes unchanged. It keeps a state all the
-        same, which stored states have for it.
+      is_embedding: whether whitening leaves its longer side unscaled. The optimizers already normalize the steps of rare
+        tokens, and a tied head would get too much of their noise.
+      is_unclear: whether its last two axes do not look like a matrix. It is then not whitened, but keeps a state for
+        compatibility with stored ones.
     """
 
     count: int
@@ -41,13 +41,13 @@ class Matrices:
         return max(self.rows, self.columns)
 
 
-def matrices_of(tree: Any) -> list[Matrices | None]:
-    """For each leaf; None for vectors, norm scales, biases and whatever is no real floating-point array."""
-    return [_matrices(name, jnp.shape(x), jnp.result_type(x)) for name, x in named_leaves(tree)]
+def leaf_matrices(tree: Any) -> list[Matrices | None]:
+    """Returns each leaf's view as matrices, or None for vectors, norm scales, biases and non-floating arrays."""
+    return [_infer_matrices(name, jnp.shape(x), jnp.result_type(x)) for name, x in named_leaves(tree)]
 
 
-def _matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
-    if len(shape) < 2 or is_named_dense(name) or not jnp.issubdtype(dtype, jnp.floating):
+def _infer_matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
+    if len(shape) < 2 or is_norm_or_bias(name) or not jnp.issubdtype(dtype, jnp.floating):
         return None
     *stack, rows, columns = shape
     # Stacked layers, experts and the window of a convolution come first. Attention has heads in an axis of their own.

@@ -1,4 +1,4 @@
-"""Global norms of gradients, and the factor that clips them."""
+"""Computes global gradient norms and clip factors."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -8,7 +8,7 @@ import jax.numpy as jnp
 
 
 def sum_of_squares(arrays: Iterable[jax.Array], copies: Iterable[int] | None = None) -> jax.Array:
-    """float32 (). copies: on how many devices of a worker each array lies; each of them counts it."""
+    """Returns the float32 sum of squares of the arrays, dividing each by its number of replicas, `copies`."""
     # Flat, so that the order of the sum, and the last bit of the clip factor, is the same for any shape.
     sums: Iterable[jax.Array] = (jnp.sum(jnp.square(x.reshape(-1))) for x in arrays)
     if copies is not None:
@@ -17,7 +17,7 @@ def sum_of_squares(arrays: Iterable[jax.Array], copies: Iterable[int] | None = N
 
 
 def clip_factor(grad_norm: jax.Array, clip_norm: Any) -> jax.Array:
-    """min(1, clip_norm / norm); 1 for a zero gradient."""
+    """Returns min(1, clip_norm / grad_norm), which is 1 for a zero gradient or without clipping."""
     if clip_norm is None:
         return jnp.ones((), jnp.float32)
     return jnp.where(grad_norm > clip_norm, clip_norm / jnp.where(grad_norm > 0, grad_norm, 1.0), 1.0).astype(

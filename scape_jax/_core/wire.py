@@ -1,6 +1,6 @@
-"""The byte ledger: what one worker sends in a step, in closed form.
+"""Computes in closed form how many bytes a worker sends in a step.
 
-Each method gives its own formula, under `@bytes_of(name)`, from the pieces here.
+Each method registers its formula with `@register_wire_bytes(name)`.
 
 Ring algorithms: an all-reduce of n bytes sends 2 (W-1)/W n bytes per worker, an all-gather of n bytes per worker (W-1) n.
 """
@@ -14,13 +14,13 @@ import jax.numpy as jnp
 import numpy as np
 
 CONTROL_BYTES = 8  # in each all-reduce: the non-finite flag and the loss, float32
-# Next to them, where each worker clips its own gradient: its squared norm and its clip factor.
-OWN_NORM_BYTES = 8
+# Methods that clip local gradients also send the squared norm and the clip factor.
+LOCAL_NORM_BYTES = 8
 
 
 @dataclasses.dataclass(frozen=True)
 class WireBytes:
-    """Bytes of one step. `*_operand` is what a worker puts into the collective, the others what it sends.
+    """Holds the bytes of one step. The `*_operand` fields are a worker's inputs, and the others what it sends.
 
     Attributes:
       all_reduce_operand: bytes a worker puts into the all-reduce.
@@ -48,7 +48,7 @@ class WireBytes:
 
     @property
     def ratio(self) -> float:
-        """Times fewer bytes than the dense float32 all-reduce; infinite if nothing is sent."""
+        """Returns the compression ratio over a dense float32 all-reduce, which is infinite if nothing is sent."""
         return self.dense_total_bytes / self.total_bytes if self.total_bytes else float("inf")
 
 
@@ -56,8 +56,8 @@ _FORMULAS: dict[str, Callable[..., WireBytes]] = {}
 _Formula = TypeVar("_Formula", bound=Callable[..., WireBytes])
 
 
-def bytes_of(method: str) -> Callable[[_Formula], _Formula]:
-    """Makes a function (params, num_workers, step, **options) -> WireBytes the formula of `wire_bytes(method=method)`."""
+def register_wire_bytes(method: str) -> Callable[[_Formula], _Formula]:
+    """Registers a function (params, num_workers, step, **options) as the formula of `wire_bytes(method=method)`."""
 
     def register(formula: _Formula) -> _Formula:
         _FORMULAS[method] = formula
@@ -81,14 +81,15 @@ def ring_reduce_scatter_bytes(operand_bytes: int, num_workers: int) -> int:
 def wire_bytes(
     params: Any, *, num_workers: int, step: int | None = None, method: str = "scape", **options: Any
 ) -> WireBytes:
-    """Bytes that one worker sends in a step, in closed form; nothing is run.
+    """Returns the bytes that one worker sends in a step, in closed form and without running anything.
 
     Args:
       params: the parameters or their ShapeDtypeStructs.
       num_workers: W.
       step: step number from 1 (step 1 is dense, warm-up steps have their own densities); None for a step after all warm-up
         that gathers a mask.
-      method: "scape", "all_reduce" (`adams`, `adamw`), "topk", "demo", "sparseloco", "onebit" or "distributed_lion".
+      method: "compress", "scape", "all_reduce" (`adams`, `adamw`), "topk", "demo", "sparseloco", "onebit" or
+        "distributed_lion".
       **options: those of the optimizer. "scape" uses density, block_size, codec, payload_dtype, dense, density_warmup_steps,
         rule and sharded, and ignores the others. "all_reduce" takes payload_dtype, "topk" and "sparseloco" density and
         block_size, "demo" all three, "onebit" density, block_size, dense, density_warmup_steps and revision.
@@ -114,7 +115,7 @@ def wire_bytes(
 
 
 def float32_all_reduce_bytes(params: Any, num_workers: int) -> int:
-    """What dense training sends, which every ratio is taken against."""
+    """Returns the bytes that a worker sends in dense float32 training, the baseline of every ratio."""
     return ring_all_reduce_bytes(4 * num_entries(params), num_workers)
 
 
@@ -123,7 +124,7 @@ def num_entries(params: Any) -> int:
 
 
 def step_bytes(params: Any, num_workers: int, exchanged: float, **sent: int) -> WireBytes:
-    """`WireBytes` of a step; a single worker sends nothing. exchanged: entries whose values travel."""
+    """Builds a step's `WireBytes` from the bytes `sent` and the number of `exchanged` entries."""
     names = ("all_reduce_operand", "all_gather_operand", "values_bytes", "mask_bytes", "dense_bytes")
     return WireBytes(
         **dict.fromkeys(names, 0) | (sent if num_workers > 1 else {}),
@@ -132,8 +133,10 @@ def step_bytes(params: Any, num_workers: int, exchanged: float, **sent: int) -> 
     )
 
 
-def gathered_bytes(params: Any, num_workers: int, exchanged: int, reduced: int, gathered: int) -> WireBytes:
-    """Bytes of methods that send dense values in an all-reduce, and sparse ones with their positions in an all-gather."""
+def all_gather_method_bytes(
+    params: Any, num_workers: int, exchanged: int, reduced: int, gathered: int
+) -> WireBytes:
+    """Returns the bytes of a method that all-reduces dense leaves, and all-gathers sparse values with their indices."""
     return step_bytes(
         params,
         num_workers,
@@ -145,8 +148,8 @@ def gathered_bytes(params: Any, num_workers: int, exchanged: int, reduced: int, 
     )
 
 
-def of_all_devices(wire: WireBytes, devices: int, params: Any, num_workers: int) -> WireBytes:
-    """Bytes of all devices of a worker, from those of one device for its part; `params` are the whole parameters."""
+def scale_to_worker(wire: WireBytes, devices: int, params: Any, num_workers: int) -> WireBytes:
+    """Scales one device's bytes to all devices of a worker, given the unsharded `params`."""
     summed = {
         field.name: getattr(wire, field.name) * devices
         for field in dataclasses.fields(wire)
@@ -156,18 +159,18 @@ def of_all_devices(wire: WireBytes, devices: int, params: Any, num_workers: int)
     return dataclasses.replace(wire, **summed | {"dense_total_bytes": dense})
 
 
-def owners_bytes(
-    params: Any, num_workers: int, exchanged: float, to_owner: int, answer: int, whole: int
+def scatter_gather_method_bytes(
+    params: Any, num_workers: int, exchanged: float, to_owner: int, from_owner: int, num_dense: int
 ) -> WireBytes:
-    """Bytes of methods that send a message to each owner and gather the answers; `whole` entries go in an all-reduce."""
-    reduced = 4 * whole + OWN_NORM_BYTES + CONTROL_BYTES
+    """Returns the bytes of a method that scatters to owners and gathers from them, and all-reduces dense entries."""
+    reduced = 4 * num_dense + LOCAL_NORM_BYTES + CONTROL_BYTES
     return step_bytes(
         params,
         num_workers,
         exchanged,
         all_reduce_operand=reduced,
-        all_gather_operand=answer,
-        values_bytes=ring_all_gather_bytes(answer + to_owner, num_workers),
+        all_gather_operand=from_owner,
+        values_bytes=ring_all_gather_bytes(from_owner + to_owner, num_workers),
         dense_bytes=ring_all_reduce_bytes(reduced, num_workers),
         reduce_scatter_operand=num_workers * to_owner,
     )

@@ -1,4 +1,4 @@
-"""The exchange of `onebit`: a bit for each entry to the owners of the rows, and a bit for each entry of the step back."""
+"""Implements the exchange of `onebit`, a 1-bit reduce-scatter followed by a 1-bit all-gather."""
 
 import dataclasses
 import functools
@@ -8,15 +8,15 @@ import jax
 import jax.numpy as jnp
 
 from scape_jax._core import collectives
-from scape_jax._core.kept import split_rows
-from scape_jax._core.owners import from_owners, to_owners
-from scape_jax._core.worker_types import AxisName
-from scape_jax._onebit.passes import Passes
+from scape_jax._core.leaf_mask import split_rows
+from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
+from scape_jax._core.varying import AxisName
+from scape_jax._onebit.backend import Passes
 
 
 @dataclasses.dataclass(frozen=True)
 class BitExchange:
-    """Settings of the exchange, and the exchange itself."""
+    """Holds the settings of the 1-bit exchange, and runs it."""
 
     row: int  # B, entries that are rotated together
     b1: Any  # decay of the momentum in each step
@@ -36,15 +36,15 @@ class BitExchange:
         count: jax.Array,
         ok: jax.Array,
     ) -> tuple[list[jax.Array], jax.Array, list[jax.Array], jax.Array]:
-        """One exchange, of one entry in `turns`.
+        """Exchanges the signs of one in every `turns` rotated entries, and updates the residuals and the momentum.
 
         Args:
           turns: 1/d.
-          passes: the form in which the work is done.
+          passes: the backend's kernels.
           grads, factor: this worker's gradients, and the factor that clips them.
           residuals: r^n of each leaf, rotated; whole rows of B in any shape.
           m: the momentum of the rows that this worker owns, likewise.
-          moves: words of `touched`, (W, n): what has a gradient on this worker.
+          moves: words of `touched`, (W, n): which rows and columns have a gradient on this worker.
           count: int32 (), steps taken before.
           ok: bool (), whether the step is taken; if not, residuals and momentum stay.
 
@@ -58,15 +58,15 @@ class BitExchange:
         encode = functools.partial(passes.encode, k=self.row // turns)
         encoded = [encode(r, g, factor, self.b1, count, ok) for r, g in zip(residuals, grads, strict=True)]
 
-        filling = m.shape[0] * num_workers - sum(rows)
-        words = jnp.pad(jnp.concatenate([message for _, message in encoded]), ((0, filling), (0, 0)))
-        arrived, moves = to_owners(words.reshape(num_workers, -1), moves, self.axis_name)
-        arrived = arrived.reshape(num_workers, m.shape[0], -1)
+        padding = m.shape[0] * num_workers - sum(rows)
+        words = jnp.pad(jnp.concatenate([message for _, message in encoded]), ((0, padding), (0, 0)))
+        received, moves = scatter_to_owners(words.reshape(num_workers, -1), moves, self.axis_name)
+        received = received.reshape(num_workers, m.shape[0], -1)
         # Between two turns of an entry its momentum decays as often as that of an entry sent in every step.
-        m, signs = passes.combine(m, arrived, self.b1**turns, self.momentum, count, ok)
+        m, signs = passes.combine(m, received, self.b1**turns, self.momentum, count, ok)
 
-        answers, moves = from_owners(signs.reshape(-1), moves, self.axis_name)
-        of_leaves = split_rows(answers.reshape(-1, signs.shape[1])[: sum(rows)], rows)
-        steps = [passes.decode(x, count, row=self.row) for x in of_leaves]
+        gathered, moves = gather_from_owners(signs.reshape(-1), moves, self.axis_name)
+        per_leaf = split_rows(gathered.reshape(-1, signs.shape[1])[: sum(rows)], rows)
+        steps = [passes.decode(x, count, row=self.row) for x in per_leaf]
         residuals, m = jax.tree.map(lambda x, old: x.reshape(old.shape), ([r for r, _ in encoded], m), stored)
         return residuals, m, steps, moves

@@ -1,10 +1,10 @@
-"""One bit per entry, to the owners of the entries and back, and sign steps: no mask, no second moment.
+"""Defines `onebit`, a sign-based optimizer with 1-bit quantization in both directions and no second moment.
 
 Ours; each part is known. A gradient in a rotated basis is sent as signs and one scale (DRIVE, arXiv 2105.08339), what was
 not sent of a momentum is sent later (DeMo, arXiv 2411.19870), and steps are signs of a gradient with its momentum (Lion,
-arXiv 2302.06675). On worker n, H rotates rows of B entries, and T_t are the next d B entries of every row, in turns:
+arXiv 2302.06675). On worker n, H rotates rows of B entries, and T_t are the next d B entries of every row, cyclically:
 
-    r^n <- b1 r^n + H g^n                 what is not yet sent
+    r^n <- b1 r^n + H g^n                 the residual
     s^n  = mean|r^n| sign(r^n) on T_t     one bit an entry, to its owner;  r^n <- r^n - s^n
     s    = mean_n s^n on T_t
     m   <- b1^(1/d) m + s on T_t
@@ -12,13 +12,13 @@ arXiv 2302.06675). On worker n, H rotates rows of B entries, and T_t are the nex
     theta <- theta - eta (sign(H q) + lam theta)    0 where as many q meet as -q
 
 mean|.| is that of a row's entries in T_t, and sign(0) is 1 in s and q. All parameters move in every step, by a fraction d
-of the rotated entries; in step 1 d is 1. Leaves that are too small, or named as norm scales and biases, travel whole and
+of the rotated entries; in step 1 d is 1. Leaves that are too small, or named as norm scales and biases, are sent densely and
 take steps of Adam.
 
-A bit can say neither "nothing" nor "much". So workers also send which rows and columns of a matrix have a gradient at all,
-and the others stand still (`touched`): unused words of a vocabulary, frozen parts, idle experts. If the gradients of a
-row are nearly equal, H turns them into one large entry, which travels as a number (`few_bits`). Random signs before H, as
-in DRIVE, would spread such a row, too, but cost much in training (docs/rationale.md).
+One bit can represent neither zero nor an outlier. So workers also flag which rows and columns of a matrix have any gradient
+(`touched`), and the others are not updated: unused tokens, frozen parts, idle experts. If the gradients of a row are nearly
+equal, H turns them into one large entry, which is sent as a float (`few_bits`). Random signs before H, as in DRIVE, would
+also spread such a row, but make training much worse.
 
 A gradient takes 1/d steps to arrive, and acts still longer through m. `linger` lets its rows and columns move for that.
 
@@ -36,28 +36,28 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
-from pallas_kernels.workers._arrays.finite import any_nonfinite
-from pallas_kernels.workers._mesh.shared_map import is_shared
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import (
     check_hyperparameters,
+    check_integer,
     check_number,
     check_static_number,
-    check_whole_number,
-    usable_decay,
+    clamp_decay,
 )
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.varying import AxisName, mark_replicated, mark_varying
 from scape_jax._core.wire import wire_bytes
-from scape_jax._core.worker_types import AxisName, equal_on_workers, own_on_workers
-from scape_jax._entry.entering import entering
+from scape_jax._onebit.backend import check_implementation, select_passes
 from scape_jax._onebit.exchange import BitExchange
-from scape_jax._onebit.layout import REVISION, layouts_in_bits, rows_of_owner, turn_levels
-from scape_jax._onebit.passes import check_implementation, passes_of
+from scape_jax._onebit.layout import REVISION, period_levels, quantized_layouts, rows_per_worker
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
+from scape_jax._optax.auto_shard_map import auto_shard_map
 
 MOMENTUM = 0.3
 
@@ -80,14 +80,14 @@ def scale_by_onebit(
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """The update rule of `onebit` without learning rate and weight decay."""
+    """Applies the update rule of `onebit`, without a learning rate or weight decay."""
     # None stands for the default of each number that fixes shapes, since inject_hyperparams traces any that it finds there.
     row = BLOCK_SIZE if block_size is None else block_size
     density = 1.0 if density is None else density
     density_warmup_steps = 0 if density_warmup_steps is None else density_warmup_steps
-    levels = turn_levels(density, row, density_warmup_steps)
+    levels = period_levels(density, row, density_warmup_steps)
     check_hyperparameters(b1, b2, eps)
-    b1, b2 = usable_decay(b1), usable_decay(b2)
+    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     revision, linger = REVISION if revision is None else revision, 0 if linger is None else linger
     hint = f"{MOMENTUM} is usual, 0 disables it."
     check_number("momentum", momentum, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
@@ -96,27 +96,27 @@ def scale_by_onebit(
         raise ValueError(
             f"revision must be 1 or 2, got {revision!r}. Leave it out unless the first release began the run."
         )
-    check_whole_number("linger", linger, 0, "0 disables it; 3 suits density 0.25.")
+    check_integer("linger", linger, 0, "0 disables it; 3 suits density 0.25.")
     if linger and revision == 1:
         raise ValueError(
             "linger needs revision 2, got 1, in which all parameters move. Leave one of the two out."
         )
     check_implementation(implementation, row, revision)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    in_bits = BitExchange(row, b1, momentum, axis_name)
+    bit_exchange = BitExchange(row, b1, momentum, axis_name)
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
 
     def init(params):
-        layouts, treedef = layouts_in_bits(params, row, dense)
+        layouts, treedef = quantized_layouts(params, row, dense)
         residual = [jnp.zeros((1, lay.rows * row), jnp.float32) if lay.sparse else None for lay in layouts]
         # At least one: no checkpoint holds an empty array.
-        num_owned = max(1, rows_of_owner(layouts, collectives.axis_size(axis_name)))
-        whole = [None if lay.sparse else jnp.zeros(lay.shape, jnp.float32) for lay in layouts]
+        num_owned = max(1, rows_per_worker(layouts, collectives.axis_size(axis_name)))
+        dense_zeros = [None if lay.sparse else jnp.zeros(lay.shape, jnp.float32) for lay in layouts]
         state = OneBitState(
             count=jnp.zeros((), jnp.int32),
             residual=treedef.unflatten(residual),
             momentum=jnp.zeros((1, num_owned, row), jnp.float32),
-            adam=adam.init(treedef.unflatten(whole)),
+            adam=adam.init(treedef.unflatten(dense_zeros)),
             stats=exchange.init_stats(),
         )
         if not linger:
@@ -125,13 +125,13 @@ def scale_by_onebit(
         return LingeringOneBitState(*state, steps_left=jnp.zeros((1, max(1, num_flags)), jnp.int32))
 
     def send(level, count, **arguments):
-        """`BitExchange.send` at this step's level of the density warm-up, of which `level` says what is known."""
-        at = functools.partial(in_bits.send, count=count, **arguments)
-        branches = [functools.partial(at, levels.levels[i]) for i in levels.possible(level)]
+        """Runs the exchange at this step's density level, branching only over those that `level` allows."""
+        at = functools.partial(bit_exchange.send, count=count, **arguments)
+        branches = [functools.partial(at, levels.levels[i]) for i in levels.reachable_levels(level)]
         return lax.switch(levels.index_after(count), branches)
 
-    def surveyed(passes, gradients, sparse_leaves):
-        """(gradients for `Exchange.clip_own`, which needs only the norms of leaves that travel in bits; their flags)."""
+    def measure_gradients(passes, gradients, sparse_leaves):
+        """Replaces quantized leaves by stand-ins of equal norm for clipping, and returns their nonzero flags too."""
         found = {i: passes.survey(gradients.leaves[i]) for i in sparse_leaves}
         float32 = [found[i][0] if i in found else g for i, g in enumerate(gradients.float32)]
         control = gradients.control
@@ -141,15 +141,15 @@ def scale_by_onebit(
             x for _, x in found.values()
         ]
 
-    def lingering(flags, steps_left, ok):
-        """(flags of what had a gradient in this step or the `linger` before, the new `steps_left`)."""
-        before = own_on_workers(steps_left, axis_name)[0]
+    def extend_flags(flags, steps_left, ok):
+        """Keeps each flag set for `linger` steps after its last gradient, and returns (flags, new `steps_left`)."""
+        before = mark_varying(steps_left, axis_name)[0]
         has_gradient = jnp.concatenate(flags)
         after = jnp.where(has_gradient, linger, jnp.maximum(before - 1, 0))
         return [has_gradient | (before > 0)], jnp.where(ok, after, before)[None]
 
-    def steps_in_bits(passes, grads, flags, factor, layouts, residuals, m, level, count, ok):
-        """((new residuals, new momentum), steps of size 1) of the leaves that travel in bits."""
+    def quantized_updates(passes, grads, flags, factor, layouts, residuals, m, level, count, ok):
+        """Exchanges the quantized leaves, and returns ((new residuals, new momentum), sign updates)."""
         # In the shapes that the state has on a device: XLA copies a buffer that reaches a branch through a reshape.
         residuals, m = jax.tree.map(lambda x: x if is_shared() else x[None], (residuals, m))
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
@@ -170,35 +170,35 @@ def scale_by_onebit(
         masks: list[Any] = touched.masks(moves, shapes) if revision > 1 else [True] * len(shapes)
         steps = []
         for lay, x, mask in zip(layouts, moved, masks, strict=True):
-            signs = equal_on_workers(x, axis_name).astype(jnp.float32).reshape(-1)
+            signs = mark_replicated(x, axis_name).astype(jnp.float32).reshape(-1)
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
         return ([x.reshape(-1) for x in left], m.reshape(-1, row)), steps
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, {"nonfinite": jnp.float32(0)} | extra_args)
-        layouts, treedef = layouts_in_bits(updates, row, dense)
+        layouts, treedef = quantized_layouts(updates, row, dense)
         dense_leaves = [i for i, lay in enumerate(layouts) if not lay.sparse]
         sparse_leaves = [i for i, lay in enumerate(layouts) if lay.sparse]
-        passes = passes_of(implementation, row, revision, exchange)
-        gradients, flags = surveyed(passes, gradients, sparse_leaves)
-        factor, means, stats, ok = exchange.clip_own(gradients, state.stats, dense_leaves)
+        passes = select_passes(implementation, row, revision, exchange)
+        gradients, flags = measure_gradients(passes, gradients, sparse_leaves)
+        factor, means, stats, ok = exchange.clip_local(gradients, state.stats, dense_leaves)
         if linger and flags:
-            flags, steps_left = lingering(flags, state.steps_left, ok)
+            flags, steps_left = extend_flags(flags, state.steps_left, ok)
             state = state._replace(steps_left=steps_left)
-        mean_of = dict(zip(dense_leaves, means, strict=True))
+        dense_means = dict(zip(dense_leaves, means, strict=True))
         steps, adam_state = adam.update(
-            treedef.unflatten([mean_of.get(i) for i in range(len(layouts))]), state.adam
+            treedef.unflatten([dense_means.get(i) for i in range(len(layouts))]), state.adam
         )
         steps = treedef.flatten_up_to(steps)
 
         residuals = treedef.flatten_up_to(state.residual)
-        own = functools.partial(jax.tree.map, lambda x: own_on_workers(x, axis_name)[0])
-        residuals, m = own(([residuals[i] for i in sparse_leaves], state.momentum))
+        to_local = functools.partial(jax.tree.map, lambda x: mark_varying(x, axis_name)[0])
+        residuals, m = to_local(([residuals[i] for i in sparse_leaves], state.momentum))
         new = residuals, m
         if sparse_leaves:
             grads, level = [gradients.leaves[i] for i in sparse_leaves], extra_args.get("level")
             sparse_layouts = [layouts[i] for i in sparse_leaves]
-            new, signs = steps_in_bits(
+            new, signs = quantized_updates(
                 passes, grads, flags, factor, sparse_layouts, residuals, m, level, state.count, ok
             )
             for i, step in zip(sparse_leaves, signs, strict=True):
@@ -208,10 +208,10 @@ def scale_by_onebit(
 
         keep = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
         kept, m = jax.tree.map(lambda x: x[None], new)
-        residual_of = dict(zip(sparse_leaves, kept, strict=True))
+        new_residuals = dict(zip(sparse_leaves, kept, strict=True))
         return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), state._replace(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),
-            residual=treedef.unflatten([residual_of.get(i) for i in range(len(layouts))]),
+            residual=treedef.unflatten([new_residuals.get(i) for i in range(len(layouts))]),
             momentum=m,
             adam=keep(adam_state, state.adam),
             stats=stats,
@@ -224,7 +224,7 @@ def scale_by_onebit(
         density_warmup_steps=density_warmup_steps,
         revision=revision,
     )
-    return entering(
+    return auto_shard_map(
         optax.GradientTransformationExtraArgs(init, update),
         axis_name,
         wire=functools.partial(wire_bytes, method="onebit", **shape),
@@ -254,28 +254,26 @@ def onebit(
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> Optimizer:
-    """Sign-based optimizer that exchanges one bit per parameter, with error feedback in a Hadamard basis.
+    """Builds a sign-based optimizer that exchanges one bit per parameter, with error feedback in a Hadamard basis.
 
     For a large model its traffic approaches 1/32 of dense float32 at density 1, and 1/124 at density 0.25.
 
-    Each leaf is cut into rows of B entries. Communicated per worker and step, with R rows and W workers: (W-1) ceil(R/W)
-    (d B/4 + 8) bytes, a quarter of a byte for each row and column of a matrix, and one float32 all-reduce of the leaves that
-    travel whole and 16 bytes. State on each worker: 4 B (R + ceil(R/W)) bytes, so 4 (1 + 1/W) a parameter, and 8 for those
-    of leaves that travel whole.
+    Each leaf is cut into rows of B entries. With R rows and W workers, a worker sends (W-1) ceil(R/W) (d B/4 + 8) bytes per
+    step, a quarter of a byte for each row and column of a matrix, and one float32 all-reduce of the dense leaves and 16
+    bytes. Its state has 4 B (R + ceil(R/W)) bytes, so 4 (1 + 1/W) per parameter, and 8 per parameter of a dense leaf.
 
     Args:
       learning_rate: size of every step, about that of AdamW.
-      density: d, fraction of the rotated entries sent in a step, in turns: 1 (the default), a half, a quarter, ...
+      density: d, fraction of the rotated entries sent in a step, cyclically: 1 (the default), a half, a quarter, ...
         Step 1 sends all.
-      b1: decay of what is not yet sent, of the momentum, and of the first moment of the leaves that travel whole.
+      b1: decay of the residual, of the momentum, and of the first moment of the dense leaves.
       b2, eps: of these leaves.
       momentum: mu, at least 0.
       weight_decay: decoupled.
       weight_decay_mask: as in optax.adamw, a tree or a function of the parameters.
-      clip_norm: largest global norm of each worker's own gradient, which is scaled down to it; None disables clipping.
-      block_size: B, entries that are rotated together, a power of two from 32 on; 4096 by default. Smaller leaves travel
-        whole.
-      dense: returns True for the path of each further leaf that is to travel whole.
+      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      block_size: B, entries that are rotated together, a power of two from 32 on; 4096 by default. Smaller leaves are dense.
+      dense: returns True for the path of each further leaf that is to be sent uncompressed.
       density_warmup_steps: steps in which d falls from 1 to its value.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
       revision: 2 by default; 1 continues a run of the first release exactly as it began, in which parameters without a
@@ -320,7 +318,7 @@ def onebit(
         linger=linger,
     )
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, norm_finds_nonfinite=True)
-    return entering(
+    return auto_shard_map(
         tx,
         axis_name,
         learning_rate,

@@ -1,1 +1,5 @@
-"""SCAPE. Begin at `optimizer.py`; `step.py` chooses among the four forms of a step, `form_*.py`."""
+"""Implements SCAPE. `optimizer.py` has the equations, and `step.py` selects one of the backends, `backend_*.py`."""
+
+from _scape_common.legacy import legacy_getattr
+
+__getattr__ = legacy_getattr(__name__)

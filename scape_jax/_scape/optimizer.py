@@ -1,21 +1,21 @@
-"""SCAPE: AdamS whose workers exchange only the entries of a shared mask. Source: arXiv 2607.01678, Algorithm 1.
+"""Defines SCAPE, an AdamS whose workers exchange only the entries of a shared mask (arXiv 2607.01678, Algorithm 1).
 
 One step of worker n, as computed here (docs/algorithms.md maps the letters):
 
     mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n             semi-updated first moment
     e^n  <- mt^n off M_{t-1}, 0 on it                  residual
-    ghat  = mean_n (g^n + e^n / (1-b1)) on M_{t-1}     THE ONLY all-reduce
+    ghat  = mean_n (g^n + e^n / (1-b1)) on M_{t-1}     the only all-reduce
     ghat  = clip_by_global_norm(ghat)
     m_t, u_t = AdamS(ghat, m_{t-1}) on M_{t-1}, 0 off it
     M_t   = refresh(|mt^n|): each owner selects in its own rows; gathered at the start of the next step
 
 Two things differ from the paper's listing, neither in what is computed. The paper sends mt^n[M] and subtracts
 b1 m_{t-1} from the mean; m_{t-1} is the same on all workers, so sending g + e/(1-b1) gives the same ghat without the
-cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on it), so ONE buffer h holds both.
+cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on it), so one buffer h holds both.
 
 `plain.scape_step` is the same in a few lines of readable JAX.
 
-`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `form_xla.py`.
+`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `backend_xla.py`.
 """
 
 import dataclasses
@@ -28,24 +28,24 @@ import jax.numpy as jnp
 import optax
 
 from scape_jax._core.adams import BiasCorrection, output_dtypes
-from scape_jax._core.chain import Optimizer, decay_of_leaves
+from scape_jax._core.chain import Optimizer, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
 from scape_jax._core.exchange import Implementation
-from scape_jax._core.worker_types import AxisName
-from scape_jax._entry.entering import entering
+from scape_jax._core.varying import AxisName
+from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
 from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions
 from scape_jax._scape.state import init
 from scape_jax._scape.step import take_step
-from scape_jax._scape.types import Emit
+from scape_jax._scape.types import OutputSpec
 from scape_jax._scape.wire import scape_bytes
 
 
 def scale_by_scape(density: float | None = None, **options: Any) -> optax.GradientTransformationExtraArgs:
-    """SCAPE's exchange, error feedback and AdamS update, without learning rate and weight decay.
+    """Applies SCAPE's exchange, error feedback and AdamS update, without a learning rate or weight decay.
 
-    Takes the arguments of `scape` except learning_rate, weight_decay and weight_decay_mask. On a skipped step its own
-    state stands still and the update is zero, which is what transformations chained behind it see. `scape` has no such part.
+    It takes the arguments of `scape` except learning_rate, weight_decay and weight_decay_mask. In a skipped step its state
+    is frozen and its update is zero, but later transformations in a chain still advance. `scape` avoids that.
     """
     opts = ScapeOptions(**options | {"density": density})
 
@@ -56,15 +56,15 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
         def leaf(i, kept, u, ok):
             return kept.put(jnp.zeros(leaves[i].shape, jnp.float32), u, ok).astype(dtypes[i])
 
-        emit = Emit(leaf, update=True, dtypes=dtypes, eta=-1.0, lam=None, theta=[])
+        emit = OutputSpec(leaf, update=True, dtypes=dtypes, eta=-1.0, lam=None, theta=[])
         return take_step(opts, emit, updates, state, extra_args)
 
     rule = optax.GradientTransformationExtraArgs(functools.partial(init, opts), update)
-    return _entering(rule, opts, None)
+    return _wrap_with_metadata(rule, opts, None)
 
 
-def _entering(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
-    return entering(
+def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
+    return auto_shard_map(
         tx,
         opts.axis_name,
         learning_rate,
@@ -75,21 +75,21 @@ def _entering(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
     )
 
 
-def _with_rates(
+def _make_scape_optimizer(
     opts: ScapeOptions, learning_rate: Any, weight_decay: Any, weight_decay_mask: Any
 ) -> Optimizer:
-    """theta <- theta - eta (u + lam theta) on top of the rule, in two forms that share everything else.
+    """Builds SCAPE with the update theta <- theta - eta (u + lam theta), both as `update` and as a fused `apply`.
 
     `update` returns a dense update tree, as optax wants it. `apply` writes the kept entries into the parameters and
     decays the rest in the same pass, so no parameter-sized update ever exists.
     """
 
-    decay_of = functools.partial(decay_of_leaves, weight_decay, weight_decay_mask)
+    decay_fn = functools.partial(per_leaf_weight_decay, weight_decay, weight_decay_mask)
 
     def rates(params, state):
-        """(eta, lam of each leaf or None). The schedule counts the steps taken, so it waits on a skip."""
+        """Returns the learning rate and each leaf's weight decay. The schedule does not advance in a skipped step."""
         eta = learning_rate(state.count) if callable(learning_rate) else learning_rate
-        return eta, decay_of(params)
+        return eta, decay_fn(params)
 
     def update(updates, state, params=None, **extra_args):
         leaves, treedef = jax.tree.flatten(updates)
@@ -103,7 +103,7 @@ def _with_rates(
             # -0.0 is the one number that leaves every parameter bit-equal when added.
             return jnp.where(ok, -eta * change, -0.0).astype(dtypes[i])
 
-        emit = Emit(leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
+        emit = OutputSpec(leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
         return take_step(opts, emit, updates, state, extra_args)
 
     def apply(updates, state, params, **extra_args):
@@ -118,15 +118,15 @@ def _with_rates(
             decayed = x if lam is None else jnp.where(ok, x - (eta * lam[i]) * x, x)
             return kept.add(decayed, jnp.where(ok, -eta * u, -0.0)).astype(theta[i].dtype)
 
-        emit = Emit(leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
+        emit = OutputSpec(leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
         return take_step(opts, emit, updates, state, extra_args)
 
     if opts.sharded:
-        optimizer = sharded_parameters.optimizer(opts, rates, decay_of)
+        optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decay_fn)
     else:
         optimizer = Optimizer(functools.partial(init, opts), update)
         optimizer.apply = apply
-    return _entering(optimizer, opts, learning_rate)
+    return _wrap_with_metadata(optimizer, opts, learning_rate)
 
 
 def scape(
@@ -159,7 +159,7 @@ def scape(
     finite_check: Literal["all", "kept"] = "all",
     working_dtype: Any = None,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""SCAPE with learning rate and decoupled weight decay: AdamS that exchanges only `density` of the entries.
+    r"""Builds SCAPE, an AdamS with decoupled weight decay that exchanges only a fraction `density` of the entries.
 
     On the mask M, with e the residual (error feedback) and n the workers,
 
@@ -173,7 +173,7 @@ def scape(
     and off it only the decay acts. Step 1 exchanges everything.
 
     Communicated per worker and step (W workers, P parameters, ring algorithms): one all-reduce of d*P values of
-    `payload_dtype` plus the dense leaves and 8 bytes, and one all-gather of the masks' parts: P/8 bytes as a bitmap,
+    `payload_dtype` plus the dense leaves and 8 bytes, and one all-gather of the masks' shards: P/8 bytes as a bitmap,
     2*d*P as 16-bit indices. `scape_jax.wire_bytes` gives the exact counts.
     State per worker: 4 bytes per parameter, 1 bit + 1/W bit for the masks, 1 byte more with staleness_power > 0.
 
@@ -192,14 +192,14 @@ def scape(
       bias_correction: "both", "none" or "momentum", see `adams_rule`.
       axis_name: mesh axis (or axes) of the workers; None for one worker.
       block_size: B, a multiple of 32, 4096 by default: max(1, round(d*B)) entries are kept in every row of B. Leaves smaller
-        than this are dense. "leaf" is the paper's selection, a top-k over each owner's share of a leaf.
-      codec: how masks travel: "bitmap", "index", or "auto" for the cheaper one.
+        than this are dense. "leaf" is the paper's selection, a top-k over each owner's shard of a leaf.
+      codec: how masks are encoded: "bitmap", "index", or "auto" for the cheaper one.
       payload_dtype: type of the exchanged values, float32 or bfloat16.
-      dense: returns True for the path of each leaf to be exchanged whole, as scalars, vectors, norm scales and biases are.
+      dense: returns True for the path of each leaf to be sent densely, as scalars, vectors, norm scales and biases are.
       density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense.
       rule: "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
         docs/rationale.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
-        to them and updates come back, which sends what the all-reduce did, with filling if rows do not divide among the
+        to them and updates come back, which sends what the all-reduce did, with padding if rows do not divide among the
         workers. "replay" does so with AdamS, 4/W bytes less. Neither has GPU kernels.
       staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
         better at small densities (docs/benchmarks/loss.md).
@@ -211,13 +211,13 @@ def scape(
         update() needs the `value` for that, as make_train_step gives it. None disables this.
       implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
         elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
-        both) or NotImplementedError. XLA cannot divide kernels over devices by itself: with several of them give axis_name.
-      sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32: float32 parameters and first moments lie with their
-        owners, 8/W bytes a parameter on each worker, and the step takes and returns a copy of the parameters in this type
-        (Algorithm 2). Use it through make_train_step; step.weights(params, opt_state) gives the parameters. No GPU kernels.
+        both) or NotImplementedError. XLA cannot partition kernels by itself, so with several devices give axis_name.
+      sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32, shards the float32 master weights and first moments
+        over the workers, at 8/W bytes per parameter. The step takes and returns a working copy in this type (Algorithm 2).
+        Use it through make_train_step, whose `weights` gathers the parameters. It has no GPU kernels.
 
     Returns:
-      An ordinary optax transformation. With an axis_name it takes each worker's own gradients: under `jax.set_mesh` those of
+      An ordinary optax transformation. With an axis_name it takes per-worker gradients: under `jax.set_mesh` those of
       `scape_jax.value_and_grad`, inside shard_map or pmap the local ones. For optax.inject_hyperparams pass
       static_args=scape_jax.STATIC_ARGS when you set a static number such as density.
 
@@ -239,4 +239,4 @@ def scape(
     given = locals()  # ScapeOptions has the options under the same names
     opts = ScapeOptions(**{field.name: given[field.name] for field in dataclasses.fields(ScapeOptions)})
     check_rates(learning_rate, weight_decay)
-    return _with_rates(opts, learning_rate, weight_decay, weight_decay_mask)
+    return _make_scape_optimizer(opts, learning_rate, weight_decay, weight_decay_mask)

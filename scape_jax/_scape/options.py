@@ -1,4 +1,4 @@
-"""The settings of SCAPE, checked once, when the transformation is built."""
+"""Holds SCAPE's settings, which are validated once when the transformation is built."""
 
 import dataclasses
 from collections.abc import Callable
@@ -27,7 +27,7 @@ _STATIC_NUMBERS = ("density", "block_size", "density_warmup_steps", "mask_every"
 
 @dataclasses.dataclass(frozen=True)
 class ScapeOptions(Exchange):
-    """The arguments of `scape`, which explains them, but for learning rate and weight decay.
+    """Holds the arguments of `scape`, except for the learning rate and weight decay.
 
     Three fields hold what `scape` documents as a value of another option. Both spellings are accepted:
 
@@ -58,15 +58,15 @@ class ScapeOptions(Exchange):
     working_dtype: Any = None
 
     def __post_init__(self) -> None:
-        self._translate()
+        self._normalize_aliases()
         super().__post_init__()
         self._check_values()
         self._check_combinations()
 
-    def _translate(self) -> None:
+    def _normalize_aliases(self) -> None:
         defaults = {field.name: field.default for field in dataclasses.fields(self)}
         changed = {name: defaults[name] for name in _STATIC_NUMBERS if getattr(self, name) is None}
-        changed |= {"b1": check.usable_decay(self.b1), "b2": check.usable_decay(self.b2)}
+        changed |= {"b1": check.clamp_decay(self.b1), "b2": check.clamp_decay(self.b2)}
         if self.payload_dtype is None:
             changed["payload_dtype"] = defaults["payload_dtype"]
         if isinstance(self.block_size, str) and self.block_size == "leaf":
@@ -86,13 +86,11 @@ class ScapeOptions(Exchange):
                 check.check_one_of(field.name, getattr(self, field.name), get_args(field.type))
         if isinstance(self.skip_nonfinite, str):
             check.check_one_of("skip_nonfinite", self.skip_nonfinite, (True, False, "kept"))
-        check.check_whole_number("block_size", self.block_size, 32, "Typical: 4096.")
+        check.check_integer("block_size", self.block_size, 32, "Typical: 4096.")
         if self.block_size % 32:
             raise ValueError(f"block_size must be a multiple of 32, got {self.block_size}. Typical: 4096.")
-        check.check_whole_number("mask_every", self.mask_every, 1, "Use 1 for a new mask in every step.")
-        check.check_whole_number(
-            "density_warmup_steps", self.density_warmup_steps, 0, "0 disables the warm-up."
-        )
+        check.check_integer("mask_every", self.mask_every, 1, "Use 1 for a new mask in every step.")
+        check.check_integer("density_warmup_steps", self.density_warmup_steps, 0, "0 disables the warm-up.")
         if self.density_warmup_steps >= 1 << 24:
             raise ValueError(
                 f"density_warmup_steps must be below 2**24, got {self.density_warmup_steps}. Use fewer."
@@ -122,7 +120,7 @@ class ScapeOptions(Exchange):
                 raise NotImplementedError(
                     f"implementation={self.implementation!r}: there is no kernel for {reason}. Use None."
                 )
-            if self.owners_update:
+            if self.shards_moments:
                 form = "sharded=True" if self.sharded else f"rule={self.rule!r}"
                 raise NotImplementedError(
                     f"implementation={self.implementation!r}: there are no kernels for {form} yet. Use None."
@@ -130,32 +128,32 @@ class ScapeOptions(Exchange):
 
     @property
     def copy_dtype(self) -> Any:
-        """Type of the working copy of sharded parameters."""
+        """Returns the dtype of the working copy of sharded parameters."""
         return jnp.bfloat16 if self.working_dtype is None else self.working_dtype
 
     @property
     def replays(self) -> bool:
-        """Whether entries that waited take the steps that they missed."""
+        """Returns whether stale entries replay the steps that they missed."""
         return self.rule != "paper"
 
     @property
-    def owners_update(self) -> bool:
-        """Whether moments lie with the owners of their entries, who update them for all."""
+    def shards_moments(self) -> bool:
+        """Returns whether the moments are sharded over the workers, each of which updates its shard for all."""
         return self.sharded or self.replays
 
     @property
     def counts_ages(self) -> bool:
-        """Whether the state holds how long each entry has waited."""
+        """Returns whether the state tracks the steps since each entry was last sent."""
         return self.staleness_power > 0 or self.replays
 
     @property
     def checks_all(self) -> bool:
-        """Whether every entry of the gradients is checked before the exchange."""
+        """Returns whether every gradient entry is checked for NaN and infinity before the exchange."""
         return self.finite_check == "all"
 
     @property
     def drops_nonfinite(self) -> bool:
-        """Whether a gradient that is not finite counts as zero where it is not sent, so that it spoils no residual.
+        """Returns whether unsent non-finite entries must be zeroed, so that they do not corrupt the residual.
 
         If every entry is checked and bad steps are skipped, none ever comes that far.
         """
@@ -163,11 +161,11 @@ class ScapeOptions(Exchange):
 
     @property
     def densities(self) -> DensityLevels:
-        """The densities that a run goes through."""
+        """Returns the density levels of the warm-up."""
         return DensityLevels.of(self.density, self.density_warmup_steps, self.mask_every)
 
     def no_kernel(self) -> str | None:
-        """Why no kernel takes leaves cut like this, or None if they do."""
+        """Returns the reason why no kernel supports this row layout, or None if one does."""
         if self.selection != "block":
             return f"selection={self.selection!r}, whose rows may have any length"
         if self.block_size & (self.block_size - 1) or self.block_size > MAX_KERNEL_BLOCK:
@@ -175,7 +173,7 @@ class ScapeOptions(Exchange):
         return None
 
     def layouts(self, tree: Any, num_workers: int | None = None) -> tuple[list[LeafLayout], Any]:
-        """`leaf_layouts` of the tree for as many workers; None for those of the axis."""
+        """Returns the row layouts of a pytree for `num_workers`, by default the size of the worker axis."""
         return leaf_layouts(
             tree,
             density=self.density,

@@ -1,4 +1,4 @@
-"""SCAPE's state for another number of workers.
+"""Converts SCAPE's state to a different number of workers.
 
 Residuals keep their mean. On the mask all workers hold the same first moment, and keep it. The rows of the next mask, and
 all else that owners hold, go to their new owners.
@@ -10,52 +10,52 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.bits import unpack
-from pallas_kernels.workers._arrays.resized import resized
-from scape_jax._core.elastic import redistributed
+from scape_jax._core.resize import reshard_flat
 
 
-def resized_state(state: Any, num_workers: int, block_size: int | None, *, owners_hold_m: bool) -> Any:
-    """block_size: None if each owner has one row of a leaf, which depends on the number of workers."""
+def resize_scape_state(state: Any, num_workers: int, block_size: int | None, *, owners_hold_m: bool) -> Any:
+    """Resizes a SCAPE state to `num_workers`. `block_size` is None if each worker owns one row per leaf."""
     leaves, treedef = jax.tree.flatten(state.h)
     masks = treedef.flatten_up_to(state.mask)
 
-    def buffer(h: jax.Array, mask: jax.Array | None) -> jax.Array:
+    def resize_buffer(h: jax.Array, mask: jax.Array | None) -> jax.Array:
         if mask is None:  # a dense leaf: m alone
             return jnp.broadcast_to(h[:1], (num_workers, *h.shape[1:]))
         if owners_hold_m:
-            return resized(h, num_workers)
+            return resize_worker_axis(h, num_workers)
         has_m = unpack(mask, h[0].size).reshape(h.shape[1:])
-        return jnp.where(has_m, h[:1], resized(jnp.where(has_m, 0.0, h), num_workers))
+        return jnp.where(has_m, h[:1], resize_worker_axis(jnp.where(has_m, 0.0, h), num_workers))
 
-    def parts(tree: Any, unit: int = 1) -> Any:
-        """Parts of the old owners, with an element for each `unit` entries, as those of the new ones."""
+    def reshard_tree(tree: Any, unit: int = 1) -> Any:
+        """Reshards the owners' arrays, which have one element per `unit` entries, for the new workers."""
         pairs = zip(treedef.flatten_up_to(tree), leaves, strict=True)
-        return treedef.unflatten([None if x is None else part(x, h[0].size, unit) for x, h in pairs])
+        return treedef.unflatten([None if x is None else reshard(x, h[0].size, unit) for x, h in pairs])
 
-    def part(own: jax.Array, size: int, unit: int) -> jax.Array:
-        if num_workers == own.shape[0]:
-            return own
+    def reshard(shards: jax.Array, size: int, unit: int) -> jax.Array:
+        if num_workers == shards.shape[0]:
+            return shards
         if block_size is None:
             raise ValueError(
-                f"the workers must be as many as before, {own.shape[0]}, with block_size='leaf', got {num_workers}: rows "
+                f"the workers must be as many as before, {shards.shape[0]}, with block_size='leaf', got {num_workers}: rows "
                 "depend on their number. Continue with as many, or start from the parameters alone."
             )
         owned_rows = math.ceil(math.ceil(size / block_size) / num_workers)
-        return redistributed(own, owned_rows * (block_size // unit), num_workers)
+        return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)
 
     state = state._replace(
-        h=treedef.unflatten([buffer(h, mask) for h, mask in zip(leaves, masks, strict=True)]),
-        next_mask=parts(state.next_mask, unit=32),
+        h=treedef.unflatten([resize_buffer(h, mask) for h, mask in zip(leaves, masks, strict=True)]),
+        next_mask=reshard_tree(state.next_mask, unit=32),
     )
     if not owners_hold_m:
         return state
-    age = None if state.age is None else parts(state.age)
-    state = state._replace(moment=parts(state.moment), master=parts(state.master), age=age)
+    age = None if state.age is None else reshard_tree(state.age)
+    state = state._replace(moment=reshard_tree(state.moment), master=reshard_tree(state.master), age=age)
     if state.second is None:
         return state
     second = [
-        jnp.broadcast_to(v[:1], (num_workers, *v.shape[1:])) if mask is None else part(v, h[0].size, 1)
+        jnp.broadcast_to(v[:1], (num_workers, *v.shape[1:])) if mask is None else reshard(v, h[0].size, 1)
         for v, mask, h in zip(treedef.flatten_up_to(state.second), masks, leaves, strict=True)
     ]
     return state._replace(second=treedef.unflatten(second))

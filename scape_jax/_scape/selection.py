@@ -1,4 +1,4 @@
-"""The mask of the next step, M_t: each worker selects the largest |mt^n| in the rows that it owns, by its own values."""
+"""Selects the next mask M_t, in which each worker keeps the largest local |mt^n| of the rows that it owns."""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,13 +11,13 @@ from pallas_kernels.bits import pack
 from pallas_kernels.compact import is_computed
 from pallas_kernels.select import select
 from scape_jax._core import collectives
-from scape_jax._core.kept import split_rows
-from scape_jax._core.layout import LeafLayout, grouped
-from scape_jax._scape.types import Leaf, Step, Written
+from scape_jax._core.layout import LeafLayout, group_leaves
+from scape_jax._core.leaf_mask import split_rows
+from scape_jax._scape.types import Leaf, LeafResult, Step
 
 
 def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """int32 (owned rows,): the rows of a worker, and how many entries are kept in each; none behind the last one.
+    """Returns the indices of a worker's rows and how many entries each keeps, which is 0 for padding rows.
 
     keeps: int32 (2,), k of a full row and of the last.
     """
@@ -26,8 +26,8 @@ def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple
     return row, jnp.where(row < last, keeps[0], jnp.where(row == last, keeps[1], 0))
 
 
-def owned_part(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 1) -> jax.Array:
-    """(owned rows * B / unit,): the part of `worker` of a leaf, or of words of `unit` entries each; filled up with zeros."""
+def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 1) -> jax.Array:
+    """Slices a worker's zero-padded shard from a flat leaf, or from packed words of `unit` entries each."""
     x, size = x.reshape(-1), layout.owned_entries // unit
     total = size * layout.num_workers
     x = jnp.pad(x, (0, total - x.shape[0])) if x.shape[0] < total else x
@@ -37,28 +37,27 @@ def owned_part(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 
 def next_masks(
     step: Step, select_rows: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
 ) -> list[jax.Array | None]:
-    """For each leaf the owned rows of the next mask, packed (1, words); between refreshes the old ones.
-
-    select_rows: see `Form.select`.
-    """
+    """Returns each leaf's packed next mask in this worker's rows, which is the old one between refreshes."""
     if not step.sparse:
         return [None for _ in step.leaves]
     worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
     keeps = jnp.array([[leaf.layout.kept(d)[:2] for d in levels] for leaf in step.sparse], jnp.int32)
     keeps = keeps[:, step.densities.index_after(step.count + 1)]
 
-    def selected() -> list[jax.Array]:
+    def select_new() -> list[jax.Array]:
         return select_rows(step, keeps, worker)
 
     if step.opts.mask_every > 1:
         old = [leaf.next_mask for leaf in step.sparse]
-        rows = iter(lax.cond(step.count % step.opts.mask_every == 0, selected, lambda: old))
+        rows = iter(lax.cond(step.count % step.opts.mask_every == 0, select_new, lambda: old))
     else:
-        rows = iter(selected())
+        rows = iter(select_new())
     return [next(rows) if leaf.layout.sparse else None for leaf in step.leaves]
 
 
-def with_next_masks(step: Step, written: list[Written], selected: list[Any], ok: jax.Array) -> list[Written]:
+def with_next_masks(
+    step: Step, written: list[LeafResult], selected: list[Any], ok: jax.Array
+) -> list[LeafResult]:
     """Adds the selected rows to the buffers of the sparse leaves that lack them; the old ones if the step is skipped."""
     for leaf, (_, new), rows in zip(step.leaves, written, selected, strict=True):
         if rows is not None and "next_mask" not in new:
@@ -66,10 +65,10 @@ def with_next_masks(step: Step, written: list[Written], selected: list[Any], ok:
     return written
 
 
-def select_by(
+def make_selector(
     score: Callable[[Step, Leaf, jax.Array], jax.Array],
 ) -> Callable[[Step, jax.Array, jax.Array], list[jax.Array]]:
-    """`Form.select` in plain JAX.
+    """Builds a backend's top-k mask selection in plain JAX from a scoring function.
 
     score: (step, leaf, worker) -> of any sign, flat, for the rows that the worker owns. The largest in magnitude are kept.
     """
@@ -78,7 +77,7 @@ def select_by(
         layouts = [leaf.layout for leaf in step.sparse]
         rows: list[jax.Array] = []
         turn = jnp.ones((), bool)
-        for group in grouped(layouts, [layout.owned_entries for layout in layouts]):
+        for group in group_leaves(layouts, [layout.owned_entries for layout in layouts]):
             # One group after the other, so that each uses the memory that the last one has freed.
             first = jnp.where(turn, worker, -1)
             parts = [candidates(step, step.sparse[i], keeps[i], first) for i in group]
@@ -89,7 +88,7 @@ def select_by(
         return rows
 
     def candidates(step: Step, leaf: Leaf, keeps: jax.Array, worker: jax.Array) -> tuple[Any, Any, Any]:
-        """(scores of the owned rows, (rows, B); how many to keep in each; which entries exist)."""
+        """Returns the scores (rows, B) of the owned rows, how many to keep in each, and which entries are not padding."""
         lay = leaf.layout
         row, k = owned_rows(lay, keeps, worker)
         valid = row[:, None] * lay.row + jnp.arange(lay.row, dtype=jnp.int32)[None, :] < lay.size

@@ -1,11 +1,11 @@
-"""SCAPE with parameters divided among the workers. Source: arXiv 2607.01678, Algorithm 2.
+"""Shards SCAPE's master weights over the workers (arXiv 2607.01678, Algorithm 2).
 
-Owners (`form_owners.py`) also hold the float32 parameters phi of their rows; every worker has a working copy of all
+Owners (`backend_sharded.py`) also hold the float32 parameters phi of their rows; every worker has a working copy of all
 parameters.
 
     phi <- phi - eta u_t / s             all-gather, in the type of the working copy
 
-Weight decay shrinks all entries alike, so it is ONE number: theta = s phi with s <- s (1 - eta lam). Entries off the mask
+Weight decay shrinks all entries alike, so it is one scalar: theta = s phi with s <- s (1 - eta lam). Entries off the mask
 need no touch, and no decay is lost to the rounding of bfloat16.
 """
 
@@ -17,21 +17,21 @@ import jax
 import jax.numpy as jnp
 
 from scape_jax._core import collectives
-from scape_jax._core.chain import Optimizer, Sharded
-from scape_jax._core.checks import decays
-from scape_jax._core.kept import Kept
+from scape_jax._core.chain import MasterWeightFns, Optimizer
+from scape_jax._core.checks import has_weight_decay
+from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import ShardedScapeState, init
 from scape_jax._scape.step import take_step
-from scape_jax._scape.types import Emit
+from scape_jax._scape.types import OutputSpec
 
 
-def optimizer(
+def make_sharded_optimizer(
     opts: ScapeOptions,
     rates: Callable[[Any, Any], tuple[Any, Any]],
-    decay_of: Callable[[Any], list[Any] | None],
+    decay_fn: Callable[[Any], list[Any] | None],
 ) -> Optimizer:
-    """rates: (params, state) -> (eta, lam of each leaf or None); decay_of: params -> the latter."""
+    """Builds SCAPE with sharded master weights. `rates` returns (eta, per-leaf decay), and `decay_fn` only the latter."""
 
     @functools.lru_cache(maxsize=8)
     def sparse_leaves(treedef: Any, shapes: tuple[Any, ...]) -> list[bool]:
@@ -43,10 +43,10 @@ def optimizer(
         return sparse_leaves(treedef, tuple(x.shape for x in leaves))
 
     def is_scaled(params: Any) -> list[bool]:
-        """For each leaf whether it is s phi: it is sparse and decays."""
+        """Returns for each leaf whether it is stored as s phi, which holds for sparse leaves with weight decay."""
         sparse = is_sparse(params)
-        lams = decay_of(params) or [0.0] * len(sparse)
-        return [s and decays(lam) for s, lam in zip(sparse, lams, strict=True)]
+        lams = decay_fn(params) or [0.0] * len(sparse)
+        return [s and has_weight_decay(lam) for s, lam in zip(sparse, lams, strict=True)]
 
     def copy(params: Any) -> Any:
         leaves, treedef = jax.tree.flatten(params)
@@ -58,15 +58,15 @@ def optimizer(
     def weights(params: Any, state: ShardedScapeState) -> Any:
         def for_loss(x: jax.Array, scaled: bool) -> jax.Array:
             theta = state.scale * x.astype(jnp.float32) if scaled else x.astype(jnp.float32)
-            # Gradients have the type of what they are taken of. An embedding's row comes many times in a batch, which
-            # bfloat16 would not add up; stacked layers come once, and in float32 would be a copy of twice the size.
+            # Gradients have their parameter's dtype. An embedding's row occurs many times in a batch, which bfloat16 cannot
+            # accumulate. Stacked layers occur once, and in float32 would need a copy of twice the size.
             return theta if x.ndim < 3 else theta.astype(x.dtype)
 
         leaves, treedef = jax.tree.flatten(params)
         return treedef.unflatten([for_loss(*x) for x in zip(leaves, is_scaled(params), strict=True)])
 
     def gather(params: Any, state: ShardedScapeState) -> Any:
-        def exact(x: jax.Array, master: jax.Array | None, scaled: bool) -> jax.Array:
+        def gather_leaf(x: jax.Array, master: jax.Array | None, scaled: bool) -> jax.Array:
             if master is None:
                 return x
             phi = collectives.all_gather(master[0], opts.axis_name).reshape(-1)[: x.size].reshape(x.shape)
@@ -74,20 +74,22 @@ def optimizer(
 
         leaves, treedef = jax.tree.flatten(params)
         masters = treedef.flatten_up_to(state.master)
-        return treedef.unflatten([exact(*x) for x in zip(leaves, masters, is_scaled(params), strict=True)])
+        return treedef.unflatten(
+            [gather_leaf(*x) for x in zip(leaves, masters, is_scaled(params), strict=True)]
+        )
 
     def apply(updates: Any, state: ShardedScapeState, params: Any, **extra_args: Any) -> tuple[Any, Any]:
-        """(new working copy, new state) from this worker's gradients with respect to `weights(params, state)`."""
+        """Returns the new working copy and state, from the local gradients with respect to `weights(params, state)`."""
         eta, lam = rates(params, state)
         theta = jax.tree.structure(updates).flatten_up_to(params)
 
-        def dense(i: int, kept: Kept, u: jax.Array, ok: jax.Array) -> jax.Array:
+        def dense(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
             x = theta[i].astype(jnp.float32)
             change = u if lam is None else u + lam[i] * x
             return jnp.where(ok, x - eta * change, x).astype(theta[i].dtype)
 
-        emit = Emit(dense, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
-        lams = [x for x in lam or () if decays(x)]  # all have one value
+        emit = OutputSpec(dense, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
+        lams = [x for x in lam or () if has_weight_decay(x)]  # all have one value
         scale = state.scale * (1 - eta * lams[0]) if lams else state.scale
         return take_step(opts, emit, updates, state, extra_args, scale)
 
@@ -98,7 +100,7 @@ def optimizer(
             "sharded out."
         )
 
-    made = Optimizer(functools.partial(init, opts), update)
-    made.apply = apply
-    made.sharded = Sharded(copy, weights, gather)
-    return made
+    optimizer = Optimizer(functools.partial(init, opts), update)
+    optimizer.apply = apply
+    optimizer.sharded = MasterWeightFns(copy, weights, gather)
+    return optimizer

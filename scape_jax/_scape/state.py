@@ -1,6 +1,6 @@
-"""The two states of SCAPE, and how they begin.
+"""Defines and initializes SCAPE's replicated and sharded optimizer states.
 
-Moment and residual never overlap: m_t is 0 off the mask M_{t-1}, and e_t is 0 on it. So ONE buffer h holds both.
+Moment and residual never overlap: m_t is 0 off the mask M_{t-1}, and e_t is 0 on it. So one buffer h holds both.
 """
 
 from collections.abc import Callable
@@ -13,12 +13,12 @@ from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.layout import LeafLayout
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.resize import resized_state
-from scape_jax._scape.selection import owned_part
+from scape_jax._scape.resize import resize_scape_state
+from scape_jax._scape.selection import owned_shard
 
 
 class ScaleByScapeState(NamedTuple):
-    """State of `scale_by_scape`, for one worker (local) or W workers (global).
+    """Holds the state of `scale_by_scape`, for one worker (local) or W workers (global).
 
     Attributes:
       count: int32 (), steps taken; skipped ones do not count.
@@ -37,27 +37,27 @@ class ScaleByScapeState(NamedTuple):
     stats: StepStats
 
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
-        return resized_state(self, num_workers, block_size, owners_hold_m=False)
+        return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
 
 
-# Fields that hold another value on each worker: they carry the leading worker axis.
+# These fields differ between workers, and have a leading worker axis.
 ScaleByScapeState.per_worker = ("h", "next_mask")  # type: ignore[attr-defined]
 
 
 class ShardedScapeState(NamedTuple):
-    """State of SCAPE with moments divided among the workers (`sharded` or a replay rule), for one worker or W workers.
+    """Holds SCAPE's state with moments sharded over the workers, as for `sharded` or a replay rule.
 
-    A part holds the rows of a leaf that a worker owns, flat; if there are too few it is filled up.
+    A shard holds the rows of a leaf that a worker owns, flattened and padded.
 
     Attributes:
       count: int32 (), steps taken; skipped ones do not count.
       h: like the parameters, float32 (W, *shape): the residual, 0 on `mask`; m_t of a dense leaf.
       mask: like the parameters, uint32 (ceil(N/32),): M of the last step, packed. None for a dense leaf, as the next four.
-      next_mask: uint32 (W, words of a part): the next M in a worker's own rows.
-      moment: float32 (W, part): the moment, of a waiting entry too; with rule "paper" what it left behind there.
-      master: float32 (W, part): phi; None if all workers have the parameters themselves.
-      age: uint8 (W, part), steps since an entry was last sent; None if the rule does not use it.
-      second: float32 (W, part), of a dense leaf (W, *shape): the second moment; None unless the rule is "replay_adam".
+      next_mask: uint32 (W, words of a shard): the next M in a worker's own rows.
+      moment: float32 (W, shard): the moment, of a waiting entry too; with rule "paper" what it left behind there.
+      master: float32 (W, shard): phi; None if all workers have the parameters themselves.
+      age: uint8 (W, shard), steps since an entry was last sent; None if the rule does not use it.
+      second: float32 (W, shard), of a dense leaf (W, *shape): the second moment; None unless the rule is "replay_adam".
       scale: float32 (), s; 1 without masters.
       stats: statistics of the last exchange.
     """
@@ -74,47 +74,47 @@ class ShardedScapeState(NamedTuple):
     stats: StepStats
 
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
-        return resized_state(self, num_workers, block_size, owners_hold_m=True)
+        return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
 
 
 ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]
 
 
 def init(opts: ScapeOptions, params: Any) -> Any:
-    """State of one worker. With sharded=True `params` in float32 are what the masters start from."""
+    """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
     worker = collectives.worker_index(opts.axis_name)
 
-    def tree(make: Callable[[LeafLayout, jax.Array], Any], sparse_only: bool = True) -> Any:
+    def map_leaves(make: Callable[[LeafLayout, jax.Array], Any], sparse_only: bool = True) -> Any:
         leaves = zip(layouts, jax.tree.leaves(params), strict=True)
         return treedef.unflatten(
             [make(lay, x) if lay.sparse or not sparse_only else None for lay, x in leaves]
         )
 
     def zeros(shape: Callable[[LeafLayout], tuple[int, ...]], dtype: Any, sparse_only: bool = True) -> Any:
-        return tree(lambda lay, _: jnp.zeros(shape(lay), dtype), sparse_only)
+        return map_leaves(lambda lay, _: jnp.zeros(shape(lay), dtype), sparse_only)
 
-    def part(lay: LeafLayout) -> tuple[int, ...]:
+    def shard_shape(lay: LeafLayout) -> tuple[int, ...]:
         return (1, lay.owned_entries) if lay.sparse else (1, *lay.shape)
 
     def master(lay: LeafLayout, x: jax.Array) -> jax.Array:
-        return owned_part(x.astype(jnp.float32), lay, worker)[None]
+        return owned_shard(x.astype(jnp.float32), lay, worker)[None]
 
-    both: dict[str, Any] = {
+    common: dict[str, Any] = {
         "count": jnp.zeros((), jnp.int32),
         "h": zeros(lambda lay: (1, *lay.shape), jnp.float32, sparse_only=False),
         "mask": zeros(lambda lay: (lay.mask_words,), jnp.uint32),
         "next_mask": zeros(lambda lay: (1, lay.owned_rows * lay.row_words), jnp.uint32),
         "stats": opts.init_stats(),
     }
-    if not opts.owners_update:
+    if not opts.shards_moments:
         age = zeros(lambda lay: lay.shape, jnp.uint8) if opts.counts_ages else None
-        return ScaleByScapeState(**both, age=age)
+        return ScaleByScapeState(**common, age=age)
     return ShardedScapeState(
-        **both,
-        moment=zeros(part, jnp.float32),
-        master=tree(master if opts.sharded else lambda *_: None),
-        age=zeros(part, jnp.uint8) if opts.counts_ages else None,
-        second=zeros(part, jnp.float32, sparse_only=False) if opts.rule == "replay_adam" else None,
+        **common,
+        moment=zeros(shard_shape, jnp.float32),
+        master=map_leaves(master if opts.sharded else lambda *_: None),
+        age=zeros(shard_shape, jnp.uint8) if opts.counts_ages else None,
+        second=zeros(shard_shape, jnp.float32, sparse_only=False) if opts.rule == "replay_adam" else None,
         scale=jnp.ones((), jnp.float32),
     )

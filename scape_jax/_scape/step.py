@@ -1,7 +1,7 @@
-"""One SCAPE step on one worker, from state to state: masks first, then exchange, decision and update.
+"""Takes one SCAPE step on one worker: it gathers masks, exchanges, decides whether to skip, and updates.
 
-Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. The order of things is here, in `_run` and `_update`. The
-`form_*.py` and `warm_up_cpu.py` supply the passes over the leaves, each for its devices and settings.
+Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. This file fixes the order. `backend_*.py` and
+`warm_up_cpu.py` supply the passes over the leaves for their devices and settings.
 """
 
 import dataclasses
@@ -15,26 +15,31 @@ import optax
 from jax import lax
 
 from scape_jax._core.density import Level
-from scape_jax._core.exchange import Control, StepStats, control_of
+from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
-from scape_jax._core.worker_types import own_on_workers
+from scape_jax._core.varying import mark_varying
 from scape_jax._scape import warm_up_cpu
-from scape_jax._scape.form_cpu import CPU_KERNELS, takes_cpu_kernels
-from scape_jax._scape.form_gpu import kernels, takes_kernels
-from scape_jax._scape.form_owners import owners_update
-from scape_jax._scape.form_owners_cpu import owners_kernels
-from scape_jax._scape.form_xla import PLAIN, next_turn
+from scape_jax._scape.backend_cpu import CPU_BACKEND, use_cpu_kernels
+from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
+from scape_jax._scape.backend_sharded import sharded_backend
+from scape_jax._scape.backend_sharded_cpu import sharded_cpu_backend
+from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, with_next_masks
 from scape_jax._scape.state import init
-from scape_jax._scape.types import Emit, Form, Leaf, Passes, Step, Verdict, Written
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSpec, Passes, Step
 
 
 def take_step(
-    opts: ScapeOptions, emit: Emit, updates: Any, state: Any, extra_args: Mapping[str, Any], scale: Any = None
+    opts: ScapeOptions,
+    emit: OutputSpec,
+    updates: Any,
+    state: Any,
+    extra_args: Mapping[str, Any],
+    scale: Any = None,
 ) -> tuple[Any, Any]:
-    """One step on this worker's gradients: (a tree of what `emit` asks for, the new state).
+    """Takes one step on this worker's gradients, and returns the outputs that `emit` requests and the new state.
 
     Args:
       opts, emit: the settings, and the results wanted.
@@ -48,27 +53,27 @@ def take_step(
     opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
-    form, has_kernels = _form_for(opts, emit, layouts, grads, scale)
-    if opts.owners_update or not has_kernels:
+    backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
+    if opts.shards_moments or not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
     if has_kernels:  # which take bfloat16, too, and check the gradients while they read them
         control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
     else:
-        control = control_of(grads, nonfinite, value, opts.checks_all)
+        control = make_control(grads, nonfinite, value, opts.checks_all)
 
     buffers = {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
     columns = {}
     for name, tree in buffers.items():
         if name in state.per_worker:
             # Also if init ran in the same shard_map, which types the zeros that it made as equal on all workers.
-            tree = jax.tree.map(lambda x: own_on_workers(x, opts.axis_name), tree)
+            tree = jax.tree.map(lambda x: mark_varying(x, opts.axis_name), tree)
         columns[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
     leaves = [
         Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
         for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
     ]
     step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
-    written, stats, ok = _run(form, step, extra_args.get("level"))
+    written, stats, ok = _run_backend(backend, step, extra_args.get("level"))
 
     leaves = [dataclasses.replace(leaf, **new) for leaf, (_, new) in zip(leaves, written, strict=True)]
     new = {
@@ -81,40 +86,42 @@ def take_step(
     return treedef.unflatten([out for out, _ in written]), state._replace(count=count, stats=stats, **new)
 
 
-def _form_for(
-    opts: ScapeOptions, emit: Emit, layouts: list[LeafLayout], grads: list[jax.Array], scale: Any
-) -> tuple[Form, bool]:
-    """The form of a step that is traced here, and whether it has kernels."""
-    if not opts.owners_update and takes_kernels(opts):
-        return kernels(opts), True
-    if takes_cpu_kernels(opts, emit, layouts, grads):
-        return owners_kernels(scale) if opts.owners_update else CPU_KERNELS, True
-    return owners_update(scale) if opts.owners_update else PLAIN, False
+def _select_backend(
+    opts: ScapeOptions, emit: OutputSpec, layouts: list[LeafLayout], grads: list[jax.Array], scale: Any
+) -> tuple[Backend, bool]:
+    """Returns the backend for these settings and devices, and whether it uses kernels."""
+    if not opts.shards_moments and use_gpu_kernels(opts):
+        return gpu_backend(opts), True
+    if use_cpu_kernels(opts, emit, layouts, grads):
+        return sharded_cpu_backend(scale) if opts.shards_moments else CPU_BACKEND, True
+    return sharded_backend(scale) if opts.shards_moments else XLA_BACKEND, False
 
 
-def _run(form: Form, step: Step, level: Level) -> tuple[list[Written], StepStats, jax.Array]:
-    """(each leaf after the step, statistics, whether the step was taken)."""
+def _run_backend(backend: Backend, step: Step, level: Level) -> tuple[list[LeafResult], StepStats, jax.Array]:
+    """Runs a step at the current density level, and returns (updated leaves, statistics, whether it was taken)."""
     # Neither depends on the exchange, and the first not even on a gradient: XLA can gather the masks while forward and
     # backward run, and select the next ones during the all-reduce.
-    masks = current_masks(step, form.gather)
-    selected = next_masks(step, form.select)
+    masks = current_masks(step, backend.gather)
+    selected = next_masks(step, backend.select)
 
     def at_level(index: int) -> Any:
-        at_this = masks_at_level(step, index, masks, form.gather)
-        return _update(step, form.passes(step, index, at_this, selected), selected)
+        at_this = masks_at_level(step, index, masks, backend.gather)
+        return _exchange_and_update(step, backend.passes(step, index, at_this, selected), selected)
 
-    branches: list[Any] = [functools.partial(at_level, i) for i in step.densities.possible(level)]
+    branches: list[Any] = [functools.partial(at_level, i) for i in step.densities.reachable_levels(level)]
     last, index = step.densities.last, step.densities.index_after(step.count)
-    if form is CPU_KERNELS and last > 1 and branches[1:]:
-        branches[:last] = [lambda: _update(step, warm_up_cpu.passes(step, masks), selected)]
+    if backend is CPU_BACKEND and last > 1 and branches[1:]:
+        branches[:last] = [lambda: _exchange_and_update(step, warm_up_cpu.make_passes(step, masks), selected)]
         index //= last
     written, stats, ok = lax.switch(index, branches)
     return with_next_masks(step, written, selected, ok), stats, ok
 
 
-def _update(step: Step, passes: Passes, selected: list[Any]) -> tuple[list[Written], StepStats, jax.Array]:
-    """Exchange, decide, write: the same for every form and density."""
+def _exchange_and_update(
+    step: Step, passes: Passes, selected: list[Any]
+) -> tuple[list[LeafResult], StepStats, jax.Array]:
+    """Runs the exchange, decides on clipping and skipping, and writes the results, for any backend and density."""
     means, squares, control = passes.exchange()
     stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
-    write = next_turn(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
-    return passes.write(means, Verdict(ok, write, stats.clip_factor)), stats, ok
+    write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
+    return passes.write(means, Decision(ok, write, stats.clip_factor)), stats, ok

@@ -1,4 +1,4 @@
-"""Types shared by the parts of a SCAPE step."""
+"""Defines the types that SCAPE's step and its backends share."""
 
 import dataclasses
 import functools
@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.workers._mesh.replica import Parts
+from _scape_common.mesh.replica import Parts
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Control, StepStats
-from scape_jax._core.kept import Kept
 from scape_jax._core.layout import LeafLayout
+from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.options import ScapeOptions
 
 
 @dataclasses.dataclass(frozen=True)
 class Leaf:
-    """One leaf inside a step: its gradient, and this worker's part of the state's fields of the same names.
+    """Holds one leaf's gradient and this worker's state for it during a step.
 
     Arrays keep the shapes of the state, so that XLA writes into the donated buffers in place.
     """
@@ -35,15 +35,15 @@ class Leaf:
 
 
 @dataclasses.dataclass(frozen=True)
-class Emit:
-    """Result wanted for each leaf: theta - eta (u + lam theta), or the change alone.
+class OutputSpec:
+    """Specifies each leaf's output, which is theta - eta (u + lam theta) or only the update.
 
     `leaf` makes it in plain JAX; kernels make the same from the other fields.
     """
 
-    # (leaf number, mask, u on the kept entries, ok) -> the result
-    leaf: Callable[[int, Kept, jax.Array, jax.Array], jax.Array]
-    update: bool  # the change alone
+    # (leaf index, mask, u on the kept entries, ok) -> the result
+    leaf: Callable[[int, LeafMask, jax.Array, jax.Array], jax.Array]
+    update: bool  # return the update instead of the new parameters
     dtypes: list[Any]  # of the results
     eta: Any
     lam: list[Any] | None  # weight decay of each leaf; None if there is none
@@ -52,17 +52,17 @@ class Emit:
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """Settings and inputs of one step, for all its parts."""
+    """Holds the settings and inputs of one SCAPE step."""
 
     opts: ScapeOptions
     leaves: list[Leaf]  # in tree order
     count: jax.Array  # int32 (), steps taken before
-    emit: Emit
+    emit: OutputSpec
     # With kernels `nonfinite` may be None: they check the gradients while they read them.
     control: Control
     stats: StepStats  # of the last step
     parts: Parts | None  # the devices of this worker, if it spans several
-    # A number computed from the micro-batches. Without it XLA may wait for the masks before these begin.
+    # A scalar computed from the micro-batches. Without it XLA may wait for the masks before these begin.
     after: jax.Array | None
 
     @functools.cached_property
@@ -75,17 +75,17 @@ class Step:
 
     @property
     def number(self) -> jax.Array:
-        """float32 (): t, from 1."""
+        """Returns the step number t as a float32 scalar, counted from 1."""
         return (self.count + 1).astype(jnp.float32)
 
     @property
     def copies(self) -> tuple[int, ...] | None:
-        """On how many devices of this worker each leaf lies."""
+        """Returns on how many of this worker's devices each leaf is replicated."""
         return None if self.parts is None else self.parts.copies
 
 
-class Verdict(NamedTuple):
-    """What all workers have decided after the exchange."""
+class Decision(NamedTuple):
+    """Holds the skip and clip decision that all workers reach after the exchange."""
 
     ok: jax.Array  # bool (), whether the step is taken; if not, everything stays as it was
     # The same, but known only once the buffers have been read, so that they are overwritten in place.
@@ -93,26 +93,26 @@ class Verdict(NamedTuple):
     clip_factor: jax.Array
 
 
-# Of one leaf: what `Emit` asks for, and the new fields of its `Leaf` by name.
-Written = tuple[jax.Array, dict[str, Any]]
+# One leaf's output, and the new fields of its `Leaf` by name.
+LeafResult = tuple[jax.Array, dict[str, Any]]
 
 
 class Passes(NamedTuple):
-    """What a form does to the leaves, on either side of the decision."""
+    """Holds a backend's passes over the leaves, before and after the skip and clip decision."""
 
     # () -> (the mean gradients, the sum of their squares, the scalars after the exchange)
     exchange: Callable[[], tuple[Any, jax.Array, Control]]
     # (those means, the verdict) -> each leaf
-    write: Callable[[Any, Verdict], list[Written]]
+    write: Callable[[Any, Decision], list[LeafResult]]
 
 
-class Form(NamedTuple):
-    """The parts in which the forms of a step differ."""
+class Backend(NamedTuple):
+    """Holds the functions in which the implementations of a SCAPE step differ."""
 
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
-    gather: Callable[[Step, str], list[Kept]]
+    gather: Callable[[Step, str], list[LeafMask]]
     # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
     # unless `passes` put them into its buffers.
     select: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
     # (step, density level, M_{t-1} at that level, selected rows of M_t) -> the passes; it takes the kept entries.
-    passes: Callable[[Step, int, list[Kept], list[Any]], Passes]
+    passes: Callable[[Step, int, list[LeafMask], list[Any]], Passes]

@@ -1,4 +1,4 @@
-"""What a worker sends in a step of SCAPE, in closed form."""
+"""Computes in closed form the bytes that a worker sends in a SCAPE step."""
 
 import dataclasses
 from typing import Any
@@ -8,25 +8,25 @@ import jax.numpy as jnp
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     WireBytes,
-    bytes_of,
+    register_wire_bytes,
     ring_all_gather_bytes,
     ring_all_reduce_bytes,
     ring_reduce_scatter_bytes,
     step_bytes,
 )
-from scape_jax._scape.masks import own_mask_bytes, resolved_codec
+from scape_jax._scape.masks import local_mask_bytes, resolve_codec
 from scape_jax._scape.options import ScapeOptions
 
 
-@bytes_of("scape")
-def _bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+@register_wire_bytes("scape")
+def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     names = {field.name for field in dataclasses.fields(ScapeOptions)}
     opts = ScapeOptions(**{name: x for name, x in options.items() if name in names})
     return scape_bytes(opts, params, num_workers=num_workers, step=step)
 
 
 def scape_bytes(opts: ScapeOptions, params: Any, *, num_workers: int, step: int | None = None) -> WireBytes:
-    """See `wire_bytes`."""
+    """Returns the bytes of values and masks that a worker sends in SCAPE's step number `step`."""
     layouts, _ = opts.layouts(params, num_workers)
     densities = opts.densities
     index = densities.last if step is None else densities.index_after(step - 1)
@@ -36,14 +36,14 @@ def scape_bytes(opts: ScapeOptions, params: Any, *, num_workers: int, step: int 
     masks = 0
     # Between refreshes the old mask is used again.
     if sparse and (step is None or (step - 2) % opts.mask_every == 0):
-        codec = resolved_codec(opts, layouts)
+        codec = resolve_codec(opts, layouts)
         # The final codec's gather stands outside the choice of level, so that it can overlap with the backward pass; a
         # warm-up level whose mask it cannot hold adds a bitmap.
-        masks = own_mask_bytes(layouts, codec, opts.density)
+        masks = local_mask_bytes(layouts, codec, opts.density)
         if codec == "index" and 0 < index < densities.last:
-            masks += own_mask_bytes(layouts, "bitmap", 1.0)
+            masks += local_mask_bytes(layouts, "bitmap", 1.0)
     width = jnp.dtype(opts.payload_dtype).itemsize
-    if not opts.owners_update:
+    if not opts.shards_moments:
         reduced = (kept + dense) * width + CONTROL_BYTES
         values = ring_all_reduce_bytes(kept * width, num_workers)
         return step_bytes(
@@ -56,11 +56,10 @@ def scape_bytes(opts: ScapeOptions, params: Any, *, num_workers: int, step: int 
             mask_bytes=ring_all_gather_bytes(masks, num_workers),
             dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
         )
-    # Sums of the kept entries go to their owners, new values or updates come back. Every owner gets as many places, some of
-    # them filling.
-    places = sum(lay.owned_rows * lay.kept(density)[0] for lay in sparse)
-    sums = num_workers * places * width
-    values = places * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
+    # The kept entries are reduce-scattered, and new values or updates all-gathered. All shards are padded to one size.
+    slots = sum(lay.owned_rows * lay.kept(density)[0] for lay in sparse)
+    sums = num_workers * slots * width
+    values = slots * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
     reduced = dense * width + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
     return step_bytes(
         params,

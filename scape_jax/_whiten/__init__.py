@@ -1,1 +1,1 @@
-"""Whitening: each worker evens out the directions of its own gradients before a compressor sees them."""
+"""Implements whitening, with which each worker preconditions its local gradients before they are compressed."""

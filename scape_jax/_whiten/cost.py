@@ -1,18 +1,18 @@
-"""What whitening costs a device, from the shapes of the parameters alone."""
+"""Estimates the memory and FLOPs of whitening from the shapes of the parameters."""
 
 from typing import Any, NamedTuple
 
-from scape_jax._core.matrices import matrices_of
-from scape_jax._whiten.roots import stretches
+from scape_jax._core.matrices import leaf_matrices
+from scape_jax._whiten.inverse_root import newton_schulz_scales
 from scape_jax._whiten.transformation import EVERY
 
 
 class Cost(NamedTuple):
-    """For one worker.
+    """Holds the cost of whitening for one worker.
 
     Attributes:
       state_bytes: what stays between steps.
-      scratch_bytes: what the roots of one parameter need while they are renewed.
+      scratch_bytes: what the roots of one parameter need while they are recomputed.
       operations: of the products in every step.
       root_operations: of the roots, as a mean over the steps.
       moved_bytes: read and written in a step: five passes over the gradients, and two over the state.
@@ -25,14 +25,14 @@ class Cost(NamedTuple):
     moved_bytes: int
 
 
-def cost_of(params: Any) -> Cost:
-    """params: arrays or ShapeDtypeStructs, those that one device holds."""
-    kinds = [kind for kind in matrices_of(params) if kind]
+def whitening_cost(params: Any) -> Cost:
+    """Estimates the cost of whitening for the arrays or ShapeDtypeStructs that one device holds."""
+    kinds = [kind for kind in leaf_matrices(params) if kind]
     state = sum(k.count * (6 * k.short**2 + (0 if k.is_embedding else 4 * k.long)) for k in kinds)
     return Cost(
         state_bytes=state,
         scratch_bytes=max((4 * 4 * k.count * k.short**2 for k in kinds), default=0),
         operations=sum(4.0 * k.count * k.short**2 * k.long for k in kinds),
-        root_operations=sum(6.0 * k.count * k.short**3 for k in kinds) * len(stretches()) / EVERY,
+        root_operations=sum(6.0 * k.count * k.short**3 for k in kinds) * len(newton_schulz_scales()) / EVERY,
         moved_bytes=sum(5 * 4 * k.count * k.short * k.long for k in kinds) + 2 * state,
     )

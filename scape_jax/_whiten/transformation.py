@@ -1,12 +1,12 @@
-"""Whitening of each worker's gradients by statistics of its own, which never travel.
+"""Whitens each worker's gradients with local statistics, which are never sent.
 
 Ours, from Shampoo's factors (arXiv 1802.09568). A compressor's error is about as large in every direction, while a
 gradient's strength differs by orders of magnitude, so the error drowns the weak directions, by which Muon gains. Whitening
 is nearly linear in the gradient, so the workers' mean still averages their noise. For G with its shorter side first:
 
     U  = G / |G|
-    F <- decay F + U U^T                      a whole factor for the shorter side
-    P  = (F + damping I)^(-1/2)               renewed in the first steps, and then every few
+    F <- decay F + U U^T                      a full factor for the shorter side
+    P  = (F + damping I)^(-1/2)               recomputed in the first steps, and then every few
     X  = P U (c / mean(c) + 0.01)^(-1/2)      a diagonal one for the longer side
     c <- 0.99 c + squares of U's columns
     G' = |G| X / |X|
@@ -25,17 +25,17 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.trees import named_leaves
 from pallas_kernels import _whiten as kernel
 from pallas_kernels._either import run_on_own_device
 from pallas_kernels._gram import gram
-from pallas_kernels.workers._arrays.trees import named_leaves
 from scape_jax._compat import warn
-from scape_jax._core.checks import check_number, check_whole_number
-from scape_jax._core.matrices import Matrices, matrices_of
-from scape_jax._core.own_state import check_own_part
-from scape_jax._core.worker_types import AxisName, varying_like
-from scape_jax._entry.in_front import in_front
-from scape_jax._whiten.roots import FLOOR, MARGIN, NARROW, inverse_root, stretches
+from scape_jax._core.checks import check_integer, check_number
+from scape_jax._core.matrices import Matrices, leaf_matrices
+from scape_jax._core.state_layout import check_local_state
+from scape_jax._core.varying import AxisName, varying_like
+from scape_jax._optax.preprocessor import make_preprocessor
+from scape_jax._whiten.inverse_root import FLOOR, MARGIN, NARROW, inverse_root, newton_schulz_scales
 
 EVERY = 10
 FIRST_STEPS = 4  # in which the factors change too fast to wait
@@ -44,10 +44,10 @@ ROOT_DTYPE = jnp.bfloat16
 
 
 class WhitenState(NamedTuple):
-    """State of `whiten`, for one worker (local: W is 1 below) or W workers (global).
+    """Holds the state of `whiten`, for one worker (local, where W is 1) or W workers (global).
 
     Each tree has None for a parameter that is not whitened, and else an array for its K matrices of n by m entries, n <= m.
-    If a worker spans several devices, the matrices of their parts follow each other along K.
+    If a worker spans several devices, the matrices of their shards follow each other along K.
 
     Attributes:
       count: int32 (), steps taken.
@@ -62,9 +62,9 @@ class WhitenState(NamedTuple):
     columns: Any
 
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
-        # Worker i goes on as worker i mod W. Keeping the mean by a shift, as residuals do, could make a factor indefinite.
-        own = {name: getattr(self, name) for name in ("factor", "root", "columns")}
-        return self._replace(**jax.tree.map(lambda x: x[jnp.arange(num_workers) % len(x)], own))
+        # Worker i continues as worker i mod W. Keeping the mean by a shift, as residuals do, could make a factor indefinite.
+        buffers = {name: getattr(self, name) for name in ("factor", "root", "columns")}
+        return self._replace(**jax.tree.map(lambda x: x[jnp.arange(num_workers) % len(x)], buffers))
 
 
 WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
@@ -74,14 +74,14 @@ WhitenState.in_front = True  # type: ignore[attr-defined]
 def whiten(
     *, decay: float = 0.95, eps: float = 1e-3, every: int | None = None, axis_name: AxisName = None
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Whitens each worker's own gradients before `onebit` or `scape` compresses them. It sends no byte.
+    r"""Whitens each worker's local gradients before `onebit` or `scape` compresses them. It does not communicate.
 
     Each matrix G, with its shorter side first, becomes
 
     .. math::
       G' \propto (F + \epsilon\,\bar\lambda I)^{-1/2}\, G\, \mathrm{diag}(c / \bar c + 0.01)^{-1/2}
 
-    with the norm of G, so that clipping acts as before. F is a running sum of this worker's G G^T, and c one of the squares
+    with the norm of G, so that clipping acts as before. F is an EMA of this worker's G G^T, and c one of the squares
     of G's columns. Rows and columns without a gradient stay zero, and a matrix that is not finite passes unchanged.
 
     The workers must draw from the same data. If each has another kind of text, their factors differ and bias the mean.
@@ -89,11 +89,11 @@ def whiten(
     The last two axes of a parameter are the matrix, so layers may be stacked, and the kernels of Flax's attention are read
     as (inputs, heads * size). Other arrays with heads or layers among these axes pass unchanged, with a warning. So do
     vectors, norm scales and biases, without one; use optax.masked for others. Parameters with
-    "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its own part.
+    "embed", "wte" or "wpe" in their path get no c. If a worker spans several devices, each whitens its shard.
 
     State on each worker: 6 n^2 + 4 m bytes for a matrix of n by m entries, n <= m. That is about 2.5 bytes a parameter for a
     Llama. In a step that the optimizer skips, `make_train_step` keeps this state as it was. In your own step it still
-    learns from the matrices that are finite. `scape(sharded=True)` cannot stand in a chain; shard the parameters inside the
+    learns from the matrices that are finite. `scape(sharded=True)` cannot be chained; shard the parameters inside the
     workers instead.
 
     Args:
@@ -119,35 +119,35 @@ def whiten(
     check_number("decay", decay, "in [0, 1)", lambda x: 0 <= x < 1, "0.95 is usual.")
     check_number("eps", eps, "a finite number >= 0", lambda x: 0 <= x < math.inf, "1e-3 is usual.")
     if not isinstance(every, jax.Array):
-        check_whole_number("every", every, 1, f"{EVERY} is usual.")
+        check_integer("every", every, 1, f"{EVERY} is usual.")
 
     def update(updates, state, params=None, **extra_args):
-        check_own_part(state, _init, updates, extra_args.get("parts"))
+        check_local_state(state, _init, updates, extra_args.get("parts"))
         grads, treedef = jax.tree.flatten(updates)
         count = optax.safe_increment(state.count)
-        renews = (count <= FIRST_STEPS) | (count % every == 0)
+        refresh = (count <= FIRST_STEPS) | (count % every == 0)
         # Leaves in the order of the parameters, whatever boxes Flax has put around them.
-        own = [iter(jax.tree.leaves(tree)) for tree in state[1:]]
+        buffers = [iter(jax.tree.leaves(tree)) for tree in state[1:]]
         new: list[list[Any]] = [[], [], []]
-        for i, kind in enumerate(matrices_of(updates)):
+        for i, kind in enumerate(leaf_matrices(updates)):
             if kind is None:
                 continue
-            old = [next(arrays)[0] for arrays in own[: 3 - kind.is_embedding]]
+            old = [next(arrays)[0] for arrays in buffers[: 3 - kind.is_embedding]]
             arrays = old
             if not kind.is_unclear:
                 stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
-                whitened, *arrays = _whitened(stack, renews, decay, eps, *old)
+                whitened, *arrays = _whiten_stack(stack, refresh, decay, eps, *old)
                 grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
             for field, x in zip(new, arrays, strict=False):
                 field.append(x[None])
         fields = [jax.tree.structure(tree).unflatten(x) for tree, x in zip(state[1:], new, strict=True)]
         return treedef.unflatten(grads), WhitenState(count, *fields)
 
-    return in_front(optax.GradientTransformationExtraArgs(_init, update), axis_name, "whiten")
+    return make_preprocessor(optax.GradientTransformationExtraArgs(_init, update), axis_name, "whiten")
 
 
 def _init(params: Any) -> WhitenState:
-    pairs = zip(named_leaves(params), matrices_of(params), strict=True)
+    pairs = zip(named_leaves(params), leaf_matrices(params), strict=True)
     if unclear := [name for (name, _), kind in pairs if kind and kind.is_unclear]:
         warn(
             f"whiten leaves {len(unclear)} parameter(s) as they are, such as {unclear[0]!r}, since their last two axes do "
@@ -156,7 +156,7 @@ def _init(params: Any) -> WhitenState:
         )
 
     def each(make: Any) -> Any:
-        return jax.tree.structure(params).unflatten([kind and make(kind) for kind in matrices_of(params)])
+        return jax.tree.structure(params).unflatten([kind and make(kind) for kind in leaf_matrices(params)])
 
     def squares(kind: Matrices, entries: jax.Array) -> jax.Array:
         return jnp.broadcast_to(entries, (1, kind.count, kind.short, kind.short))
@@ -172,45 +172,47 @@ def _init(params: Any) -> WhitenState:
 
 
 @jax.jit  # layers that are not stacked are traced once
-def _whitened(
-    grads: jax.Array, renews: jax.Array, decay: Any, eps: Any, *state: jax.Array
+def _whiten_stack(
+    grads: jax.Array, refresh: jax.Array, decay: Any, eps: Any, *state: jax.Array
 ) -> tuple[jax.Array, ...]:
-    """(G', F, P) and perhaps c, from those of K matrices, each with either side first."""
-    arguments = grads.astype(jnp.float32), renews, decay, eps, *state
-    has_own_types = all(
+    """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics."""
+    arguments = grads.astype(jnp.float32), refresh, decay, eps, *state
+    has_default_dtypes = all(
         x.dtype == y for x, y in zip(state, (jnp.float32, ROOT_DTYPE, jnp.float32), strict=False)
     )
-    if has_own_types and min(grads.shape[1:]) <= NARROW and kernel.takes(grads):
-        return run_on_own_device(_by_kernel, _by_xla, *map(jnp.asarray, arguments))
-    return _by_xla(*arguments)
+    if has_default_dtypes and min(grads.shape[1:]) <= NARROW and kernel.takes(grads):
+        return run_on_own_device(_whiten_by_kernel, _whiten_by_xla, *map(jnp.asarray, arguments))
+    return _whiten_by_xla(*arguments)
 
 
-def _by_kernel(
-    g: jax.Array, renews: jax.Array, decay: Any, eps: Any, *state: jax.Array
+def _whiten_by_kernel(
+    g: jax.Array, refresh: jax.Array, decay: Any, eps: Any, *state: jax.Array
 ) -> tuple[jax.Array, ...]:
-    settings = kernel.Settings(renews, decay, eps, COLUMN_DECAY, COLUMN_EPS, FLOOR, MARGIN, stretches())
+    settings = kernel.Settings(
+        refresh, decay, eps, COLUMN_DECAY, COLUMN_EPS, FLOOR, MARGIN, newton_schulz_scales()
+    )
     # An embedding has no c, and zeros scale no column.
     columns = state[2] if len(state) == 3 else jnp.zeros((len(g), max(g.shape[1:])), jnp.float32)
     return kernel.step(g, state[0], state[1], columns, settings)[: 1 + len(state)]
 
 
-def _by_xla(
+def _whiten_by_xla(
     g: jax.Array,
-    renews: jax.Array,
+    refresh: jax.Array,
     decay: Any,
     eps: Any,
     factor: jax.Array,
     root: jax.Array,
     columns: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
-    """G is neither transposed nor divided by its norm, since each would be a copy. The small arrays are scaled instead."""
+    """Whitens a stack in plain JAX, scaling the small factors so that the gradient is never copied."""
     short = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
     products, squares = gram(g)
     total = squares.sum(1)[:, None, None]
     usable = (total > 0) & jnp.isfinite(total)
     factor = jnp.where(usable, decay * factor + products / total, factor).astype(jnp.float32)
     old_root = varying_like(root, factor)
-    root = lax.cond(renews, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)
+    root = lax.cond(refresh, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)
     # `onebit` moves only what has a gradient, and the root would spread the other rows into those without.
     has_gradient = jnp.diagonal(products, axis1=1, axis2=2)[:, :, None] > 0
     scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(total), 0.0)
@@ -220,5 +222,5 @@ def _by_xla(
         mean = columns.mean(1, keepdims=True)
         x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short)
         new.append(jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns))
-    own = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
-    return jnp.where(usable & (own > 0), x * (jnp.sqrt(total) / own), g), *new
+    norm = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
+    return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), *new

@@ -33,7 +33,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
-from pallas_kernels.workers._arrays.trees import named_leaves
+from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _command
 from scape_gasloc.launch._cluster import _free_port

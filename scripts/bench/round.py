@@ -21,7 +21,7 @@ import optax
 from rich.table import Table
 
 import gasloc_jax
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.commands import _command
 from scape_gasloc.models._presets import of_size as model

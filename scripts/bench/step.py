@@ -87,7 +87,7 @@ def one_worker_of(num_workers: int) -> Iterator[None]:
             collectives, "all_gather", lambda x, _: jnp.broadcast_to(x, (num_workers, *x.shape))
         ),
         mock.patch.object(collectives, "all_to_all", lambda x, _: x),
-        mock.patch.object(collectives, "all_sum", lambda tree, _: tree),
+        mock.patch.object(collectives, "all_reduce_sum", lambda tree, _: tree),
         mock.patch.object(collectives, "reduce_scatter", lambda x, _: x[0].astype(jnp.float32)),
     ):
         yield

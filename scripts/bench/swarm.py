@@ -29,7 +29,7 @@ from typing import Any
 
 from rich.console import Console
 
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc.commands import _command
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench

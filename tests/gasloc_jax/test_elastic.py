@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from pallas_kernels.workers._arrays.resized import resized
+from _scape_common.arrays.resize import resize_worker_axis
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -134,7 +134,7 @@ def test_only_whole_rounds_can_be_resized():
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 7])
 def test_resized_arrays_keep_their_mean(after):
     x = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)
-    found = np.asarray(resized(jnp.asarray(x), after))
+    found = np.asarray(resize_worker_axis(jnp.asarray(x), after))
     assert found.shape == (after, 5)
     np.testing.assert_allclose(found.mean(0), x.mean(0), rtol=0, atol=3e-7)
-    assert resized(jnp.asarray(x, jnp.bfloat16), after).dtype == jnp.bfloat16
+    assert resize_worker_axis(jnp.asarray(x, jnp.bfloat16), after).dtype == jnp.bfloat16

@@ -10,10 +10,10 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
+from _scape_common.collectives import low_latency
 from gasloc_jax._gossip import pieces as _pieces
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._round.worker_round import with_axis, without_axis
-from pallas_kernels.workers._links import few_trips
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close
 from tests.pallas_kernels.test_few_trips import collectives
@@ -320,7 +320,7 @@ def test_between_processes_a_compressed_mean_takes_two_round_trips(monkeypatch, 
     tree["a"][:, 2] = 0  # which only the flags can say in few bits
     given = tree, mixing.init(tree)
     expected = mixing.mean(*given)
-    monkeypatch.setattr(few_trips, "is_between_processes", lambda axis_name: True)
+    monkeypatch.setattr(low_latency, "is_between_processes", lambda axis_name: True)
     program = Mixing(TOPOLOGIES["complete"], workers, payload)._mean.lower(given).compile()
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), program(given), expected)
     assert collectives(program) == [2, 0, 0]

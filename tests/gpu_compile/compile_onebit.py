@@ -18,8 +18,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
+from _scape_common.mesh.shared_mesh import shared_mesh
 from pallas_kernels.one_bit import arg_specs, gpu
-from pallas_kernels.workers._mesh.shared_mesh import shared_mesh
 from tests.gpu_compile import compile_kernels, compile_scape, deviceless
 from tests.gpu_compile.hlo import Operation, entry_operations, shape_bytes
 

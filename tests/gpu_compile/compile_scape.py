@@ -16,8 +16,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers._mesh.mapped import mapped as on_workers
-from pallas_kernels.workers._models.model import WHOLE
+from _scape_common.adapters.partition import EMPTY_REST
+from _scape_common.mesh.shard_map import shard_map_any_mesh as on_workers
 from scape_gasloc import models
 from scape_jax._core.layout import LeafLayout, leaf_layouts
 from scripts.bench import round as bench_round
@@ -171,11 +171,11 @@ def train_step_report(name: str, accumulate: int, mesh: Mesh) -> dict[str, Any]:
     arrays = [
         _abstract(params, everywhere, mesh),
         step.abstract_state(params),
-        WHOLE,
+        EMPTY_REST,
         _abstract({"tokens": tokens}, {"tokens": PartitionSpec("data")}, mesh),
     ]
     # XLA's own kernels of a backward pass may spill; ours are looked at one by one.
-    compiled = deviceless.compile_on(mesh, step._program(tx.final_level), *arrays, spills=True)
+    compiled = deviceless.compile_on(mesh, step._build_program(tx.final_level), *arrays, spills=True)
     operations = entry_operations(compiled.as_text())
     return {
         "program": name,

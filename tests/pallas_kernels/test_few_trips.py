@@ -7,14 +7,14 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from pallas_kernels.workers._links import few_trips, gloo
+from _scape_common.collectives import gloo, low_latency
 from tests.pallas_kernels.test_gloo import assert_same_bits, over_workers, values
 
 
 @pytest.fixture
 def between_processes(monkeypatch):
     """The programs of several processes, on the devices of this one."""
-    monkeypatch.setattr(few_trips, "is_between_processes", lambda axis_name: True)
+    monkeypatch.setattr(low_latency, "is_between_processes", lambda axis_name: True)
 
 
 def compiled(function, mesh, tree):
@@ -34,16 +34,16 @@ def collectives(program):
     ids=["3 workers", "2 workers", "two axes"],
 )
 def test_sums_and_gathers(between_processes, monkeypatch, shape, expected):
-    monkeypatch.setattr(few_trips, "_JOINED_BYTES", 400)
-    monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 200)
-    monkeypatch.setattr(few_trips, "_SPARE_BYTES", 8)
+    monkeypatch.setattr(low_latency, "_MAX_BUCKETED_BYTES", 400)
+    monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 200)
+    monkeypatch.setattr(low_latency, "_SPARE_BYTES", 8)
     workers, axes = np.prod(shape), ("a", "b")[: len(shape)]
     mesh, rng = Mesh(np.array(jax.devices()[:workers]).reshape(shape), axes), np.random.default_rng(0)
     shapes = {"scalar": (), "empty": (0,), "odd": (7,), "matrix": (3, 2), "large": (20, 20)}
     tree = {name: rng.integers(-99, 99, (workers, *x)).astype(np.float32) for name, x in shapes.items()}
     tree["count"] = np.arange(workers, dtype=np.int32)
     program = compiled(
-        lambda x: (few_trips.psum(x, axes), few_trips.all_gather(x["matrix"], axes)), mesh, tree
+        lambda x: (low_latency.psum(x, axes), low_latency.all_gather(x["matrix"], axes)), mesh, tree
     )
     sums = jax.tree.map(lambda x: np.asarray(x.sum(0, dtype=x.dtype)), tree)
     assert_same_bits(jax.device_get(program(tree)), (sums, tree["matrix"]))

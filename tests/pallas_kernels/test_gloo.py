@@ -8,7 +8,7 @@ from jax import lax
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
-from pallas_kernels.workers._links import few_trips, gloo
+from _scape_common.collectives import gloo, low_latency
 
 
 def over_workers(function, num_workers, *args):
@@ -40,7 +40,7 @@ def assert_same_bits(found, expected):
 @pytest.mark.parametrize("num_workers", [2, 4, 6, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
 def test_all_to_all(monkeypatch, num_workers, dtype, shape):
-    monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 0)
+    monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 0)
     x = values(num_workers, num_workers, *shape, dtype=dtype)
     found = over_workers(lambda x: gloo.all_to_all(x, "w", num_workers), num_workers, x)
     assert_same_bits(found, over_workers(lambda x: lax.all_to_all(x, "w", 0, 0), num_workers, x))
@@ -65,7 +65,7 @@ def test_a_tournament_lets_everyone_meet_once(num_workers):
 )
 def test_permutations_in_turn(messages):
     tree = {"a": values(3, 2, 3), "b": (values(3, 5, dtype="int8"), values(3, 1, dtype="uint16"))}
-    found = over_workers(lambda tree: gloo.permute_in_turn(tree, "w", messages), 3, tree)
+    found = over_workers(lambda tree: gloo.permute_sequentially(tree, "w", messages), 3, tree)
     plain = lambda tree: tuple(  # noqa: E731
         jax.tree.map(lambda x, m=m: lax.ppermute(x, "w", m), tree) for m in messages
     )
@@ -77,8 +77,10 @@ def test_swaps_in_turn():
     tree, ring = (values(4, 3), values(4, 5, dtype="int8")), [(0, 2), (2, 1), (1, 3), (3, 0)]
     messages = (tuple(ring), tuple((b, a) for a, b in ring))
     matchings, brought = (((0, 2), (1, 3)), ((1, 2), (0, 3))), np.array([[1, 1, 0, 0], [0, 0, 1, 1]])
-    found = over_workers(lambda tree: gloo.swap_in_turn(tree, "w", matchings, brought), 4, tree)
-    assert_same_bits(found, over_workers(lambda tree: gloo.permute_in_turn(tree, "w", messages), 4, tree))
+    found = over_workers(lambda tree: gloo.swap_sequentially(tree, "w", matchings, brought), 4, tree)
+    assert_same_bits(
+        found, over_workers(lambda tree: gloo.permute_sequentially(tree, "w", messages), 4, tree)
+    )
 
 
 def test_a_message_waits_for_the_last_one():
@@ -87,7 +89,7 @@ def test_a_message_waits_for_the_last_one():
     ring = (((0, 1), (1, 2), (2, 0)), ((0, 2), (2, 1), (1, 0)))
     program = jax.jit(
         jax.shard_map(
-            lambda x: gloo.permute_in_turn(x, "w", ring),
+            lambda x: gloo.permute_sequentially(x, "w", ring),
             mesh=mesh,
             in_specs=P("w"),
             out_specs=P("w"),

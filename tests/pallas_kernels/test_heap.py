@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pallas_kernels.workers._memory import heap
+from _scape_common.memory import heap
 
 # As XLA does it: another thread than the first asks for the scratch memory of each step. As with a model from the hub,
 # a thread has run before.

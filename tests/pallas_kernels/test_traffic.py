@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax
 import scape_jax
-from pallas_kernels.workers._links import hlo_text
-from pallas_kernels.workers._links.traffic import traffic
+from _scape_common.collectives import hlo_parser
+from _scape_common.collectives.traffic import traffic
 from tests.helpers import long, make_mesh, marked_long
 
 N = 4 * 64 * 4  # bytes of a device's part in the programs below
@@ -181,7 +181,7 @@ def test_errors_say_what_to_pass():
     with pytest.raises(KeyError, match=r"axes \('data', 'model'\), got 'batch'"):
         traffic(compiled)["batch"]
     with pytest.raises(ValueError, match="cannot be read"):
-        hlo_text.groups_of("replica_groups=rings(2)", 4)
+        hlo_parser.parse_replica_groups("replica_groups=rings(2)", 4)
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,9 @@ def test_errors_say_what_to_pass():
     ],
 )
 def test_spellings_of_groups(spelling, groups):
-    found = hlo_text.groups_of(f"%x), channel_id=1, replica_groups={spelling}, dimensions={{0}}", 8)
+    found = hlo_parser.parse_replica_groups(
+        f"%x), channel_id=1, replica_groups={spelling}, dimensions={{0}}", 8
+    )
     assert list(map(list, found)) == groups
 
 
@@ -207,7 +209,7 @@ def test_bytes_of_types():
         "s4[7]{0:E(4)}": 4, "s4[7]{0}": 7, "pred[3]": 3, "f8e4m3fn[2,3]{1,0}": 6, "c64[]": 8, "token[]": 0,
         "(bf16[8,2]{1,0:T(8,128)(2,1)}, /*index=1*/(u32[], f4e2m1fn[8]{0:E(4)}))": 40,
     }  # fmt: skip
-    assert {name: hlo_text.type_bytes(name) for name in sizes} == sizes
+    assert {name: hlo_parser.type_bytes(name) for name in sizes} == sizes
 
 
 PARAMS = {"w": jnp.ones((256, 512)), "v": jnp.ones((512, 256)), "b": jnp.ones(256)}

@@ -7,7 +7,7 @@ import pytest
 
 from pallas_kernels._whiten import LIBRARY
 from scape_jax import reference_whiten
-from scape_jax._whiten.transformation import _by_xla, _whitened
+from scape_jax._whiten.transformation import _whiten_by_xla, _whiten_stack
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -34,7 +34,7 @@ def assert_near(found, wanted, tolerance):
 
 def test_only_small_matrices_on_a_cpu_take_it():
     def takes(*shape, platform="cpu"):
-        traced = _whitened.trace(*arguments(1, *shape))
+        traced = _whiten_stack.trace(*arguments(1, *shape))
         return "@_whiten_step" in traced.lower(lowering_platforms=(platform,)).as_text()
 
     assert takes(128, 512)
@@ -46,14 +46,14 @@ def test_only_small_matrices_on_a_cpu_take_it():
 def test_a_step_is_that_of_the_plain_form(shape):
     for renews, tolerance in ((False, 1e-6), (True, 1e-3)):  # a few entries of a new root round the other way
         given = arguments(*shape, renews=renews)
-        assert_near(_whitened(*given), jax.jit(_by_xla)(*given), tolerance)
+        assert_near(_whiten_stack(*given), jax.jit(_whiten_by_xla)(*given), tolerance)
 
 
 @pytest.mark.parametrize("rank", [1, 30, 128])
 def test_roots_without_damping_are_those_of_the_reference(rank):
     half = np.random.default_rng(0).standard_normal((128, rank)) * np.geomspace(1, 1e-3, rank)
     factor, (g, *_, root, columns) = half @ half.T, arguments(1, 128, 128)
-    found = np.float64(_whitened(0 * g, True, 0.9, 0.0, np.float32(factor[None]), root, columns)[2][0])
+    found = np.float64(_whiten_stack(0 * g, True, 0.9, 0.0, np.float32(factor[None]), root, columns)[2][0])
     wanted = reference_whiten.inverse_root(factor, 0.0)
     assert_near([found / np.linalg.norm(found)], [wanted / np.linalg.norm(wanted)], 2**-8)
 
@@ -61,12 +61,14 @@ def test_roots_without_damping_are_those_of_the_reference(rank):
 def test_workers_that_share_a_device_keep_their_own_settings_and_bits():
     workers = [arguments(2, 40, 24, renews=i > 0, decay=i / 4, seed=i) for i in range(3)]
     workers[1][0][0, -1, -1] = np.nan
-    found = jax.vmap(_whitened)(*map(np.stack, zip(*workers, strict=True)))
+    found = jax.vmap(_whiten_stack)(*map(np.stack, zip(*workers, strict=True)))
     for i, own in enumerate(workers):
-        assert_bit_equal(tuple(x[i] for x in found), _whitened(*own))
+        assert_bit_equal(tuple(x[i] for x in found), _whiten_stack(*own))
 
 
 def test_a_step_can_be_differentiated():
     g, *rest = arguments(1, 4, 6, renews=False)
-    found, wanted = (jax.jit(jax.grad(lambda g, f=f: f(g, *rest)[0].sum()))(g) for f in (_whitened, _by_xla))
+    found, wanted = (
+        jax.jit(jax.grad(lambda g, f=f: f(g, *rest)[0].sum()))(g) for f in (_whiten_stack, _whiten_by_xla)
+    )
     assert_near([found], [wanted], 1e-5)

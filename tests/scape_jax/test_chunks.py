@@ -9,7 +9,7 @@ import pytest
 
 import scape_jax
 from scape_jax import reference, reference_chunks
-from scape_jax._baselines.chunks import chunks_of
+from scape_jax._baselines.chunks import leaf_chunks
 from scape_jax._baselines.demo import dct_basis
 from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -62,13 +62,13 @@ def test_chunks_are_blocks_of_their_matrices() -> None:
         for path, shape in SHAPES.items()
     }
     settings = reference.Settings(density=0.1, block_size=64)
-    for (path, leaf), chunks in zip(x.items(), chunks_of(x, 0.1, 64), strict=True):
+    for (path, leaf), chunks in zip(x.items(), leaf_chunks(x, 0.1, 64), strict=True):
         rows = chunks.split(leaf)
         want = [chunk.reshape(-1) for chunk in reference_chunks.chunks(path, np.asarray(leaf), settings)]
         np.testing.assert_array_equal(rows, np.stack(want))
         np.testing.assert_array_equal(chunks.join(rows), leaf)
-    assert [c.sides for c in chunks_of(x, 0.1, 64)] == [(8, 8), (1, 8), (3, 5), (1, 1)]
-    assert [c.keep for c in chunks_of(x, 0.1, 64)] == [6, 6, 2, 1]
+    assert [c.sides for c in leaf_chunks(x, 0.1, 64)] == [(8, 8), (1, 8), (3, 5), (1, 1)]
+    assert [c.keep for c in leaf_chunks(x, 0.1, 64)] == [6, 6, 2, 1]
 
 
 def test_the_transform_is_orthonormal() -> None:

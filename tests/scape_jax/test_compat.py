@@ -66,7 +66,7 @@ def test_training_without_frames_and_internals(monkeypatch):
     make = lambda: optax.chain(scape_jax.whiten(axis_name="data"), scape())  # noqa: E731
     wanted = with_a_skipped_step(make())
     monkeypatch.setattr(inspect, "currentframe", lambda: None)
-    monkeypatch.setattr("scape_jax._entry.own_gradient.origin", lambda x: (None, {}, []))
+    monkeypatch.setattr("scape_jax._optax.per_worker_gradient.tracer_origin", lambda x: (None, {}, []))
     monkeypatch.setattr(_compat, "program_results", lambda ctx: [])
     assert_bit_equal(with_a_skipped_step(make()), wanted)
     with pytest.warns(UserWarning, match="all the same"):
@@ -79,7 +79,7 @@ def test_what_is_gone_is_not_found():
     class Context:
         module_context = object()
 
-    assert _compat.origin(object()) == (None, {}, []) and _compat.literal_of(object()) is None
+    assert _compat.tracer_origin(object()) == (None, {}, []) and _compat.literal_value(object()) is None
     assert _compat.program_results(Context) == [] and _compat.program_devices(Context) == 1
 
 

@@ -108,7 +108,7 @@ def test_nothing_to_compile_where_there_is_one_program():
 
 LEAVES_EARLY = """
 import threading, time, jax, jax.numpy as jnp
-from scape_jax._step.ahead import Ahead
+from scape_jax._train_step.background_compile import BackgroundCompilation
 
 lowered = threading.Event()
 
@@ -123,7 +123,7 @@ class Program:
         lowered.set()
         return made
 
-Ahead(Program(), (jnp.ones((64, 64)),))
+BackgroundCompilation(Program(), (jnp.ones((64, 64)),))
 lowered.wait()
 time.sleep(0.3)  # now in the compiler, for about a second
 assert any(thread.name == "compile-ahead" for thread in threading.enumerate())

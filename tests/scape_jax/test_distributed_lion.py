@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from scape_jax import reference, reference_lion
-from scape_jax._baselines.vote import majority
+from scape_jax._baselines.vote import majority_vote
 from tests.helpers import assert_close, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients
@@ -21,7 +21,7 @@ SHAPES = {"bias": (7,), "table": (9, 70), "temperature": ()}
 
 def voted(x: np.ndarray) -> np.ndarray:
     """(W, *shape) -> (2, *shape), the results of two steps with the same votes."""
-    vote = jax.jit(jax.vmap(lambda own, t: majority([own], t, "data")[0], (0, None), axis_name="data"))
+    vote = jax.jit(jax.vmap(lambda own, t: majority_vote([own], t, "data")[0], (0, None), axis_name="data"))
     return np.stack([vote(x.astype(np.float32), t)[0] for t in range(2)])
 
 

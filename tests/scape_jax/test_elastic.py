@@ -6,8 +6,8 @@ import optax
 import pytest
 
 import scape_jax
+from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.bits import unpack
-from pallas_kernels.workers._arrays.resized import resized
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, one_program
@@ -177,6 +177,6 @@ def test_bad_numbers():
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 7])
 def test_the_mean_of_numbers(after):
     x = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)
-    found = np.asarray(resized(x, after))
+    found = np.asarray(resize_worker_axis(x, after))
     assert found.shape == (after, 5)
     np.testing.assert_allclose(found.mean(0), x.mean(0), rtol=0, atol=3e-7)

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from pallas_kernels import _dispatch
-from scape_jax._scape import form_gpu
+from scape_jax._scape import backend_gpu
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
 from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -58,7 +58,7 @@ LEAVES = {"w": (37, 19), "norm": (4, 32), "temperature": ()}
 @pytest.fixture
 def on_gpu(monkeypatch):
     """Makes the optimizer see a GPU. The operations still choose where the program is lowered, which is here."""
-    monkeypatch.setattr(form_gpu, "on_gpu", lambda: True)
+    monkeypatch.setattr(backend_gpu, "on_gpu", lambda: True)
 
 
 def steps(num_workers, count=3, shapes=LEAVES, **settings):
@@ -264,7 +264,7 @@ def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
 
 def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypatch):
     """Positions in the payload are int32. Here the limit is lower than what is kept."""
-    monkeypatch.setattr(form_gpu, "MAX_KEPT", 10)
+    monkeypatch.setattr(backend_gpu, "MAX_KEPT", 10)
     assert_same(steps(2, 2), steps(2, 2, implementation="xla"))
 
 

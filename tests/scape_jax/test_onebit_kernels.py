@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 import scape_jax
+from _scape_common.mesh.shared_mesh import shared_mesh
 from pallas_kernels._dispatch import interpreted
-from pallas_kernels.workers._mesh.shared_mesh import shared_mesh
-from scape_jax._onebit import passes
+from scape_jax._onebit import backend
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -57,7 +57,7 @@ def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:
 @long
 @pytest.mark.parametrize("case", ["own devices", "one device", "two devices"])
 def test_a_step_that_was_traced_for_gpus_runs_on_cpus(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passes, "_fits_gpu", lambda *_: True)
+    monkeypatch.setattr(backend, "_can_use_gpu_kernels", lambda *_: True)
     assert_close(steps(case, None), steps(case, "xla"), "params")
 
 

@@ -16,7 +16,7 @@ from flax import nnx
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers._models.model import WHOLE
+from _scape_common.adapters.partition import EMPTY_REST
 from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -101,8 +101,8 @@ def test_steady_program_is_the_one_without_a_choice():
     level = r.step._programs.level(r.last[1])
     assert level == r.step.tx.final_level == 2
     copy = functools.partial(jax.tree.map, jnp.copy)
-    programs = r.step._program(None), r.step._programs.made[level]
-    results = [program(copy(r.last[0]), copy(r.last[1]), WHOLE, batch_of(99)) for program in programs]
+    programs = r.step._build_program(None), r.step._programs.made[level]
+    results = [program(copy(r.last[0]), copy(r.last[1]), EMPTY_REST, batch_of(99)) for program in programs]
     assert_close(results[0][0], results[1][0], "f32", terms=4)
     assert_bit_equal(results[0][1].mask, results[1][1].mask)
 
@@ -112,7 +112,9 @@ def test_steady_program_is_the_one_without_a_choice():
 def test_each_program_has_the_densities_of_its_own_steps_and_no_others(warmup, mask_every):
     levels = DensityLevels.of(0.25, warmup, mask_every)
     indices = [levels.index_after(count) for count in range(20)]
-    assert set(indices[: levels.final_count]) <= set(levels.possible(WARM_UP)) == set(range(levels.last))
+    assert (
+        set(indices[: levels.final_count]) <= set(levels.reachable_levels(WARM_UP)) == set(range(levels.last))
+    )
     assert set(indices[levels.final_count :]) == {levels.last}
 
 

@@ -10,7 +10,8 @@ from flax import nnx
 import scape_jax
 from scape_jax import plain, reference_whiten
 from scape_jax._core import matrices
-from scape_jax._whiten import cost, roots, transformation
+from scape_jax._whiten import cost, transformation
+from scape_jax._whiten import inverse_root as roots
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -21,7 +22,7 @@ ROUNDING = 0.03  # of the root to bfloat16, 2**-9, times the ratio of its eigenv
 def either_form(request, monkeypatch):
     """Matrices as small as those here would never meet the form that wide ones and GPUs take."""
     if request.param == "XLA":
-        monkeypatch.setattr(transformation, "_whitened", transformation._by_xla)
+        monkeypatch.setattr(transformation, "_whiten_stack", transformation._whiten_by_xla)
 
 
 def uneven(seed, *shape):
@@ -86,7 +87,9 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
 
 
 # LAPACK's eigenvalues are off by some 4e-7 of the largest, and the smallest is 1e-5 of it.
-@pytest.mark.parametrize(("form", "least"), [(roots.by_products, 0.98), (roots.by_eigenvalues, 0.9)])
+@pytest.mark.parametrize(
+    ("form", "least"), [(roots.inverse_root_by_newton_schulz, 0.98), (roots.inverse_root_by_eigh, 0.9)]
+)
 @pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
 def test_roots_are_those_of_the_reference(size, rank, form, least, monkeypatch):
     for name in ("by_products", "by_eigenvalues"):
@@ -113,7 +116,7 @@ def test_only_a_cpu_decomposes_and_only_wide_matrices():
 
 def test_matrices_are_decomposed_one_at_a_time_also_for_workers_that_share_a_device():
     """With a batch in each call, four devices on two cores stopped for good within a few steps."""
-    of_workers = jax.jit(jax.vmap(roots.by_eigenvalues)).trace(jnp.ones((3, 2, 160, 160)))
+    of_workers = jax.jit(jax.vmap(roots.inverse_root_by_eigh)).trace(jnp.ones((3, 2, 160, 160)))
     (call,) = (line for line in of_workers.lower().as_text().splitlines() if "syev" in line)
     assert "(tensor<160x160xf32>) ->" in call
 
@@ -150,7 +153,7 @@ def test_how_the_parameters_of_flax_are_read():
 
     params = nnx.to_pure_dict(nnx.state(nnx.eval_shape(lambda: Model(nnx.Rngs(0)))))
     names = ["/".join(key.key for key in path) for path, _ in jax.tree.leaves_with_path(params)]
-    found = {name: kind for name, kind in zip(names, matrices.matrices_of(params), strict=True) if kind}
+    found = {name: kind for name, kind in zip(names, matrices.leaf_matrices(params), strict=True) if kind}
     square = matrices.Matrices(1, 32, 32, False)
     assert found == {f"attention/{name}/kernel": square for name in ("query", "key", "value", "out")} | {
         "conv/kernel": matrices.Matrices(9, 8, 16, False),
@@ -158,9 +161,9 @@ def test_how_the_parameters_of_flax_are_read():
         "unembed/kernel": matrices.Matrices(1, 32, 100, False),
     }
     stacked = {"query": {"lora_b": np.ones((32, 8, 64))}, "experts": np.ones((128, 4, 16))}
-    assert [kind.count for kind in matrices.matrices_of(stacked)] == [128, 32]
+    assert [kind.count for kind in matrices.leaf_matrices(stacked)] == [128, 32]
     state = jax.eval_shape(scape_jax.whiten().init, params)
-    assert cost.cost_of(params).state_bytes == sum(
+    assert cost.whitening_cost(params).state_bytes == sum(
         x.size * x.dtype.itemsize for x in jax.tree.leaves(state[1:])
     )
 

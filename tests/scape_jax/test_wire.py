@@ -12,8 +12,8 @@ import pytest
 from jax.sharding import PartitionSpec
 
 import scape_jax
-from pallas_kernels.workers._links import few_trips
-from scape_jax._core.collectives import all_sum
+from _scape_common.collectives import low_latency
+from scape_jax._core.collectives import all_reduce_sum
 from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import SHAPES
@@ -192,7 +192,7 @@ def test_compiled_step_sends_what_was_counted_by_hand(num_workers: int) -> None:
 def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int, is_large: bool, monkeypatch) -> None:
     """XLA makes float32 of a bfloat16 all-reduce there. In parts it sends what a ring all-reduce would, and 8 bytes."""
     if is_large:
-        monkeypatch.setattr(few_trips, "_DIRECT_BYTES", 0)
+        monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 0)
     tx = scape(codec="bitmap", payload_dtype=jnp.bfloat16)
     params = {path: PARAMS[path] for path in SHAPES}
     update, arguments = mapped(tx, num_workers, params, level=tx.final_level)
@@ -218,7 +218,7 @@ def test_sum_in_parts_rounds_once(num_workers: int) -> None:
     tree = {k: jnp.asarray(x, jnp.float32 if k == "c" else jnp.bfloat16) for k, x in tree.items()}
 
     def local(tree):
-        return all_sum(jax.tree.map(lambda x: x[0], tree), "data")
+        return all_reduce_sum(jax.tree.map(lambda x: x[0], tree), "data")
 
     for typed in (False, True):
         specs = {"in_specs": PartitionSpec("data"), "out_specs": PartitionSpec(), "check_vma": typed}

@@ -11,9 +11,9 @@ import optax
 
 import scape_jax
 from pallas_kernels.low_rank.reference import rotated
-from scape_jax._compress import directions
-from scape_jax._compress.layout import Stack, stacks_of
-from scape_jax._compress.transformation import stored, upright
+from scape_jax._compress import low_rank as directions
+from scape_jax._compress.layout import Stack, leaf_stacks
+from scape_jax._compress.transformation import from_tall_matrices, to_tall_matrices
 from scripts.bench._lib.processes import ROOT
 
 # The bits of `compress` -> the levels of the plain quantiser, and their best distance on a bell curve, by mean |x|.
@@ -62,25 +62,25 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
     def exchanged(count: jax.Array, x: jax.Array, stack: Stack | None) -> tuple[jax.Array, jax.Array]:
         if stack is None:
             return jax.lax.pmean(x, "data"), jnp.zeros_like(x)
-        flips = directions.flips(count, stack)
-        rows = rotated(upright(x, stack) * flips).reshape(-1, stack.short)
+        flips = directions.column_signs(count, stack)
+        rows = rotated(to_tall_matrices(x, stack) * flips).reshape(-1, stack.short)
         is_own = (jnp.arange(len(rows)) * workers // len(rows) == jax.lax.axis_index("data"))[:, None]
         sent = jnp.where(is_own, rows, rounded(rows))
         mean = jax.lax.pmean(sent, "data")
         results = rounded(mean), jnp.where(is_own, workers * (mean - rounded(mean)), rows - sent)
         back = [rotated(y.reshape(stack.count, stack.long, -1)) * flips for y in results]
-        mean, residual = (stored(y, stack, x.shape) for y in back)
+        mean, residual = (from_tall_matrices(y, stack, x.shape) for y in back)
         return mean, residual
 
     def step(grads: Any, fields: dict[str, Any], params: Any, count: jax.Array) -> Any:
         unsent, tree = jax.tree.flatten(optax.tree.add(grads, fields["residual"]))
         means, residuals = zip(
-            *map(functools.partial(exchanged, count), unsent, stacks_of(grads)), strict=True
+            *map(functools.partial(exchanged, count), unsent, leaf_stacks(grads)), strict=True
         )
         return tree.unflatten(means), {"residual": tree.unflatten(residuals)}
 
     size = 0.0
-    for x, stack in zip(jax.tree.leaves(params), stacks_of(params), strict=True):
+    for x, stack in zip(jax.tree.leaves(params), leaf_stacks(params), strict=True):
         size += x.size * (math.log2(levels) / 8 + 1 / stack.short if stack else 4)
     sent = round(2 * size * (workers - 1) / workers)
     return scape_jax.make_method(_State, step, lambda *_: sent, axis_name="data"), sent

@@ -17,7 +17,7 @@ import jax
 import tyro
 from jax.sharding import Mesh
 
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.corpus import prepare_stdlib

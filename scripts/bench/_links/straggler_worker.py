@@ -20,7 +20,7 @@ import optax
 import tyro
 
 import gasloc_jax
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
 from scape_gasloc.config import WORKER_AXIS
 from scape_gasloc.config._outer_section import OuterConfig

@@ -13,7 +13,7 @@ from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
 from scape_gasloc.config._model_section import section_for
 from scape_gasloc.evaluate.trained import hf_here
-from scape_jax._core.chain import behind
+from scape_jax._core.chain import chain_with_metadata
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
@@ -73,7 +73,7 @@ def make_step(task: Task) -> Callable[[], float]:
     if task.form.startswith("whitened"):
         tx = optax.chain(scape_jax.whiten(), tx)
     if task.form == "compress":
-        tx = behind(scape_jax.compress(), tx)  # as the trainer has it
+        tx = chain_with_metadata(scape_jax.compress(), tx)  # as the trainer has it
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )

@@ -11,8 +11,8 @@ import optax
 
 import gasloc_jax
 import scape_jax
+from _scape_common.memory.heap import trim_heap
 from gasloc_jax.swarm._network import waited
-from pallas_kernels.workers._memory.heap import return_gaps
 from scape_gasloc import models
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import LEARNING_RATE, Task, Timed, serve
@@ -60,7 +60,7 @@ def make_step(task: Task) -> Callable[[], Timed]:
     local_step = gasloc_jax.make_local_step(models.loss_fn(model), optax.adamw(LEARNING_RATE))
     run_round = gasloc_jax.make_round(local_step, gasloc_jax.gasloc(), swarm)
     state, batches = run_round.init(models.init_params(model)), {"tokens": task.tokens()[None, None]}
-    trim = return_gaps if task.form == "trimmed" else lambda: None
+    trim = trim_heap if task.form == "trimmed" else lambda: None
 
     def step() -> Timed:
         nonlocal state

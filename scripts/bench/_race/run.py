@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from pallas_kernels.workers._arrays.trees import named_leaves
+from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig, ScheduleConfig
 from scape_gasloc.data import eval_batches, make_loader

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 import gasloc_jax
-from pallas_kernels.workers._memory.heap import keep_heap
+from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
 from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member, Task
 

@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Iterator
 
-from pallas_kernels.workers._links.hlo_text import _called, _computations
+from _scape_common.collectives.hlo_parser import _called_computation_names, _parse_computations
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
@@ -40,7 +40,7 @@ def rows() -> Iterator[Row]:
 
 def operations(text: str) -> float:
     """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
-    computations = _computations(text)
+    computations = _parse_computations(text)
 
     def sizes(types: str) -> list[int]:
         return [int(n) for n in re.findall(r"\d+", re.findall(r"\[([\d,]*)\]", types)[0])]
@@ -56,14 +56,16 @@ def operations(text: str) -> float:
                     )
             elif opcode == "while":
                 times = re.search(r'"known_trip_count":\{"n":"?(\d+)', rest)
-                each = inside(_called(rest, "body")[0])
+                each = inside(_called_computation_names(rest, "body")[0])
                 assert times or not each, "a loop of unknown length has products"
                 total += each * int(times[1]) if times else 0
             elif opcode == "conditional":  # the only ones with products renew the roots
-                names = _called(rest, "branch_computations", "false_computation", "true_computation")
+                names = _called_computation_names(
+                    rest, "branch_computations", "false_computation", "true_computation"
+                )
                 total += max(map(inside, names)) / EVERY
             elif opcode in ("call", "fusion"):
-                total += sum(map(inside, _called(rest, "to_apply", "calls")))
+                total += sum(map(inside, _called_computation_names(rest, "to_apply", "calls")))
         return total
 
     return inside("ENTRY")

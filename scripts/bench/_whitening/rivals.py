@@ -9,8 +9,8 @@ import numpy as np
 import optax
 from jax import lax
 
-from scape_jax._baselines.chunks import ChunkExchange, chunk_bytes, chunks_of, index_bits
-from scape_jax._baselines.sparseloco import _two_bits
+from scape_jax._baselines.chunks import ChunkExchange, chunk_bytes, index_bits, leaf_chunks
+from scape_jax._baselines.sparseloco import _two_bit_codec
 from scripts.bench._lib import english, loop
 from scripts.bench._whitening.point import ROUND, Run
 
@@ -34,7 +34,7 @@ def sparseloco(program: Run, loss_fn: Callable[..., Any], inner: Any, like: Any)
 
     The messages are those of `scape_jax.sparseloco`. The state is (parameters, inner states, residuals).
     """
-    chunks = chunks_of(like, program.density, _CHUNK)
+    chunks = leaf_chunks(like, program.density, _CHUNK)
     in_chunks = ChunkExchange(chunks, jax.tree.structure(like), index_bits(_CHUNK), "worker")
 
     def local_step(carry: Any, tokens: jax.Array) -> Any:
@@ -43,7 +43,7 @@ def sparseloco(program: Run, loss_fn: Callable[..., Any], inner: Any, like: Any)
         return (optax.apply_updates(carry[0], updates), state), loss
 
     def exchange(unsent: Any) -> Any:
-        left, places, values = in_chunks.send_largest(in_chunks.split(unsent), _two_bits(in_chunks))
+        left, places, values = in_chunks.send_largest(in_chunks.split(unsent), _two_bit_codec(in_chunks))
         return in_chunks.join(in_chunks.mean_of_senders(places, values)), in_chunks.join(left)
 
     @jax.jit

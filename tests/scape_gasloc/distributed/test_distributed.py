@@ -410,4 +410,10 @@ def test_an_abort_after_the_end_is_a_loss():
 
 def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
     compared = {name.removeprefix("code of ") for name in facts_of({}) if name.startswith("code of ")}
-    assert compared - {"the command"} == {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels"}
+    assert compared - {"the command"} == {
+        "scape_gasloc",
+        "scape_jax",
+        "gasloc_jax",
+        "pallas_kernels",
+        "_scape_common",
+    }

@@ -13,7 +13,7 @@ import pytest
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.sharding import AxisType, NamedSharding
 
-from pallas_kernels.workers._arrays.trees import named_leaves
+from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.config import _muon, _stored_settings
@@ -21,7 +21,7 @@ from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.models._cache import Cache, cache_shape, extend
 from scape_gasloc.train._hardware import flops_per_token
 from scape_gasloc.train._memory import estimate_memory
-from scape_jax._core.matrices import matrices_of
+from scape_jax._core.matrices import leaf_matrices
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models import reference_numpy as reference
@@ -114,7 +114,7 @@ def test_optimizers_take_the_new_leaves_for_vectors(config, count):
     assert len(new) == count
     for words in (defaults.no_decay, defaults.dense):
         assert all(map(settings.path_predicate(words), new))
-    assert not new & {name for name, form in zip(names, matrices_of(params), strict=True) if form}
+    assert not new & {name for name, form in zip(names, leaf_matrices(params), strict=True) if form}
     by_muon = _muon._matrices(params)["layers"]["attention"]
     assert [name for name, part in by_muon.items() if any(part.values())] == ["key", "out", "query", "value"]
     assert all(part.get("bias") is None for part in by_muon.values())

@@ -10,9 +10,9 @@ import pytest
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.sharding import NamedSharding, PartitionSpec
 
-from pallas_kernels.workers._mesh.shared_map import one_by_one, shared_map
-from pallas_kernels.workers._mesh.shared_mesh import shared_mesh
-from pallas_kernels.workers._models.model import divided
+from _scape_common.adapters.partition import partition_model
+from _scape_common.mesh.shared_map import loop_over_workers, shared_map
+from _scape_common.mesh.shared_mesh import shared_mesh
 from scape_gasloc import models
 from scape_gasloc.models import _layers
 from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
@@ -37,7 +37,7 @@ def exported(config, platform):
     if config.outer.name == "none":
         sharding = NamedSharding(step.mesh, PartitionSpec(batch_axes(step.mesh)))
         batch = {"tokens": jax.ShapeDtypeStruct((rows, length), np.int32, sharding=sharding)}
-        params, rest = divided(step.abstract_params(params), step._wrt)
+        params, rest = partition_model(step.abstract_params(params), step._wrt)
         program, arguments = step._program(None), (params, state, rest, batch)
     else:
         workers = config.mesh.worker
@@ -93,7 +93,7 @@ def test_masks_of_documents_on_a_gpu_that_workers_share(shape, together, attenti
     monkeypatch.setattr(cudnn, "is_cuda_compute_capability_equal", lambda one: one == "9.0")
     config = dataclasses.replace(models.preset("demo"), dtype="bfloat16", attention=attention, n_layers=1)
     workers, own = shared_mesh(shape, jax.devices()[:1], together=together), PartitionSpec(tuple(shape))
-    of_worker = one_by_one(
+    of_worker = loop_over_workers(
         lambda params, batch: jax.grad(models.loss_fn(config))(params, batch)["embed"]["embedding"][...]
     )
     of_all = shared_map(of_worker, workers, (PartitionSpec(), own), own, apart=("worker",))

@@ -1,0 +1,178 @@
+"""Places the initial parameters on a mesh, and checks that they are identical on all workers.
+
+Each process may have made its own, from another seed, another file or another version of the model.
+"""
+
+import zlib
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from _scape_common.adapters.model_state import is_key
+from _scape_common.arrays.digest import digest
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.replica import is_spec
+from _scape_common.mesh.shard_map import shard_map_any_mesh
+
+_REMEDY = "Initialise from one seed, or broadcast worker 0's parameters."
+
+
+def place_host_array(x: Any, sharding: NamedSharding) -> jax.Array:
+    """Creates a global array from a host array of which every process has a full copy.
+
+    `jax.device_put` would compare it between processes, and raise an error that names no leaf.
+    """
+    host = np.asarray(x)
+    return jax.make_array_from_callback(host.shape, sharding, lambda index: host[index])
+
+
+def place_param(x: Any, sharding: NamedSharding) -> jax.Array:
+    """Returns `x` as a strongly typed global array with the given sharding, without a copy if it already is one."""
+    if isinstance(x, jax.Array) and not getattr(x, "weak_type", False) and _has_sharding(x, sharding):
+        return x
+    if is_key(x):
+        data = place_param(jax.random.key_data(x), sharding)
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+    if not sharding.is_fully_addressable and not (isinstance(x, jax.Array) and not x.is_fully_addressable):
+        return place_host_array(np.asarray(x, jnp.result_type(x)), sharding)
+    # A weak type at the start would compile a step twice, since what it returns is strong.
+    return jax.device_put(jnp.asarray(x, jnp.result_type(x)), sharding)
+
+
+def copy_aliased_buffers(donated: Any, kept: Any) -> Any:
+    """Makes a pytree safe to donate, by copying each array whose buffer occurs twice in it or also in `kept`.
+
+    XLA refuses such a call on one device, and on several it crashes.
+    """
+
+    def buffer_pointers(x: Any) -> set[int]:
+        if not isinstance(x, jax.Array) or isinstance(x, jax.core.Tracer) or x.is_deleted() or not x.size:
+            return set()
+        if is_key(x):  # JAX does not expose a key's buffer without a copy
+            return {id(x)}
+        return {shard.data.unsafe_buffer_pointer() for shard in x.addressable_shards}
+
+    seen = set().union(*map(buffer_pointers, jax.tree.leaves(kept)))
+
+    def copy_if_aliased(x: Any) -> Any:
+        pointers = buffer_pointers(x)
+        if pointers & seen:
+            return jax.device_put(x, x.sharding, may_alias=False)
+        seen.update(pointers)
+        return x
+
+    return jax.tree.map(copy_if_aliased, donated)
+
+
+def _has_sharding(x: jax.Array, sharding: NamedSharding) -> bool:
+    # The mesh is part of an array's type: a step on one device would compile again for the arrays that it returns.
+    if not isinstance(x.sharding, NamedSharding):
+        return False
+    if not (x.sharding == sharding or x.sharding.is_equivalent_to(sharding, x.ndim)):
+        return False
+    # Arrays of one program must be on one mesh, if its axes are explicit or those of another.
+    meshes = {x.sharding.mesh, sharding.mesh}
+    return len(meshes) == 1 or all(AxisType.Explicit not in mesh.axis_types for mesh in meshes)
+
+
+def check_initial_params(
+    params: Any,
+    mesh: Mesh,
+    workers: tuple[str, ...],
+    specs: Any = PartitionSpec(),
+    parts: tuple[str, ...] = (),
+    *,
+    finite: bool = False,
+) -> None:
+    """Checks that all workers hold the same parameters, bit for bit.
+
+    Communicates 4 bytes per leaf and device, 8 if `finite`.
+
+    Args:
+      params: global arrays that are sharded by `specs`, which is one PartitionSpec or a tree of them.
+      mesh, workers: the mesh and its worker axes.
+      parts: the axes over which `specs` shard the parameters. They must be replicated along all others.
+      finite: check also that there is no NaN and no infinity.
+
+    Raises:
+      ValueError: names the first leaf that differs and the workers that differ from worker 0.
+    """
+    _check_same_trees(params, mesh, workers)
+    flat = named_leaves(params)
+    if not flat or (mesh.size == 1 and not finite):
+        return
+    others = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))
+    size = lambda axes: int(np.prod([mesh.shape[name] for name in axes], dtype=int))  # noqa: E731
+    shape = (size(workers), size(others), size(parts), len(flat))
+
+    def gather_digests(leaves: list[jax.Array]) -> list[jax.Array]:
+        found = [jnp.stack([digest(x) for x in leaves])]
+        if finite:
+            found.append(jnp.stack([jnp.isfinite(x).all() for x in leaves]))
+        return [lax.all_gather(x, (*workers, *others, *parts)).reshape(shape) for x in found]
+
+    in_specs = jax.tree.leaves(jax.tree.broadcast(specs, params, is_leaf=is_spec), is_leaf=is_spec)
+    fn = shard_map_any_mesh(gather_digests, mesh, (in_specs,), PartitionSpec(), check_vma=False)
+    digests, *is_finite = map(np.asarray, jax.jit(fn)([x for _, x in flat]))
+    differs = (digests != digests[:1, :1]).any(axis=(1, 2))
+    if differs.any():
+        leaf = int(np.argmax(differs.any(axis=0)))
+        raise ValueError(
+            f"all workers must start from the same parameters, but {flat[leaf][0]!r} of worker(s) "
+            f"{np.flatnonzero(differs[:, leaf]).tolist()} differs from worker 0's. {_REMEDY}"
+        )
+    if is_finite and not is_finite[0].all():
+        name = flat[int(np.argmin(is_finite[0].all(axis=(0, 1, 2))))][0]
+        raise ValueError(
+            f"parameters must be finite at the start, got NaN or infinity in {name!r}. Check its initialisation, or the "
+            "checkpoint that it is from."
+        )
+
+
+def _check_same_trees(params: Any, mesh: Mesh, workers: tuple[str, ...]) -> None:
+    """Checks that all processes have the same leaves, shapes and dtypes.
+
+    Otherwise they would compile different programs and deadlock. Communicates 8 bytes a device between processes, and
+    the names of all leaves if these differ.
+    """
+    if not mesh.is_multi_process:
+        return
+    lines = [f"{name}\t{x.dtype}{list(x.shape)}" for name, x in named_leaves(params)]
+    text = "\n".join(lines).encode()
+    checksums = _all_gather_host_vector(np.array([zlib.crc32(text), len(text)], np.uint32), mesh, workers)
+    differs = (checksums != checksums[0]).any(axis=1)
+    if not differs.any():
+        return
+    padded = np.zeros(checksums[:, 1].max(), np.uint8)
+    padded[: len(text)] = np.frombuffer(text, np.uint8)
+    other = int(np.argmax(differs))
+    texts = _all_gather_host_vector(padded, mesh, workers)[[0, other]]
+    first, second = (
+        dict(line.split("\t") for line in _decode_lines(row, size))
+        for row, size in zip(texts, checksums[[0, other], 1], strict=True)
+    )
+    name = next(name for name in {**first, **second} if first.get(name) != second.get(name))
+    raise ValueError(
+        f"all workers must start from the same parameters, but {name!r} is {first.get(name, 'missing')} on worker 0 and "
+        f"{second.get(name, 'missing')} on worker(s) {np.flatnonzero(differs).tolist()}. Build the same model in all "
+        "processes."
+    )
+
+
+def _decode_lines(row: np.ndarray, size: int) -> list[str]:
+    return row[:size].tobytes().decode().split("\n") if size else []
+
+
+def _all_gather_host_vector(local: np.ndarray, mesh: Mesh, workers: tuple[str, ...]) -> np.ndarray:
+    """Gathers a host vector (n,) from the process of each worker's first device, giving (W, n)."""
+    sharding = NamedSharding(mesh, PartitionSpec(mesh.axis_names))
+    stacked = jax.make_array_from_callback((mesh.size, local.size), sharding, lambda index: local[None])
+    gathered = np.asarray(jax.jit(lambda x: x, out_shardings=NamedSharding(mesh, PartitionSpec()))(stacked))
+    gathered = gathered.reshape(*mesh.devices.shape, local.size)
+    worker_dims = [mesh.axis_names.index(name) for name in workers]
+    gathered = np.moveaxis(gathered, worker_dims, range(len(worker_dims)))
+    return gathered.reshape(int(np.prod([mesh.shape[name] for name in workers])), -1, local.size)[:, 0]

@@ -1,0 +1,1 @@
+"""Helpers for arrays and pytrees that do not depend on a mesh."""

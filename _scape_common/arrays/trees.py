@@ -1,0 +1,39 @@
+"""Formats leaf paths and differences between pytrees for error messages."""
+
+import re
+from typing import Any
+
+import jax
+import numpy as np
+
+
+def path_name(path: tuple) -> str:
+    """Formats a leaf's key path as "layers/attention/query/kernel", without the trailing `.value` of flax.nnx."""
+    name = jax.tree_util.keystr(path, simple=True, separator="/")
+    return re.sub(r"[/.]value$", "", name) or "(root)"
+
+
+def named_leaves(tree: Any) -> list[tuple[str, Any]]:
+    return [(path_name(path), x) for path, x in jax.tree_util.tree_flatten_with_path(tree)[0]]
+
+
+def tree_signature(tree: Any) -> tuple[Any, ...]:
+    """Returns a hashable key of a pytree's structure and shapes, cheaply enough for every step."""
+    leaves, treedef = jax.tree.flatten(tree)
+    return treedef, *[getattr(x, "shape", ()) for x in leaves]
+
+
+def describe_mismatch(given: Any, wanted: Any) -> str | None:
+    """Describes the first leaf whose path or shape differs between two pytrees, or returns None if they match."""
+    found, expected = ({name: np.shape(x) for name, x in named_leaves(tree)} for tree in (given, wanted))
+    for name, shape in expected.items():
+        if name not in found:
+            return f"it lacks {name!r}"
+        if found[name] != shape:
+            return f"{name!r} has shape {found[name]} and not {shape}"
+    for name in found:
+        if name not in expected:
+            return f"{name!r} is unexpected"
+    if jax.tree.structure(given) != jax.tree.structure(wanted):
+        return f"it is a {type(given).__name__} with different containers than the expected {type(wanted).__name__}"
+    return None

@@ -1,0 +1,1 @@
+"""Implements collectives for CPU processes, and counts the bytes that a compiled program sends."""

@@ -1,0 +1,189 @@
+"""Parses the collectives, and the loops and conditionals around them, from the HLO text of a compiled program.
+
+JAX offers the compiled program only as text. Devices are named in it by their position in the program's mesh, not by id.
+"""
+
+import math
+import re
+from typing import NamedTuple
+
+import numpy as np
+
+Groups = tuple[tuple[int, ...], ...]
+
+KINDS = (
+    "all-reduce", "all-gather", "reduce-scatter", "all-to-all", "ragged-all-to-all", "collective-broadcast",
+    "collective-permute", "send",
+)  # fmt: skip
+# These collectives list source-target pairs, while the others list replica groups.
+IN_PAIRS = ("collective-permute", "send")
+
+_HEAD = re.compile(r"(ENTRY )?%?([\w.\-]+) \(.*\{$")
+# A type also contains brackets and spaces, but never a space followed by a word and a bracket.
+_INSTRUCTION = re.compile(r"\s+(?:ROOT )?%?([\w.\-]+) = (.*?) ([a-z][\w\-]*)\((.*)")
+_ARRAY = re.compile(r"\b(pred|[a-z]+(\d+)\w*)\[([^\]]*)\](\{[^}]*\})?")
+_IOTA = r"\[([\d,]+)\](?:T\(([\d,]+)\))?"
+
+
+class Exchange(NamedTuple):
+    """Describes one collective by its operand bytes per device, its replica groups and its JAX name stack (`source`)."""
+
+    kind: str
+    operand_bytes: int
+    groups: Groups
+    source: str
+
+
+class Loop(NamedTuple):
+    """Describes a loop whose body runs `times` times, which is None if the trip count is dynamic."""
+
+    body: "list[Node]"
+    times: int | None
+
+
+class Choice(NamedTuple):
+    """Describes a conditional by its branches in the order of `lax.switch`, so False comes before True."""
+
+    branches: "list[list[Node]]"
+
+
+Node = Exchange | Loop | Choice
+
+
+class _Instruction(NamedTuple):
+    result: str
+    opcode: str
+    rest: str
+
+
+def num_devices(text: str) -> int:
+    """Returns the number of devices that run the HLO program."""
+    head = text.partition("\n")[0]
+    return math.prod(map(int, re.findall(r"\b(?:num_partitions|replica_count)=(\d+)", head)))
+
+
+def parse_collectives(text: str) -> list[Node]:
+    """Returns the collectives of an HLO program in order, nested in the loops and conditionals that contain any.
+
+    Raises:
+      ValueError: the text is not HLO, or lists the devices of a collective in an unknown syntax.
+    """
+    computations, devices = _parse_computations(text), num_devices(text)
+    if "ENTRY" not in computations:
+        raise ValueError(f"The compiled program is not in XLA's HLO; its text begins with {text[:60]!r}.")
+
+    def parse_computation(name: str) -> list[Node]:
+        found: list[Node] = []
+        for _, opcode, rest in computations[name].values():
+            # An asynchronous operation is counted where it starts.
+            opcode = opcode.removesuffix("-start")
+            if opcode in KINDS and "is_host_transfer=true" not in rest:
+                found.append(_parse_collective(opcode, rest, computations[name], devices))
+            elif opcode == "while":
+                count = re.search(r'"known_trip_count":\{(?:"n":"?(\d+))?', rest)
+                for key, further in (("condition", 1), ("body", 0)):
+                    if body := parse_computation(_called_computation_names(rest, key)[0]):
+                        found.append(Loop(body, int(count[1] or 0) + further if count else None))
+            elif opcode == "conditional":
+                names = _called_computation_names(
+                    rest, "branch_computations", "false_computation", "true_computation"
+                )
+                if any(branches := [parse_computation(branch) for branch in names]):
+                    found.append(Choice(branches))
+            elif opcode in ("call", "fusion", "async", "custom-call"):
+                for called in _called_computation_names(rest, "to_apply", "calls", "called_computations"):
+                    found += parse_computation(called)
+        return found
+
+    return parse_computation("ENTRY")
+
+
+def type_bytes(types: str) -> int:
+    """Returns the bytes of all arrays in an HLO type, such as 131 for "(f32[4,8]{1,0}, s4[6]{0:E(4)})".
+
+    An entry of fewer than 8 bits takes a whole byte, unless the layout packs it, which E(bits) says.
+    """
+    total = 0
+    for _, width, dims, layout in _ARRAY.findall(types):
+        packed = re.search(r"E\((\d+)\)", layout)
+        bits = int(packed[1]) if packed else max(int(width or 8), 8)
+        total += -(-bits * math.prod(_parse_integers(dims)) // 8)
+    return total
+
+
+def parse_replica_groups(attributes: str, devices: int) -> Groups:
+    """Parses the replica groups or source-target pairs from the attributes of an HLO collective.
+
+    Raises:
+      ValueError: they are written in an unknown syntax.
+    """
+    if listed := re.search(
+        r'(?:replica_groups|source_target_pairs)="?\{((?:\{[\d, ]*\},? ?)*)\}', attributes
+    ):
+        groups = tuple(tuple(_parse_integers(group)) for group in re.findall(r"\{([\d, ]+)\}", listed[1]))
+        return groups if groups or listed[0].startswith("source") else (tuple(range(devices)),)
+    if iota := re.search(rf"replica_groups=\[\d+,(\d+)\]<={_IOTA}", attributes):
+        return _split_into_groups(_parse_iota_device_ids(iota[2], iota[3]), int(iota[1]))
+    if mesh := re.search(r"replica_groups=mesh\[(.*?)\](?:, device_ids=\((.*?)\))? \{(.*?)\}", attributes):
+        return _parse_mesh_groups(*mesh.groups())
+    raise ValueError(
+        f"The devices of this collective cannot be read, so its bytes cannot be counted: {attributes[:300]}"
+    )
+
+
+def _parse_computations(text: str) -> dict[str, dict[str, _Instruction]]:
+    found: dict[str, dict[str, _Instruction]] = {}
+    instructions: dict[str, _Instruction] = {}
+    for line in text.splitlines():
+        if head := _HEAD.match(line):
+            instructions = found.setdefault("ENTRY" if head[1] else head[2], {})
+        elif match := _INSTRUCTION.match(line):
+            instructions[match[1]] = _Instruction(match[2], match[3], match[4])
+    return found
+
+
+def _parse_collective(kind: str, rest: str, computation: dict[str, _Instruction], devices: int) -> Exchange:
+    # Count the operands, since the result of an asynchronous collective also holds buffers that are not sent.
+    names = re.findall(r"%([\w.\-]+)", re.split(r"\), [a-z_]+=", rest, maxsplit=1)[0])
+    if kind == "ragged-all-to-all":  # the others are the output buffer, offsets and sizes
+        names = names[:1]
+    operand_bytes = sum(type_bytes(computation[name].result) for name in names)
+    source = re.search(r'op_name="([^"]*)"', rest)
+    return Exchange(kind, operand_bytes, parse_replica_groups(rest, devices), source[1] if source else "")
+
+
+def _called_computation_names(attributes: str, *keys: str) -> list[str]:
+    values = (re.search(rf", {key}=(\{{[^}}]*\}}|%?[\w.\-]+)", attributes) for key in keys)
+    return [name for value in values if value for name in re.findall(r"[\w.\-]+", value[1])]
+
+
+def _parse_mesh_groups(axes: str, device_ids: str | None, over: str) -> Groups:
+    """Parses replica groups given as XLA mesh axes, where 'x':(2)4 is the factor 4 of axis x after a major factor 2."""
+    sizes = {name: int(size) for name, size in re.findall(r"'([^']*)'=(\d+)", axes)}
+    order = np.arange(math.prod(sizes.values()))
+    if device_ids:
+        iota = re.fullmatch(_IOTA, device_ids)
+        order = _parse_iota_device_ids(iota[1], iota[2]) if iota else np.array(_parse_integers(device_ids))
+    # Devices are in one group if their positions agree once the index along these axes is taken away.
+    position = np.arange(order.size)
+    first, members = position.copy(), 1
+    for name, major, size in re.findall(r"'([^']*)'(?::\((\d+)\)(\d+))?", over):
+        size = int(size or sizes[name])
+        stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(major or 1) * size)
+        first -= position // stride % size * stride
+        members *= size
+    return _split_into_groups(order[np.argsort(first, kind="stable")], members)
+
+
+def _parse_iota_device_ids(shape: str, transposed: str | None) -> np.ndarray:
+    dims = _parse_integers(shape)
+    ids = np.arange(math.prod(dims)).reshape(dims)
+    return (ids.transpose(_parse_integers(transposed)) if transposed else ids).reshape(-1)
+
+
+def _split_into_groups(ids: np.ndarray, members: int) -> Groups:
+    return tuple(map(tuple, ids.reshape(-1, members).tolist()))
+
+
+def _parse_integers(text: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", text)]

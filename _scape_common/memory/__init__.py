@@ -1,0 +1,1 @@
+"""Manages host memory, namely the heap of a process and pinned buffers for offloading."""

@@ -1,0 +1,68 @@
+"""Queries the worker axis from inside a mapped function, and marks values as replicated along it."""
+
+from typing import Any
+
+import jax
+from jax import lax
+from jax.extend.core import Primitive
+from jax.interpreters import batching, mlir
+
+
+def axis_size(axis_name: str | tuple[str, ...] | None, make: str) -> int:
+    """Returns the number of workers on the axis, or 1 if `axis_name` is None.
+
+    make: the function that users should call instead, for the error.
+
+    Raises:
+      ValueError: the axis is not bound here.
+    """
+    if axis_name is None:
+        return 1
+    try:
+        return lax.axis_size(axis_name)
+    except NameError as error:
+        raise ValueError(
+            f"axis_name must name an axis of the surrounding shard_map or pmap, got {axis_name!r}, which is not bound here. "
+            f"Use {make} (its init() makes the state), or call init and update inside a map over that axis."
+        ) from error
+
+
+def is_simulated(axis_name: str | tuple[str, ...] | None) -> bool:
+    """Returns whether the axis belongs to a `vmap`, so that its collectives send nothing."""
+    axes = (axis_name,) if isinstance(axis_name, str) else axis_name or ()
+    mesh = jax.sharding.get_abstract_mesh()
+    # On a shared device, an island's axis has the name of a mesh axis but a larger size.
+    return any(a not in mesh.manual_axes or mesh.shape[a] != lax.axis_size(a) for a in axes)
+
+
+def assume_replicated(x: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+    """Marks `x` as replicated along the given axes, without checking or communicating.
+
+    `shard_map` then types it as invariant. `vmap` keeps the first worker's value, and computes its dependents once.
+    """
+    axes = tuple(a for a in axes if is_simulated(a) or a in jax.typeof(x).manual_axis_type.varying)
+    return _assume_replicated_p.bind(x, axes=axes) if axes else x
+
+
+def _assume_replicated_abstract_eval(
+    x: jax.core.ShapedArray, *, axes: tuple[str, ...]
+) -> jax.core.ShapedArray:
+    kept = x.manual_axis_type.varying - set(axes)
+    return x.update(manual_axis_type=x.manual_axis_type.update(varying=kept))
+
+
+def _assume_replicated_batcher(
+    axis: Any, values: list[jax.Array], dimensions: list[int | None], *, axes: tuple[str, ...]
+) -> tuple[jax.Array, int | None]:
+    (x,), (dimension,) = values, dimensions
+    if axis.name in axes and dimension is not None:
+        x, dimension = lax.index_in_dim(x, 0, dimension, keepdims=False), None
+    others = tuple(a for a in axes if a != axis.name)
+    return _assume_replicated_p.bind(x, axes=others) if others else x, dimension
+
+
+_assume_replicated_p = Primitive("equal_on_workers")
+_assume_replicated_p.def_impl(lambda x, *, axes: x)
+_assume_replicated_p.def_abstract_eval(_assume_replicated_abstract_eval)
+mlir.register_lowering(_assume_replicated_p, lambda ctx, x, *, axes: [x])
+batching.fancy_primitive_batchers[_assume_replicated_p] = _assume_replicated_batcher

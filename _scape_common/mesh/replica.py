@@ -1,0 +1,197 @@
+"""Describes a model replica that is sharded over several devices, each of which exchanges its own shard.
+
+The mesh then has inner axes ("fsdp", "tensor") in addition to the worker axes, and the parameters' PartitionSpecs say how
+they are sharded over these. XLA partitions the model accordingly. The optimizer runs on each shard separately, so only two
+scalars cross the inner axes.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh, PartitionSpec
+
+from _scape_common.typing import PyTreeDef
+
+
+class Parts(NamedTuple):
+    """Describes how a worker's parameters are sharded over its devices, for `update(..., parts=...)`.
+
+    Attributes:
+      axes: inner axes of the mesh.
+      copies: for each leaf, in the tree's order, the number of a worker's devices that hold the same shard.
+    """
+
+    axes: tuple[str, ...]
+    copies: tuple[int, ...]
+
+
+def is_spec(x: Any) -> bool:
+    return isinstance(x, PartitionSpec)
+
+
+def axes_in(spec: PartitionSpec) -> tuple[str, ...]:
+    """Returns the mesh axes that a PartitionSpec names, in order."""
+    return tuple(
+        a for entry in spec if entry is not None for a in ([entry] if isinstance(entry, str) else entry)
+    )
+
+
+def restrict_specs(specs: Any, axes: Iterable[str]) -> Any:
+    """Removes all axes but `axes` from PartitionSpecs, as a `shard_map` that is manual over `axes` requires."""
+    kept = set(axes)
+
+    def restrict(spec: PartitionSpec) -> PartitionSpec:
+        entries = []
+        for entry in spec:
+            names = tuple(a for a in axes_in(PartitionSpec(entry)) if a in kept)
+            entries.append(names[0] if len(names) == 1 else names or None)
+        return PartitionSpec(*entries)
+
+    return jax.tree.map(restrict, specs, is_leaf=is_spec)
+
+
+@dataclasses.dataclass(frozen=True)
+class Replica:
+    """Holds the sharding of one worker's parameters over its devices.
+
+    Attributes:
+      specs: a tree of PartitionSpecs like the parameters, one entry for each dimension.
+      axes: the inner axes.
+      sizes: size of each inner axis.
+    """
+
+    specs: Any
+    axes: tuple[str, ...]
+    sizes: dict[str, int]
+
+    @property
+    def devices(self) -> int:
+        return math.prod(self.sizes.values())
+
+    @property
+    def parts(self) -> Parts:
+        named = [axes_in(spec) for spec in jax.tree.leaves(self.specs, is_leaf=is_spec)]
+        return Parts(
+            self.axes, tuple(self.devices // math.prod(self.sizes[a] for a in names) for names in named)
+        )
+
+    def part(self, params: Any) -> Any:
+        """Returns the ShapeDtypeStructs of one device's parameter shards."""
+
+        def shard_struct(x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+            num_shards = [math.prod(self.sizes[a] for a in axes_in(PartitionSpec(entry))) for entry in spec]
+            return jax.ShapeDtypeStruct([n // c for n, c in zip(x.shape, num_shards, strict=True)], x.dtype)
+
+        return jax.tree.map(shard_struct, params, self.specs)
+
+    def on_parts(self, fn: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+        """Maps `fn` over each device's shards, for use inside a `shard_map` that is manual over the worker axes."""
+        return jax.shard_map(
+            fn,
+            in_specs=restrict_specs(in_specs, self.axes),
+            out_specs=restrict_specs(out_specs, self.axes),
+            axis_names=set(self.axes),
+            check_vma=False,
+        )
+
+
+def make_replica(params: Any, specs: Any, mesh: Mesh, workers: tuple[str, ...]) -> Replica:
+    """Builds a `Replica`, after validating the PartitionSpecs against the parameters and the mesh.
+
+    Args:
+      params: arrays or ShapeDtypeStructs.
+      specs: a tree of PartitionSpecs like them, or one for all.
+      mesh: its axes that are not in `workers` are the inner ones.
+
+    Raises:
+      ValueError: a spec names an axis that is not an inner one, one twice, or one that does not divide its dimension.
+    """
+    inner = {a: int(mesh.shape[a]) for a in mesh.axis_names if a not in workers}
+    if is_spec(specs):
+        specs = jax.tree.map(lambda _: specs, params)
+    treedef = jax.tree.structure(params)
+    if jax.tree.structure(specs, is_leaf=is_spec) != treedef:
+        raise ValueError(
+            "param_specs must be a tree of PartitionSpecs like the parameters, got one of another structure. "
+            "models.param_specs(config) gives one."
+        )
+
+    def validate_and_pad(path: Any, x: Any, spec: PartitionSpec) -> PartitionSpec:
+        name, names = jax.tree_util.keystr(path, simple=True, separator="/"), axes_in(spec)
+        if unknown := [a for a in names if a not in inner]:
+            raise ValueError(
+                f"param_specs must name axes inside a worker, {tuple(inner)}, got {unknown[0]!r} for {name!r}. Over the "
+                "workers' axes parameters are replicated; scape(..., sharded=True) shards them there."
+            )
+        if len(set(names)) < len(names) or len(spec) > len(x.shape):
+            raise ValueError(
+                f"param_specs must name each axis once and fit the shape, got {spec} for {name!r} of {x.shape}."
+            )
+        spec = PartitionSpec(*spec, *[None] * (len(x.shape) - len(spec)))
+        for n, entry in zip(x.shape, spec, strict=True):
+            num_shards = math.prod(inner[a] for a in axes_in(PartitionSpec(entry)))
+            if n % num_shards:
+                raise ValueError(
+                    f"param_specs must divide the parameters, got {spec} for {name!r} of {x.shape}: {n} is not divisible "
+                    f"by {num_shards}. Leave that axis out there, or use a mesh that divides it."
+                )
+        return spec
+
+    padded_specs = jax.tree_util.tree_map_with_path(validate_and_pad, params, specs)
+    return Replica(padded_specs, tuple(inner), inner)
+
+
+def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica: Replica | None) -> Any:
+    """Returns the PartitionSpecs of an arbitrarily nested optimizer state.
+
+    Args:
+      tree: the state (arrays or ShapeDtypeStructs).
+      lead: the mesh axes over which the leading dimensions of its arrays are sharded.
+      own: the same for the fields that a state class lists as `per_worker`. Fields that it also lists as `per_device` have
+        one more dimension, which is sharded over a worker's devices.
+      replica: the sharding of the parameters, which per-parameter state follows. None means that they are replicated.
+    """
+    params = None if replica is None else jax.tree.structure(replica.specs, is_leaf=is_spec)
+
+    def walk(node: Any, lead: tuple[Any, ...]) -> Any:
+        if node is None:
+            return None
+        if replica is not None and replica.axes not in lead and _mirrors_params(node, params):
+            return jax.tree.map(
+                lambda spec, x: _per_parameter_spec(x, spec, lead), replica.specs, node, is_leaf=is_spec
+            )
+        children, treedef = jax.tree.flatten(node, is_leaf=lambda x: x is not node)
+        if len(children) == 1 and children[0] is node:
+            return PartitionSpec(*lead)
+        per_worker = getattr(type(node), "per_worker", ())
+        names = node._fields if per_worker else [None] * len(children)
+        per_device = getattr(type(node), "per_device", ())
+        on_each = own if replica is None else (*own, replica.axes)
+        inner = [on_each if name in per_device else own if name in per_worker else lead for name in names]
+        return treedef.unflatten([walk(*found) for found in zip(children, inner, strict=True)])
+
+    return walk(tree, lead)
+
+
+def _mirrors_params(node: Any, params: PyTreeDef) -> bool:
+    """Returns whether `node` has the parameters' tree structure, with an array, None or a MaskedNode at each leaf."""
+    try:
+        found = params.flatten_up_to(node)
+    except (ValueError, TypeError):
+        return False
+    return all(jax.tree.structure(x).num_nodes == 1 for x in found)
+
+
+def _per_parameter_spec(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> Any:
+    """Returns the spec of a parameter's state, which is an array of its shape, a packed mask, a scalar or None."""
+    if not jax.tree.leaves(x):
+        return x
+    rank = len(x.shape) - len(lead)
+    rest = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
+    entries = [*lead, *rest]
+    while entries and entries[-1] is None:
+        entries.pop()
+    return PartitionSpec(*entries)

@@ -1,0 +1,116 @@
+"""Finds the mesh of a user-defined step, and enters `shard_map` from its Auto or Explicit axes."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+from jax import lax
+from jax.extend.core import Primitive
+from jax.extend.mlir import ir
+from jax.extend.mlir.dialects import sdy
+from jax.interpreters import mlir
+from jax.sharding import AbstractMesh, AxisType, PartitionSpec
+
+from _scape_common.mesh.replica import restrict_specs
+
+
+def is_bound(axes: tuple[str, ...]) -> bool:
+    """Returns whether the caller already runs inside a `shard_map`, `pmap` or `vmap` over the axes."""
+    try:
+        lax.axis_size(axes)
+    except NameError:
+        return False
+    return True
+
+
+def find_mesh(axes: tuple[str, ...], tree: Any) -> AbstractMesh | None:
+    """Returns the mesh of `jax.set_mesh` or of the arrays if it has `axes` as non-manual axes, and None otherwise."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.empty:
+        meshes = (jax.typeof(x).sharding.mesh for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
+        mesh = next((m for m in meshes if not m.empty), mesh)
+    return None if mesh.empty or not set(axes) <= set(mesh.axis_names) - set(mesh.manual_axes) else mesh
+
+
+def typed_spec(x: Any) -> PartitionSpec:
+    """Returns the PartitionSpec in an array's type, which covers only Explicit axes."""
+    return PartitionSpec(*jax.typeof(x).sharding.spec)
+
+
+@contextlib.contextmanager
+def on_mesh(mesh: AbstractMesh) -> Iterator[None]:
+    """Sets the context's abstract mesh, even if the previous one has a different size."""
+    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), jax.sharding.use_abstract_mesh(mesh):
+        yield
+
+
+def reshard_explicit(tree: Any, specs: Any) -> Any:
+    """Reshards arrays according to `specs` along the Explicit axes of the context's mesh."""
+    explicit = jax.sharding.get_abstract_mesh().explicit_axes
+    return jax.reshard(tree, restrict_specs(specs, explicit))
+
+
+def shard_map_workers(
+    fn: Callable[..., Any], axes: tuple[str, ...], in_specs: tuple[Any, ...], out_specs: Any
+) -> Callable[..., Any]:
+    """Wraps `fn` in a `shard_map` over the worker axes of the context's mesh, leaving the other axes to XLA.
+
+    Args:
+      in_specs: a PartitionSpec for each array, over the workers' axes and all Explicit ones.
+      out_specs: over the workers' axes, as for `jax.shard_map`.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    options: dict[str, Any] = {"axis_names": set(axes), "out_specs": out_specs, "check_vma": False}
+    if not mesh.explicit_axes:
+        return jax.shard_map(fn, in_specs=restrict_specs(in_specs, axes), **options)
+    inner = [a for a in mesh.explicit_axes if a not in axes]
+    as_auto = lambda tree: reshard_explicit(tree, PartitionSpec())  # noqa: E731
+    inner_specs: list[PartitionSpec] = []
+
+    def with_explicit_axes(*args: Any) -> Any:
+        outer_mesh = jax.sharding.get_abstract_mesh()
+        with on_mesh(outer_mesh.update_axis_types(dict.fromkeys(inner, AxisType.Explicit))):
+            results = fn(*reshard_explicit(args, in_specs))
+            inner_specs[:] = map(typed_spec, jax.tree.leaves(results))
+        return as_auto(results)
+
+    # Go through Auto axes: with Explicit ones beside manual ones, JAX 0.10 gathers every argument inside the worker.
+    def call(*args: Any) -> Any:
+        with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))):
+            results = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)(
+                *as_auto(args)
+            )
+        outer, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
+        specs = [
+            prepend_worker_axes(spec, axes) if len(first) else spec
+            for first, spec in zip(outer, inner_specs, strict=True)
+        ]
+        return reshard_explicit(results, treedef.unflatten(specs))
+
+    return call
+
+
+def prepend_worker_axes(spec: PartitionSpec, axes: tuple[str, ...]) -> PartitionSpec:
+    """Returns `spec` with its first dimension sharded over the worker axes, followed by the axes that it had."""
+    first, *others = tuple(spec) or (None,)
+    inner = () if first is None else (first,) if isinstance(first, str) else first
+    return PartitionSpec((*axes, *(a for a in inner if a not in axes)), *others)
+
+
+def propagation_barrier(tree: Any) -> Any:
+    """Returns the arrays unchanged, but stops XLA from propagating shardings through them."""
+    return jax.tree.map(_barrier_p.bind, tree)
+
+
+def _lower_barrier(ctx: mlir.LoweringRuleContext, x: Any) -> list[Any]:
+    if not jax.config.jax_use_shardy_partitioner:
+        return [x]
+    neither_way = ir.Attribute.parse("0 : i32")  # type: ignore[attr-defined]
+    return [sdy.PropagationBarrierOp(x, neither_way).result]  # type: ignore[attr-defined]
+
+
+_barrier_p = Primitive("propagation_barrier")
+_barrier_p.def_impl(lambda x: x)
+_barrier_p.def_abstract_eval(lambda x: x)
+mlir.register_lowering(_barrier_p, _lower_barrier)

@@ -1,1 +1,0 @@
-"""Small functions of arrays and trees, which know nothing of a mesh."""

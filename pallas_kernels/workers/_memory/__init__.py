@@ -1,1 +1,0 @@
-"""The memory of the host: the heap of a process, and pinned buffers."""

@@ -1,1 +1,0 @@
-"""Running a function on each worker, on any mesh, and where its arrays lie."""

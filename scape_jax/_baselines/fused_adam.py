@@ -1,0 +1,106 @@
+"""Runs `adamw` and `adams` as one fused CPU kernel per leaf, with the state and results of their optax chain."""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from pallas_kernels import dense_pass
+from pallas_kernels.apply_pass import coefficients
+from pallas_kernels.dense_pass.reference import Numbers
+from scape_jax._core import collectives
+from scape_jax._core.chain import Optimizer, per_leaf_weight_decay
+from scape_jax._core.exchange import Control, Exchange
+from scape_jax._core.norms import sum_of_squares
+
+
+@dataclasses.dataclass(frozen=True)
+class FusedAdam:
+    """Holds the chain ((all-reduce, moments), decay, learning rate) and its settings, to run it as one kernel."""
+
+    chain: Optimizer
+    exchange: Exchange
+    payload_dtype: Any
+    learning_rate: optax.ScalarOrSchedule
+    weight_decay: Any
+    weight_decay_mask: Any
+    b1: Any
+    b2: Any
+    eps: Any
+    bias_correction: str = "both"
+
+    def optimizer(self) -> Optimizer:
+        """Returns the chain as an optimizer that uses the fused kernel for float32 parameters on a CPU."""
+
+        def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+            if self._can_use_kernel(updates, state, params):
+                return self._fused_step(updates, state, params, extra, change=True)
+            return self.chain.update(updates, state, params, **extra)
+
+        def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+            if self._can_use_kernel(grads, state, params):
+                return self._fused_step(grads, state, params, extra, change=False)
+            assert self.chain.apply
+            return self.chain.apply(grads, state, params, **extra)
+
+        optimizer = Optimizer(self.chain.init, update)
+        optimizer.apply, optimizer.wire = apply, self.chain.wire
+        return optimizer
+
+    def _can_use_kernel(self, grads: Any, state: Any, params: Any) -> bool:
+        if jax.tree.structure(grads) != jax.tree.structure(params) or callable(self.weight_decay):
+            return False
+        rate = self.learning_rate
+        eta = rate(jnp.zeros((), jnp.int32)) if callable(rate) else rate
+        if any(map(jnp.ndim, (eta, self.weight_decay, self.b1, self.b2, self.eps))):
+            return False
+        arrays = jax.tree.leaves((grads, params)) + [x for x in jax.tree.leaves(state) if jnp.ndim(x)]
+        return all(getattr(x, "dtype", None) == jnp.float32 for x in arrays) and dense_pass.LIBRARY.takes(
+            *arrays
+        )
+
+    def _fused_step(
+        self, grads: Any, state: Any, params: Any, extra: dict[str, Any], *, change: bool
+    ) -> tuple[Any, Any]:
+        exchange = self.exchange
+        # The norm of the sum shows what is not finite.
+        local = exchange.gradients(
+            grads, state, self.chain.init, {"nonfinite": jnp.zeros((), jnp.float32)} | extra
+        )
+        (exchanged, moments), *decay, rate = state
+        sent = (
+            [g.astype(self.payload_dtype) for g in local.float32],
+            jnp.stack(local.control).astype(jnp.float32),
+        )
+        sums, (nonfinite, loss) = collectives.all_reduce_sum(sent, exchange.axis_name)
+        # Sums become means inside the kernel, which spares a pass.
+        sums, share = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(exchange.axis_name)
+        squares = share**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
+        stats, ok = exchange.decide_step(
+            squares, Control(nonfinite, share * loss), exchanged.stats, local.parts
+        )
+
+        def increment_count(state: Any) -> Any:
+            return state._replace(count=jnp.where(ok, optax.safe_increment(state.count), state.count))
+
+        eta = self.learning_rate
+        if callable(eta):
+            eta, rate = eta(rate.count), increment_count(rate)
+        rule = self._kernel_coefficients(optax.safe_increment(moments.count).astype(jnp.float32))
+        lams = per_leaf_weight_decay(self.weight_decay, self.weight_decay_mask, params) or [0.0] * len(sums)
+        new = [
+            dense_pass.adam(Numbers._make((ok, share * stats.clip_factor, eta, lam, *rule, change)), *arrays)
+            for lam, *arrays in zip(lams, sums, *map(jax.tree.leaves, (params, *moments[1:])), strict=True)
+        ]
+        out, *trees = (local.treedef.unflatten([arrays[i] for arrays in new]) for i in range(len(moments)))
+        first = exchanged._replace(stats=stats), increment_count(type(moments)(moments.count, *trees))
+        return out, (first, *decay, rate)
+
+    def _kernel_coefficients(self, t: jax.Array) -> tuple[Any, ...]:
+        """Returns the kernel's Adam coefficients for step `t`, from b1 to v_scale."""
+        c, correction = coefficients(t, b1=self.b1, b2=self.b2, eps=self.eps), self.bias_correction
+        m_scale = 1 if correction == "none" else 1 / c.m_part
+        b2 = c.b2 * m_scale**2 if correction == "momentum" else c.b2
+        return c.b1, c.rest1, b2, c.rest2, c.eps, m_scale, c.v_scale if correction == "both" else 1

@@ -1,0 +1,75 @@
+"""Wraps the step of a method in which each worker clips its local gradient and keeps per-worker buffers."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from _scape_common.arrays.trees import describe_mismatch
+from scape_jax._core.exchange import Control, Exchange
+from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
+from scape_jax._core.leaf_mask import depend_on
+
+
+def make_local_rule(
+    state_type: Any,
+    step: Callable[..., Any],
+    exchange: Exchange,
+    init_fields: Any = None,
+    piggyback: bool = False,
+) -> optax.GradientTransformationExtraArgs:
+    """Turns a method's `step` into an optax transformation that clips, skips steps and manages the worker axis.
+
+    `state_type`, `step`, `init_fields` and `piggyback` are the `state`, `step`, `init` and `piggyback` of `make_method`.
+    """
+    names = [name for name in state_type._fields if name not in ("count", "stats")]
+
+    def init(params):
+        # Raises if a leaf is not floating-point.
+        leaf_layouts(params, density=1.0, block_size=BLOCK_SIZE)
+        given = init_fields(params) if init_fields else {}
+        zeros = lambda: jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)  # noqa: E731
+        fields = add_worker_axis({name: zeros() for name in names if name not in given} | given)
+        return state_type(count=jnp.zeros((), jnp.int32), stats=exchange.init_stats(), **fields)
+
+    def add_worker_axis(fields):
+        return fields | {
+            name: jax.tree.map(lambda x: x[None], fields[name]) for name in state_type.per_worker
+        }
+
+    def update(updates, state, params=None, **extra_args):
+        gradients = exchange.gradients(updates, state, init, extra_args)
+        old = {name: getattr(state, name) for name in names}
+        local = old | {name: jax.tree.map(lambda x: x[0], old[name]) for name in state_type.per_worker}
+
+        def clip_and_step(factor, grads, *scalars):
+            grads = gradients.treedef.unflatten([factor * g for g in grads])
+            return step(grads, dict(local), params, state.count, *scalars)
+
+        if piggyback:
+            squares, factor, control = exchange.local_norm(gradients)
+            scalars = jnp.array([squares, factor, *control], jnp.float32)
+            steps, new, scalars = clip_and_step(factor, gradients.float32, scalars)
+            stats, ok = exchange.decide_from_local_norms(scalars[:2], Control(*scalars[2:]), state.stats)
+            is_valid = ok & jnp.isfinite(stats.grad_norm)
+        else:
+            factor, _, stats, ok = exchange.clip_local(gradients, state.stats)
+            steps, new = clip_and_step(factor, exchange.zero_nonfinite(gradients.float32))
+            is_valid = ok
+        if differs := describe_mismatch((steps, new), (updates, local)):
+            raise ValueError(
+                f"step must return a tree like the gradients, and the fields {names} as it got them: {differs}."
+            )
+        write = depend_on(steps, is_valid)
+        new = jax.tree.map(
+            lambda x, before: jnp.where(write, x, before).astype(before.dtype), add_worker_axis(new), old
+        )
+        if not exchange.skip_nonfinite:  # propagate NaN, so that nobody mistakes the step for a valid one
+            steps = jax.tree.map(lambda u: jnp.where(jnp.isfinite(stats.grad_norm), u, jnp.nan), steps)
+        steps = [jnp.where(ok, u, 0.0) for u in jax.tree.leaves(steps)]
+        count = jnp.where(is_valid, optax.safe_increment(state.count), state.count)
+        return gradients.updates(steps, params), state_type(count=count, stats=stats, **new)
+
+    return optax.GradientTransformationExtraArgs(init, update)

@@ -1,0 +1,118 @@
+"""Checks that an optimizer state matches its step's optimizer, model and number of workers.
+
+It looks at structure and shapes, before anything is compiled.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import PartitionSpec
+
+from _scape_common.arrays.trees import describe_mismatch, tree_signature
+from _scape_common.mesh.replica import Replica, axes_in, is_spec, state_specs
+from scape_jax._core.varying import AxisName, axis_tuple
+
+_ADVICE = "Use what init(params) or the step before returned."
+
+
+class StateLayout:
+    """Holds the expected shapes and specs of a step's optimizer state, and validates states against them cheaply.
+
+    Args:
+      like: ShapeDtypeStructs of the expected state.
+      specs: its PartitionSpecs.
+      workers: the workers' mesh axes.
+      num_workers: W.
+    """
+
+    def __init__(self, like: Any, specs: Any, workers: tuple[str, ...], num_workers: int):
+        self.like, self.specs, self._num_workers = like, specs, num_workers
+        self._signature = tree_signature(like)
+        # For each leaf whether it has the axis of workers.
+        self._per_worker = [
+            bool(set(axes_in(spec)) & set(workers)) for spec in jax.tree.leaves(specs, is_leaf=is_spec)
+        ]
+
+    def check(self, state: Any) -> None:
+        """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""
+        if tree_signature(state) == self._signature:
+            return
+        rule = f"opt_state must be this step's own, for its optimizer, its model and its {self._num_workers} workers"
+        if _is_round_state(state):
+            raise ValueError(
+                f"{rule}, got the state of a round, a {type(state).__name__}. Give that to the round that made it; its "
+                "mean_params(state) are parameters for init."
+            )
+        differs = describe_mismatch(state, self.like)
+        if jax.tree.structure(state) != jax.tree.structure(self.like):
+            raise ValueError(f"{rule}, got one of another optimizer or model: {differs}. {_ADVICE}")
+        pairs = zip(jax.tree.leaves(state), jax.tree.leaves(self.like), strict=True)
+        shapes = [(np.shape(x), y.shape) for x, y in pairs]
+        per_worker_shapes = [
+            pair for pair, per_worker in zip(shapes, self._per_worker, strict=True) if per_worker
+        ]
+        if all(len(actual) == len(expected) + 1 for actual, expected in shapes):
+            raise ValueError(
+                f"{rule}, got one from inside a round, with an axis of its workers before all others: {differs}. "
+                "Give the whole state to the round that made it."
+            )
+        if per_worker_shapes and all(actual == expected[1:] for actual, expected in per_worker_shapes):
+            raise ValueError(
+                f"{rule}, got one worker's shard, without the axis of workers: {differs}. Inside shard_map each worker's "
+                "shard keeps that axis, with size 1."
+            )
+        counts = {actual[0] if actual else 0 for actual, _ in per_worker_shapes}
+        if len(counts) == 1 and (count := counts.pop()) != self._num_workers:
+            raise ValueError(
+                f"{rule}, got one of {count} workers: {differs}. scape_jax.resize_workers(opt_state, {self._num_workers}) "
+                "converts it without losing its residuals."
+            )
+        raise ValueError(f"{rule}, got one of another model or of other settings: {differs}. {_ADVICE}")
+
+
+def infer_state_layout(
+    init: Callable[[Any], Any],
+    shard_map: Callable[..., Any],
+    params: Any,
+    param_specs: Any,
+    mesh: Any,
+    axis_name: AxisName,
+    replica: Replica | None,
+) -> StateLayout:
+    """Infers the global shapes and specs of the state that `init` creates on the mesh, by tracing only.
+
+    `shard_map` takes (function, in_specs, out_specs) and maps the function over all devices.
+    """
+    workers = axis_tuple(axis_name)
+    # A first trace for the structure of the state, from which its specs follow; a second one for its global shapes.
+    local = jax.eval_shape(shard_map(init, (param_specs,), PartitionSpec()), params)
+    specs = state_specs(local, (), (axis_name,), replica)
+    like = jax.eval_shape(shard_map(init, (param_specs,), specs), params)
+    return StateLayout(like, specs, workers, math.prod(mesh.shape[a] for a in workers))
+
+
+def _is_round_state(state: Any) -> bool:
+    """Returns whether `state` looks like a gasloc_jax.RoundState, which this package cannot import."""
+    return {"params", "inner", "outer"} <= set(getattr(type(state), "_fields", ()))
+
+
+def check_local_state(state: Any, init: Callable[[Any], Any], updates: Any, parts: Any) -> None:
+    """Checks at trace time, inside `shard_map`, that `state` matches what `init` creates for these gradients.
+
+    parts: as given to `update`; if a worker has several devices, the step has compared the whole state.
+
+    Raises:
+      ValueError: the state is for another number of workers, for another model, or not sharded over the workers.
+    """
+    if parts is not None:
+        return
+    like = jax.eval_shape(init, updates)
+    if tree_signature(state) != tree_signature(like):
+        raise ValueError(
+            "an optimizer's state must be this worker's shard of the state for this model and this number of workers, got "
+            f"another one: {describe_mismatch(state, like)}. Shard it by scape_jax.state_specs(opt_state), and "
+            "convert a state of another number of workers by scape_jax.resize_workers."
+        )

@@ -1,0 +1,230 @@
+"""Sorts the arguments of a user's loss function into trainable parameters, state, replicated arrays and the batch."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from _scape_common.adapters.flatten import find_nodes, is_box, is_equinox, is_nnx_object, nnx, split
+from _scape_common.adapters.model_state import is_key, is_raw_key
+from _scape_common.adapters.partition import Changes, diff_state
+from _scape_common.arrays.trees import path_name
+
+
+class Arrays(NamedTuple):
+    """Groups the arrays among a loss function's arguments by their role."""
+
+    trained: list[Any]
+    state: list[Any]  # the other variables of flax.nnx objects, which the call may mutate
+    shared: list[Any]  # replicated on all workers
+    batch: list[Any]  # with the batch axis first
+
+
+@dataclasses.dataclass(frozen=True)
+class LossSpec:
+    """Holds a loss function and the options that `value_and_grad` was given for it."""
+
+    fn: Callable[..., Any]
+    at: int
+    wrt: Any
+    has_aux: bool
+    axes: tuple[str, ...]
+    accumulate: int
+    batch_argnums: Sequence[int | str] | None
+    batch_axis: Any
+
+
+class LossCall:
+    """Flattens the arguments of one call of a loss function, so that it can be repeated with other arrays.
+
+    Attributes:
+      arrays: as they were given.
+      batch_places: the positions or names of the arguments that hold the batch.
+
+    Raises:
+      ValueError: nothing is trained, there is no batch, or its arrays have different numbers of rows.
+    """
+
+    def __init__(self, loss: LossSpec, args: tuple[Any, ...], kwargs: dict[str, Any]):
+        if loss.at >= len(args):
+            raise ValueError(
+                f"argnums must be the position of one of the {len(args)} positional arguments, got {loss.at}."
+            )
+        self.loss, model = loss, args[loss.at]
+        if not find_nodes(
+            model, lambda x: is_nnx_object(x) or is_equinox(x)
+        ):  # JAX differentiates numbers too
+            model = jax.tree.map(lambda x: jnp.asarray(x) if isinstance(x, float | np.generic) else x, model)
+        # The model comes first, so that it has the variables that it shares with another argument.
+        others = (*args[: loss.at], None, *args[loss.at + 1 :])
+        self._items, self._treedef = jax.tree.flatten((model, others, kwargs), is_leaf=is_nnx_object)
+        self._structure, values = split(self._items, _is_array)
+        indices = self._structure.index_trees()
+        model_indices, *other_indices = self._treedef.unflatten(indices)
+        self._trained = _trainable_indices(model, model_indices, values, loss.wrt)
+        trained = jax.tree.leaves(self._trained)
+        state = sorted(set(jax.tree.leaves([indices[i] for i in self._structure.objects])) - set(trained))
+        places = dict(enumerate(other_indices[0])) | other_indices[1]
+        self._batch_axes = _find_batch_axes(loss, places, values, state)
+        self.batch_places = [p for p, x in places.items() if self._batch_axes.keys() & jax.tree.leaves(x)]
+        shared = sorted(set(range(len(values))) - {*trained, *state, *self._batch_axes})
+        self._positions = Arrays(trained, state, shared, list(self._batch_axes))
+        for i, axis in self._batch_axes.items():
+            values[i] = jnp.moveaxis(values[i], axis, 0) if axis else values[i]
+        self.arrays: Arrays = jax.tree.map(values.__getitem__, self._positions)
+
+    def unflatten_gradients(self, gradients: list[Any]) -> Any:
+        """Arranges gradient leaves in the pytree that jax.grad, nnx.grad or eqx.filter_grad would return."""
+        return jax.tree.structure(self._trained).unflatten(gradients)
+
+    def run(self, arrays: Arrays) -> tuple[jax.Array, Any, Changes]:
+        """Calls the loss function on `arrays` inside a trace, and returns (loss, aux, state changes)."""
+        items = self._structure.join(self._in_leaf_order(arrays))
+        args, kwargs = self._to_args_and_kwargs(items)
+        result = self.loss.fn(*args, **kwargs)
+        if self.loss.has_aux and not (isinstance(result, tuple | list) and len(result) == 2):
+            raise TypeError(
+                f"with has_aux=True loss_fn must return (loss, aux), got {jax.tree.map(jnp.shape, result)}."
+            )
+        if not self.loss.has_aux and isinstance(result, tuple):
+            raise TypeError(
+                "loss_fn must return the loss alone, got a tuple. With has_aux=True it returns (loss, auxiliary values)."
+            )
+        loss, aux = result if self.loss.has_aux else (result, None)
+        if not arrays.state:
+            return loss, aux, []
+        # Variables that the call has added, such as intermediate values, are dropped.
+        structure, values = split(items, _is_array)
+        after, names = dict(zip(structure.names(), values, strict=True)), self._structure.names()
+        before = {names[i]: x for i, x in zip(self._positions.state, arrays.state, strict=True)}
+        changes = [diff_state({name: x}, [after.get(name, x)])[0] for name, x in before.items()]
+        return loss, aux, changes
+
+    def write(self, changes: Changes) -> None:
+        """Writes state changes back into the user's nnx objects."""
+        new = dict(zip(self._positions.state, changes, strict=True))
+        values = [new.get(i) for i in range(sum(map(len, self._positions)))]
+        self._structure.write(self._items, values, lambda path, variable: bool(jax.tree.leaves(variable)))
+
+    def weight(self, batch: list[Any]) -> Any:
+        """Returns the loss function's `batch_weight` for this batch, or None if it has none."""
+        if (weight_fn := getattr(self.loss.fn, "batch_weight", None)) is None:
+            return None
+        args, kwargs = self._to_args_and_kwargs(
+            self._structure.trees(self._in_leaf_order(self.arrays._replace(batch=batch)))
+        )
+        given = dict(enumerate(args)) | kwargs
+        signature = inspect.signature(weight_fn)
+        by_name = dict(zip(inspect.signature(self.loss.fn).parameters, args, strict=False)) | kwargs
+        wanted = {name: by_name.get(name, args[self.loss.at]) for name in signature.parameters}
+        if all(x is not args[self.loss.at] for x in wanted.values()):
+            return weight_fn(**wanted)
+        with_none = [p for p, x in given.items() if p in self.batch_places or x is None]
+        for places in (self.batch_places, with_none):
+            try:
+                signature.bind(*places)
+            except TypeError:
+                continue
+            return weight_fn(*(given[p] for p in places))
+        raise TypeError(
+            f"batch_weight must take the arguments of the loss function that hold the batch, {self.batch_places}, or "
+            f"any of them under the names that they have there, got a function of {signature}."
+        )
+
+    def _in_leaf_order(self, arrays: Arrays) -> list[Any]:
+        found = {
+            i: x for role in zip(self._positions, arrays, strict=True) for i, x in zip(*role, strict=True)
+        }
+        found |= {i: jnp.moveaxis(found[i], 0, axis) for i, axis in self._batch_axes.items() if axis}
+        return [found[i] for i in range(len(found))]
+
+    def _to_args_and_kwargs(self, items: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        model, args, kwargs = self._treedef.unflatten(items)
+        return (*args[: self.loss.at], model, *args[self.loss.at + 1 :]), kwargs
+
+
+def _is_array(x: Any) -> bool:
+    return isinstance(x, jax.Array | np.ndarray)
+
+
+def _trainable_indices(model: Any, indices: Any, values: list[Any], wrt: Any) -> Any:
+    """Returns a pytree shaped like the gradients, whose leaves are the parameters' indices in `values`."""
+    if find_nodes(model, is_equinox):
+        return jax.tree.map(lambda i: i if jnp.issubdtype(values[i].dtype, jnp.inexact) else None, indices)
+    objects = find_nodes(model, is_nnx_object)
+    if not objects and wrt is None:
+        return indices
+    treedef = jax.tree.structure(model, is_leaf=is_nnx_object)
+    if len(objects) < treedef.num_leaves:
+        raise ValueError(
+            "what is differentiated must be modules, or arrays without a filter, got arrays beside a module or a filter. "
+            "Make the arrays nnx.Params."
+        )
+    states = treedef.flatten_up_to(indices)
+    trained = [nnx().filter_state(state, nnx().Param if wrt is None else wrt) for state in states]
+    if not jax.tree.leaves(trained):
+        found = sorted({type(x).__name__ for state in states for _, x in nnx().to_flat_state(state)})
+        raise ValueError(
+            f"argnums must select parameters of the model, got {wrt!r}, which selects none. It has {', '.join(found)}."
+        )
+    return treedef.unflatten(trained)
+
+
+def _find_batch_axes(
+    loss: LossSpec, places: dict[Any, Any], values: list[Any], state: list[int]
+) -> dict[int, int]:
+    """Finds the arrays that make up the batch, and maps each one's index in `values` to its batch axis."""
+    named = loss.batch_argnums
+    excluded = {*state, *jax.tree.leaves(find_nodes(list(places.values()), is_box) if named is None else ())}
+    found = {
+        i: (place, f"{place}/{path_name(path)}" if path else str(place))
+        for place, tree in places.items()
+        for path, i in jax.tree.leaves_with_path(tree)
+        if (named is None or place in named)
+        and i not in excluded
+        and values[i].ndim
+        and not is_raw_key(values[i])
+    }
+    trees = [places[place] for place in dict.fromkeys(place for place, _ in found.values())]
+    batch = trees[0] if len(trees) == 1 else tuple(trees)
+    try:
+        given = dict(
+            zip(*map(jax.tree.leaves, (batch, jax.tree.broadcast(loss.batch_axis, batch))), strict=True)
+        )
+        axes = {i: range(values[i].ndim)[given[i] if values[i].ndim > 1 else 0] for i in found}
+    except (ValueError, TypeError, IndexError) as error:
+        raise ValueError(
+            "batch_axis must be an axis of the batch's arrays, or a tree of such that is like the batch (a tuple, if "
+            f"several arguments hold it), got {loss.batch_axis!r} for {jax.tree.map(lambda i: values[i].shape, batch)}."
+        ) from error
+    rows = {i: values[i].shape[axis] for i, axis in axes.items()}
+    # Keys belong to the batch only if there is one for each row.
+    counts = {n for i, n in rows.items() if not is_key(values[i])}
+    rows = {i: n for i, n in rows.items() if n in counts}
+    if not rows:
+        raise ValueError(
+            "the batch must be an argument of the loss function, so that each worker gets its own rows, got no array "
+            "beside the parameters. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
+        )
+    if len(counts) > 1:
+        first = next(iter(rows))
+        pair = first, next(i for i, n in rows.items() if n != rows[first])
+        sizes_by_argument = {
+            place: {rows[i] for i in rows if found[i][0] == place} for place, _ in found.values()
+        }
+        fitting = [
+            tuple(p for p, sizes in sizes_by_argument.items() if sizes == {n})
+            for n in dict.fromkeys(rows.values())
+        ]
+        examples = " or ".join(f"batch_argnums={x if x[1:] else x[0]!r}" for x in fitting if x)
+        raise ValueError(
+            "all arrays of the batch must have equally many rows, got "
+            f"{' and '.join(f'{rows[i]} in argument {found[i][1]!r}' for i in pair)}. Give the batch arguments of its own "
+            f"and name them, as in {examples or 'batch_argnums=1'}; the others are replicated. If the rows lie "
+            "along another axis than the first, name it by batch_axis=."
+        )
+    return {i: axes[i] for i in rows}

@@ -1,0 +1,85 @@
+"""Selects the implementation of `onebit`'s passes: GPU kernels, CPU kernels or plain JAX."""
+
+import functools
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from _scape_common.mesh.shared_map import is_shared
+from pallas_kernels import IMPLEMENTATIONS, divided_by_xla, one_bit, touched
+from pallas_kernels._dispatch import on_gpu
+from pallas_kernels.one_bit import gpu, reference
+from scape_jax._core.exchange import Exchange
+
+_logger = logging.getLogger("scape_jax")
+
+
+class Passes(NamedTuple):
+    """Holds one backend's versions of the functions in `one_bit.reference`, for gradients of any shape and dtype.
+
+    survey: gradient -> (a float32 array with the same norm, `touched.flags_of` it).
+    """
+
+    survey: Callable[[jax.Array], tuple[jax.Array, jax.Array]]
+    encode: Callable[..., tuple[jax.Array, jax.Array]]
+    combine: Callable[..., tuple[jax.Array, jax.Array]]
+    decode: Callable[..., jax.Array]
+
+
+def check_implementation(implementation: str | None, row: int, revision: int) -> None:
+    """Raises ValueError if the name is unknown, NotImplementedError if it is that of kernels that these settings lack."""
+    if implementation not in (None, *IMPLEMENTATIONS):
+        raise ValueError(
+            f"implementation must be None or one of {IMPLEMENTATIONS}, got {implementation!r}. None chooses by the device."
+        )
+    if implementation not in (None, "xla") and (reason := _unsupported_reason(row, revision)):
+        raise NotImplementedError(
+            f"implementation={implementation!r}: there is no kernel for {reason}. Use None."
+        )
+
+
+def select_passes(implementation: str | None, row: int, revision: int, exchange: Exchange) -> Passes:
+    """Returns the passes for the current devices. Each dispatches again at lowering, so a wrong guess only costs speed."""
+    if implementation in ("pallas", "triton") or (
+        implementation is None and _can_use_gpu_kernels(row, revision)
+    ):
+        finite = not exchange.skip_nonfinite  # as `Exchange.zero_nonfinite`
+        return Passes(
+            functools.partial(gpu.survey, finite=finite, implementation=implementation),
+            functools.partial(gpu.encode, finite=finite, implementation=implementation),
+            functools.partial(gpu.combine, implementation=implementation),
+            functools.partial(gpu.decode, implementation=implementation),
+        )
+    backend, flags_of = (
+        (reference, touched.flags_of) if implementation == "xla" else (one_bit, one_bit.flags_of)
+    )
+
+    def sanitize(g: jax.Array) -> jax.Array:
+        return exchange.zero_nonfinite([g.astype(jnp.float32)])[0]
+
+    return Passes(
+        lambda g: (g.astype(jnp.float32), flags_of(sanitize(g))),
+        lambda r, g, *scalars, k: backend.encode(r, sanitize(g), *scalars, k=k, with_first=revision > 1),
+        functools.partial(backend.combine, with_first=revision > 1),
+        functools.partial(backend.decode, with_first=revision > 1),
+    )
+
+
+def _unsupported_reason(row: int, revision: int) -> str | None:
+    return "revision 1" if revision == 1 else gpu.no_kernel(row)
+
+
+def _can_use_gpu_kernels(row: int, revision: int) -> bool:
+    if not on_gpu():
+        return False
+    if reason := _unsupported_reason(row, revision) or (None if is_shared() else divided_by_xla()):
+        _log_fallback(reason)
+    return reason is None
+
+
+@functools.cache
+def _log_fallback(reason: str) -> None:
+    _logger.warning("onebit: plain JAX instead of kernels: %s.", reason)

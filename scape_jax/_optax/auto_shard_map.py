@@ -1,0 +1,251 @@
+"""Lets per-worker optax transformations run both inside `shard_map` and in a plain jitted step."""
+
+import contextvars
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+from jax.sharding import PartitionSpec
+
+from _scape_common.adapters.flatten import is_equinox
+from _scape_common.mesh.replica import axes_in
+from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
+from scape_jax._core.chain import Optimizer
+from scape_jax._core.density import Level
+from scape_jax._core.exchange import communicating_states
+from scape_jax._core.flax_boxes import annotate_state
+from scape_jax._core.state_layout import StateLayout, infer_state_layout
+from scape_jax._core.varying import AxisName, axis_tuple
+from scape_jax._optax import diagnostics
+from scape_jax._optax.per_worker_gradient import SOURCE, PerWorkerGradient, is_per_worker_gradient
+from scape_jax._optax.placement import Placement, check_replicated_over_workers
+from scape_jax._optax.preflight import check_equal_on_workers
+
+# Whether `init` is called only to discover an optimizer's axis_name.
+probing_axis = contextvars.ContextVar("probing_axis", default=False)
+
+
+class AxisFound(Exception):
+    """Carries an optimizer's axis_name out of whatever has wrapped it."""
+
+
+def auto_shard_map(
+    tx: optax.GradientTransformationExtraArgs,
+    axis_name: AxisName,
+    learning_rate: optax.ScalarOrSchedule | None = None,
+    *,
+    compresses: bool = True,
+    **attributes: Any,
+) -> Optimizer:
+    """Wraps the per-worker transformation `tx` in `shard_map` whenever its `axis_name` is not already bound.
+
+    Args:
+      learning_rate: None for a bare rule.
+      compresses: whether it sends fewer bytes than the all-reduce that jit would make.
+      **attributes: further attributes of `Optimizer`.
+    """
+    dispatcher = ShardMapDispatcher(tx, axis_name, learning_rate, compresses)
+    optimizer = Optimizer(dispatcher.init, functools.partial(dispatcher.call, "update"))
+    optimizer.__dict__.update(getattr(tx, "__dict__", {}), learning_rate=learning_rate, **attributes)
+    if optimizer.apply is not None:
+        optimizer.apply = functools.partial(dispatcher.call, "apply")
+    dispatcher.optimizer = optimizer
+    return optimizer
+
+
+def _is_traced(tree: Any) -> bool:
+    return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
+
+
+@dataclasses.dataclass(eq=False)
+class ShardMapDispatcher:
+    """Implements `init` and `update` of `optimizer` by calling `tx`, directly or under `shard_map`."""
+
+    tx: Any
+    axis_name: AxisName
+    learning_rate: Any
+    compresses: bool
+    optimizer: Any = None
+
+    def __post_init__(self) -> None:
+        self.workers = axis_tuple(self.axis_name)
+        # Jitted, since shard_map alone would run its operations one by one for a caller outside jit.
+        self._init = jax.jit(self._init_on_devices, static_argnums=0, inline=True, keep_unused=True)
+        self._call = jax.jit(self._call_on_devices, static_argnums=(0, 1, 2, 3), inline=True)
+        # Its results count as fresh gradients, so the next transformation's provenance checks stop here.
+        as_source = functools.partial(self._call_on_devices)
+        as_source.__name__ = SOURCE  # type: ignore[attr-defined]
+        self._call_preprocessor = jax.jit(as_source, static_argnums=(0, 1, 2, 3))
+
+    def init(self, params: Any) -> Any:
+        if probing_axis.get():
+            raise AxisFound(self.axis_name)
+        placement = self._find_placement(params, jax.tree.leaves(params))
+        if placement is None:
+            # Inside a step or a round these are shards or copies, and the step has checked the parameters.
+            if self.learning_rate is not None and not self.optimizer.sharded and not _is_traced(params):
+                diagnostics.warn_if_updates_underflow(params, self.learning_rate)
+            return self.tx.init(params)
+        if self.workers:
+            diagnostics.check_wrappers()
+        check_replicated_over_workers(params, self.workers, placement.mesh)
+        if not self.optimizer.in_front:
+            diagnostics.warn_if_updates_underflow(params, self.learning_rate)
+            self._check_equal_on_hosts(params)
+        return self._init(placement, params)
+
+    def call(self, method: str, updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
+        if (step := extra.pop("in_step", None)) is not None:
+            return step.run(self.optimizer, self.workers, updates, state, params, extra)
+        if self.workers:
+            diagnostics.check_not_after_compress(self.axis_name)
+        nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)
+        if is_equinox(params):  # whose leaves without a gradient may be anything
+            is_leaf = lambda x: x is None or is_per_worker_gradient(x)  # noqa: E731
+            params = jax.tree.map(lambda g, p: None if g is None else p, updates, params, is_leaf=is_leaf)
+        is_per_worker = self._are_per_worker(nodes)
+        values = [x.value for x in nodes] if is_per_worker else nodes
+        like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
+        placement = self._find_placement((params, values), *like)
+        warns = self.compresses and not self.optimizer.in_front
+        if placement is None:
+            if warns and not self.workers:
+                updates = diagnostics.warn_if_multi_device(updates)
+            elif warns:
+                diagnostics.check_not_averaged(updates, self.workers)
+            results, state = getattr(self.tx, method)(updates, state, params, **extra)
+            return results, diagnostics.warn_if_state_unmapped(state, self.workers)
+        if is_per_worker:
+            diagnostics.check_not_clipped(values)
+        elif warns and any(placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names):
+            diagnostics.warn_already_summed(self.axis_name or "data")
+        check_replicated_over_workers(params, self.workers, placement.mesh)
+        if "value" not in extra and any(s.stats.usual_loss is not None for s in communicating_states(state)):
+            raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
+        scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
+        results, state = (self._call_preprocessor if self.optimizer.in_front else self._call)(
+            placement,
+            method,
+            is_per_worker,
+            extra.get("level"),
+            treedef.unflatten(values),
+            state,
+            params,
+            scalars,
+        )
+        if is_per_worker and self.optimizer.in_front:
+            results = jax.tree.map(lambda x: PerWorkerGradient(x, self.workers), results)
+        return results, state
+
+    def _find_placement(self, arrays: Any, leaves: list[Any], lead: int = 0) -> Placement | None:
+        """Returns the mesh and shardings for `shard_map`, or None if the transformation can be called directly."""
+        if self.workers and is_bound(self.workers):
+            return None
+        mesh = find_mesh(self.workers, arrays)
+        if not self.workers:  # XLA can partition a single worker's update, unless its shardings are Explicit
+            is_typed = any(isinstance(x, jax.Array) and axes_in(typed_spec(x)) for x in leaves)
+            if mesh is None or not is_typed or not self.compresses or self.optimizer.sharded:
+                return None
+        if mesh is None:
+            raise diagnostics.missing_mesh_error(self.axis_name)
+        if self.optimizer.sharded:
+            raise ValueError(
+                "scape(..., sharded=True) changes a working copy of the parameters, which needs scape_jax.make_train_step. "
+                "In a step of your own leave sharded out, and shard the parameters over other axes of the mesh."
+            )
+        return Placement.from_leaves(mesh, self.workers, leaves, lead)
+
+    def _are_per_worker(self, nodes: list[Any]) -> bool:
+        """Returns whether the gradients are per-worker, and raises ValueError if only some are or their axes differ."""
+        found = {x.axes if is_per_worker_gradient(x) else None for x in nodes}
+        if found <= {None}:
+            return False
+        if None in found:
+            raise ValueError(
+                "all gradients must come from scape_jax.value_and_grad, got some that do not. Give the others to another "
+                "optimizer, by optax.partition."
+            )
+        if found != {self.workers}:
+            axes = (found - {self.workers}).pop()
+            assert axes
+            raise ValueError(
+                f"the optimizer must have the axis_name of scape_jax.value_and_grad, got {self.axis_name!r}. Build it with "
+                f"axis_name={axes[0] if len(axes) == 1 else axes!r}."
+            )
+        return True
+
+    def _check_equal_on_hosts(self, params: Any) -> None:
+        """Raises ValueError if hosts start from different parameters, since their replicas would never converge."""
+        if jax.process_count() == 1 or _is_traced(params):
+            return
+        try:
+            mesh = jax.sharding.get_mesh()
+        except ValueError:  # inside jit
+            return
+        if mesh.empty or not self.workers:
+            return
+        shardings = [getattr(x, "sharding", None) for x in jax.tree.leaves(params)]
+        specs = jax.tree.structure(params).unflatten([getattr(s, "spec", PartitionSpec()) for s in shardings])
+        check_equal_on_workers(params, mesh, self.axis_name, specs)
+
+    def _state_layout(self, placement: Placement, params: Any) -> StateLayout:
+        specs, replica = placement.param_specs(params), placement.replica(params)
+        return infer_state_layout(
+            self.tx.init, placement.shard_map, params, specs, placement.mesh, self.axis_name, replica
+        )
+
+    def _init_on_devices(self, placement: Placement, params: Any) -> Any:
+        specs = self._state_layout(placement, params).specs
+        init = placement.shard_map(self.tx.init, (placement.param_specs(params),), specs)
+        return annotate_state(init(placement.isolate_shardings(params)), specs, params)
+
+    def _call_on_devices(
+        self,
+        placement: Placement,
+        method: str,
+        is_per_worker: bool,
+        level: Level,
+        grads: Any,
+        state: Any,
+        params: Any,
+        scalars: dict[str, Any],
+    ) -> Any:
+        like = params
+        if params is None:
+            like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)
+        layout = self._state_layout(placement, like)
+        replica, specs = placement.replica(like), placement.param_specs(like)
+        # Inside, the boxes of Flax are those of the parameters again.
+        leaves, treedef = jax.tree.flatten(state)
+        if len(leaves) == len(jax.tree.leaves(layout.like)):
+            state = jax.tree.structure(layout.like).unflatten(leaves)
+        layout.check(state)
+        step: Callable[..., Any] = functools.partial(
+            getattr(self.tx, method), level=level, parts=replica and replica.parts
+        )
+
+        stays_per_worker = is_per_worker and self.optimizer.in_front
+
+        def on_device(grads: Any, state: Any, params: Any, scalars: Any) -> Any:
+            results, state = step(
+                jax.tree.map(lambda g: g[0] if is_per_worker else g, grads), state, params, **scalars
+            )
+            return jax.tree.map(lambda x: x[None] if stays_per_worker else x, results), state
+
+        grad_specs = jax.tree.map(
+            lambda spec: PartitionSpec(self.workers, *spec) if is_per_worker else spec, specs
+        )
+        param_specs = None if params is None else specs
+        in_specs = grad_specs, layout.specs, param_specs, dict.fromkeys(scalars, PartitionSpec())
+        grads, params = placement.isolate_shardings((grads, params))
+        mapped = placement.shard_map(
+            on_device, in_specs, (grad_specs if stays_per_worker else specs, layout.specs)
+        )
+        results, state = mapped(grads, state, params, scalars)
+        if any(placement.mesh.shape[a] > 1 for a in self.workers):
+            state = diagnostics.warn_if_state_replicated(state, self.workers, layout.specs)
+        return placement.isolate_shardings(results), treedef.unflatten(jax.tree.leaves(state))

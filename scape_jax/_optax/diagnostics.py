@@ -1,0 +1,276 @@
+"""Detects silent mistakes in a user-defined step, such as dense traffic, diverging replicas and vanishing updates."""
+
+import math
+import re
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.axis import is_simulated
+from _scape_common.mesh.replica import axes_in
+from scape_jax import _compat
+from scape_jax._compat import warn
+from scape_jax._core.exchange import communicating_states
+from scape_jax._optax.per_worker_gradient import is_averaged, is_per_worker_gradient, mixes_workers
+
+
+def conversion_advice(axis_name: Any) -> str:
+    return (
+        f"Under `with jax.set_mesh(mesh):` build the optimizer with axis_name={axis_name!r}, and take the gradients by "
+        f"`loss, grads = scape_jax.value_and_grad(loss_fn, axis_name={axis_name!r})(params, batch)`."
+    )
+
+
+def pmap_advice(axis_name: Any) -> str:
+    return (
+        f"With pmap, give the optimizer and pmap the same axis_name, leave out the pmean of the gradients, and make the "
+        f"state inside it: `jax.pmap(tx.init, axis_name={axis_name!r})(replicated_params)`."
+    )
+
+
+def missing_mesh_error(axis_name: Any) -> ValueError:
+    """Returns the error for an axis that neither a mesh nor a surrounding map defines."""
+    mesh = jax.sharding.get_abstract_mesh()
+    found = "which is not bound here" + ("" if mesh.empty else f"; the mesh has {mesh.axis_names}")
+    return ValueError(
+        f"axis_name must name an axis of the mesh, got {axis_name!r}, {found}. Make the optimizer's state and take the "
+        f"steps under `with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ({axis_name!r},))):`, also on one device, or "
+        f"use scape_jax.make_train_step. {pmap_advice(axis_name)}"
+    )
+
+
+# Summed gradients ------------------------------------------------------------------------------------------------------
+
+
+def warn_already_summed(axis_name: Any) -> None:
+    warn(
+        "the optimizer got gradients that are already summed over the devices, so the step sends all of them as AdamW's "
+        f"would, and compressing them saves nothing. {conversion_advice(axis_name)}"
+    )
+
+
+def warn_if_multi_device(grads: Any) -> Any:
+    """Tags the gradients of an optimizer without an axis, so that lowering warns if they span several devices."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.manual_axes:
+        # In a shard_map, workers may deliberately take local steps, as between GASLoC's exchanges.
+        if mesh.size > 1 and _compat.is_in_pmap():
+            warn(
+                "an optimizer without axis_name under pmap saves no bytes if the gradients are averaged before it, and "
+                f"lets the replicas drift apart if they are not. {pmap_advice(mesh.manual_axes[0])}"
+            )
+        return grads
+    leaves, treedef = jax.tree.flatten(grads)
+    if not leaves or not isinstance(leaves[0], jax.Array):
+        return grads
+    return treedef.unflatten([_device_check_p.bind(leaves[0]), *leaves[1:]])
+
+
+def _device_check_impl(x: jax.Array) -> jax.Array:
+    if x.sharding.num_devices > 1:
+        warn_already_summed("data")
+    return x
+
+
+def _lower_device_check(ctx: Any, x: Any) -> list[Any]:
+    if _compat.program_devices(ctx) > 1:
+        warn_already_summed("data")
+    return [x]
+
+
+_device_check_p = Primitive("on_one_device")
+_device_check_p.def_impl(_device_check_impl)
+_device_check_p.def_abstract_eval(lambda x: x)
+mlir.register_lowering(_device_check_p, _lower_device_check)
+batching.defvectorized(_device_check_p)
+ad.deflinear2(_device_check_p, lambda cotangent, x: [cotangent])
+
+
+def warn_if_state_replicated(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
+    """Tags the optimizer state, so that lowering warns if the jit's out_shardings replicate its per-worker buffers."""
+    leaves, treedef = jax.tree.flatten(state)
+    per_worker = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
+    # Inside another shard_map, such as that of `with_gossip`, the state is not yet what the jit returns.
+    if per_worker and not jax.sharding.get_abstract_mesh().manual_axes:
+        largest = max(per_worker, key=lambda i: leaves[i].nbytes)
+        leaves[largest] = _state_check_p.bind(leaves[largest], axis=workers[0], inside=0)
+    return treedef.unflatten(leaves)
+
+
+def warn_if_state_unmapped(state: Any, workers: tuple[str, ...]) -> Any:
+    """Tags the optimizer state, so that lowering warns if pmap or shard_map returns per-worker buffers as replicated."""
+    per_worker = [
+        getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())
+    ]
+    largest = max(jax.tree.leaves(per_worker), key=lambda x: x.nbytes, default=None)
+    if largest is None or not workers or is_simulated(workers) or (count := jax.lax.axis_size(workers)) == 1:
+        return state
+    return jax.tree.map(
+        lambda x: _state_check_p.bind(x, axis=workers[0], inside=count) if x is largest else x, state
+    )
+
+
+def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
+    """Lowers to the identity, and warns if per-worker state is replicated. `inside` is W in a worker, and else 0."""
+    results = _compat.program_results(ctx)
+    # Another result may have the state's shape by chance.
+    shardings = [sharding for kind, sharding in results if kind == x.type]
+    # The buffers of all workers, perhaps of several islands, are a result that is so many times larger.
+    local_shape, shapes = x.type.shape, [getattr(kind, "shape", []) for kind, _ in results]
+    sizes = [math.prod(shape) for shape in shapes if len(local_shape) == 1 or shape[-1:] == local_shape[-1:]]
+    if inside and shardings and all(size % (inside * math.prod(local_shape) or 1) for size in sizes):
+        warn(
+            "the optimizer's state is returned as if it were the same on all replicas, by out_axes=None or an empty spec, "
+            "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
+            "Give the state in_axes=0 and out_axes=0 in pmap, also in its init, or scape_jax.state_specs in shard_map."
+        )
+    may_be_split = any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
+    if not inside and shardings and not may_be_split:
+        warn(
+            f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every worker's "
+            "local buffers, more than dense training sends. Leave the state's shardings out, or take them from "
+            f"jax.tree.map(lambda spec: NamedSharding(mesh, spec), scape_jax.state_specs(opt_state, {axis!r})), which also "
+            f"works on the result of jax.eval_shape. Linen's logical rules need the entry ({axis!r}, {axis!r})."
+        )
+    return [x]
+
+
+_state_check_p = Primitive("on_each_worker")
+_state_check_p.def_impl(lambda x, **_: x)
+_state_check_p.def_abstract_eval(lambda x, **_: x)
+mlir.register_lowering(_state_check_p, _lower_state_check)
+batching.defvectorized(_state_check_p)
+ad.deflinear2(_state_check_p, lambda cotangent, x, **_: [cotangent])
+
+
+def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
+    """Warns if the gradients were already averaged by a `pmean`, which is not detectable in whitened leaves."""
+    if jax.lax.axis_size(axes) > 1 and any(is_averaged(x, axes) for x in jax.tree.leaves(grads)):
+        warn(
+            f"the gradients were averaged over axis_name={axes[0]!r} before the optimizer, which sends all of them, so "
+            "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself."
+        )
+
+
+# What optax does around the optimizer ----------------------------------------------------------------------------------
+
+CHAIN_ORDER_ADVICE = (
+    "With scape_jax.compress, put it after that: optax.chain(scape_jax.compress(...), your_whole_chain)."
+)
+
+_WRAPPERS = {
+    "MultiSteps": (
+        "optax.MultiSteps, which exchanges in every micro-step and cannot hold a per-worker sum. Leave it out, "
+        "and give the whole batch to scape_jax.value_and_grad(..., accumulate=k)."
+    ),
+    "flatten": "optax.flatten, which would join the gradients of all workers. Leave it out.",
+    "apply_if_finite": (
+        "optax.apply_if_finite, which cannot take per-worker gradients. Leave it out: the optimizer skips such steps "
+        "on all workers by itself (skip_nonfinite=True)."
+    ),
+}
+
+
+def check_wrappers() -> None:
+    """Raises ValueError if it is called from within an unsupported optax wrapper."""
+    for caller in _compat.optax_callers():
+        if (name := caller.partition(".")[0]) in _WRAPPERS:
+            raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]} {CHAIN_ORDER_ADVICE}")
+
+
+def check_not_after_compress(axis_name: Any) -> None:
+    """Warns if an optimizer with an axis follows `compress` in a chain, and thus exchanges the gradients again."""
+    for chain in _compat.running_chains("update_fn"):
+        if any(getattr(type(state), "hands_on", False) for state in chain.get("new_state", ())):
+            warn(
+                f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
+                "a second time, so compressing them saves nothing. Build it without axis_name."
+            )
+
+
+def check_not_clipped(values: list[Any]) -> None:
+    """Raises ValueError if the gradients (W, ...) were scaled by a norm over those of all workers."""
+    if not any(isinstance(x, jax.core.Tracer) for x in values):
+        _check_clipping_in_chains()
+    elif mixes_workers(values):
+        raise ValueError(
+            "per-worker gradients were scaled by a global statistic, as optax.clip_by_global_norm does. That is not the "
+            "norm of their mean, which exists only after the exchange. Leave that out, and give the limit to the "
+            f"optimizer as clip_norm= (1.0 by default); it also skips steps that are not finite. {CHAIN_ORDER_ADVICE}"
+        )
+
+
+def _check_clipping_in_chains() -> None:
+    """Traces the running optax chains to detect clipping before the exchange, since eager arrays have no provenance."""
+    for chain in _compat.running_chains("update_fn"):
+        if not {"update_fns", "fn", "updates", "state", "params"} <= set(chain):
+            continue
+
+        def run_preceding(updates: Any, chain: Any = chain) -> None:
+            for fn, state in zip(chain["update_fns"], chain["state"], strict=True):
+                if fn is chain["fn"]:
+                    break
+                updates, _ = fn(updates, state, chain["params"], **chain.get("extra_args", {}))
+            check_not_clipped(
+                [
+                    x.value
+                    for x in jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)
+                    if is_per_worker_gradient(x)
+                ]
+            )
+
+        jax.eval_shape(run_preceding, chain["updates"])
+
+
+# Parameters ------------------------------------------------------------------------------------------------------------
+
+
+def warn_if_unsharding(params: Any, specs: Any) -> None:
+    """Warns if `make_train_step` is about to replicate a parameter that the user has sharded."""
+    for (name, x), spec in zip(named_leaves(params), jax.tree.leaves(specs), strict=True):
+        sharding = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
+        if sharding is not None and not sharding.is_fully_replicated and not axes_in(spec):
+            warn(
+                f"{name!r} is sharded by {getattr(sharding, 'spec', sharding)}, but the step replicates it on each device. "
+                "To keep it sharded pass param_specs=, over axes of the mesh other than the workers'."
+            )
+            return
+
+
+_TYPICAL_LEARNING_RATE = 1e-3
+_SCALE = re.compile(r"(^|/)scale$|norm(?!.*bias)", re.IGNORECASE)
+
+
+def warn_if_updates_underflow(params: Any, learning_rate: Any) -> None:
+    """Warns about 16-bit parameters whose updates would be lost because they are below half an ulp.
+
+    learning_rate: the size of a step, a number or a schedule; anything else if it is not known.
+    """
+    narrow = [
+        (name, x) for name, x in named_leaves(params) if jnp.result_type(x) in (jnp.bfloat16, jnp.float16)
+    ]
+    if not narrow:
+        return
+    with jax.ensure_compile_time_eval():
+        if callable(learning_rate):
+            counts = np.unique(np.geomspace(1, 1e7, 64).astype(np.int32)) - 1
+            learning_rate = jnp.max(jax.vmap(learning_rate)(counts))
+    is_known = learning_rate is not None and not isinstance(learning_rate, jax.core.Tracer)
+    rate = float(np.asarray(learning_rate).max()) if is_known else _TYPICAL_LEARNING_RATE
+    for name, x in narrow:
+        if isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct):
+            size = 1.0 if _SCALE.search(name) else 0.0  # the usual initial value of a norm's scale
+        else:
+            sample = np.asarray(x.addressable_data(0) if isinstance(x, jax.Array) else x).reshape(-1)[:4096]
+            size = float(np.median(np.abs(sample.astype(np.float32)))) if sample.size else 0.0
+        if 0 < rate < size * float(jnp.finfo(x.dtype).eps) / 4:
+            warn(
+                f"{name!r} is stored in {x.dtype}, in which steps of {rate:g} are lost in the rounding of values near "
+                f"{size:g}, so it would not learn. Keep the parameters in float32, and cast them in the model."
+            )
+            return

@@ -1,0 +1,141 @@
+"""Defines the pytree node for per-worker gradients, and inspects which operations a user has applied to them.
+
+An optimizer that does not expect a worker axis would silently broadcast a bare array into the parameters. A pytree node
+passes through leafwise maps, but fails wherever it is combined with a parameter.
+"""
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from scape_jax._compat import literal_value, optax_callers, tracer_origin, warn
+
+# The name of the jitted function that computes the gradients. Provenance searches stop at it.
+SOURCE = "gradients_of_workers"
+
+_ADVICE = (
+    "Give it to an optimizer of scape_jax with the same axis_name, before any transformation that reads parameters or a "
+    "state. For an optimizer of optax, chain scape_jax.compress(axis_name) or scape_jax.all_reduce_gradients(axis_name) "
+    "before it. To add up micro-batches, use accumulate= of value_and_grad."
+)
+
+
+class _AdviceInRepr(type):
+    """Puts advice into a class's repr, which is all that JAX shows of it in an error about mismatched pytrees."""
+
+    def __repr__(cls) -> str:
+        return f"<a per-worker gradient, from scape_jax.value_and_grad. {_ADVICE}>"
+
+
+@jax.tree_util.register_pytree_with_keys_class
+class PerWorkerGradient(metaclass=_AdviceInRepr):
+    """Holds the unreduced gradients of one parameter on all workers.
+
+    Attributes:
+      value: (W, *shape), sharded over the workers.
+      axes: the workers' mesh axes.
+    """
+
+    def __init__(self, value: Any, axes: tuple[str, ...]):
+        self.value, self.axes = value, axes
+
+    def tree_flatten_with_keys(self) -> tuple[Any, Any]:
+        return [(jax.tree_util.GetAttrKey("value"), self.value)], self.axes
+
+    @classmethod
+    def tree_unflatten(cls, axes: tuple[str, ...], children: Any) -> Any:
+        (value,) = children
+        # optax computes labels and masks from the gradients, and applies them to the parameters.
+        if not isinstance(value, str | bool | np.bool_):
+            return cls(value, axes)
+        if any(name.endswith("update_fn") for name in optax_callers()):
+            warn(
+                "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
+                "one more axis and one more key in their path than the parameters. Give optax its result for the "
+                "parameters, as in optax.partition(transforms, labels(params))."
+            )
+        return value
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Returns the parameter's shape, without the worker axis, for masks and labels that depend on it."""
+        return self.value.shape[1:]
+
+    @property
+    def ndim(self) -> int:
+        return len(self.shape)
+
+    def __repr__(self) -> str:
+        return f"PerWorkerGradient({self.value!r}, axes={self.axes})"
+
+    def __radd__(self, parameter: Any) -> Any:
+        """Rejects `optax.apply_updates` with an unreduced gradient, unless `optax.set_to_zero` has zeroed it."""
+        if _is_zero(self.value):
+            return parameter
+        raise ValueError(f"a per-worker gradient was added to a replicated array. {_ADVICE}")
+
+
+def is_per_worker_gradient(x: Any) -> bool:
+    return isinstance(x, PerWorkerGradient)
+
+
+def _tracer_inputs(x: Any) -> Sequence[Any]:
+    """Returns the operands from which the current trace computed `x`, or none for arguments and fresh gradients."""
+    _, params, inputs = tracer_origin(x)
+    return () if params.get("name") == SOURCE else inputs
+
+
+def _producing_primitive(x: Any) -> str | None:
+    return tracer_origin(x)[0] if _tracer_inputs(x) else None
+
+
+def _is_zero(x: Any) -> bool:
+    if not isinstance(x, jax.core.Tracer):
+        return not bool(x.any())
+    if (literal := literal_value(x)) is not None:
+        return not np.any(literal)
+    keeps_zero = ("broadcast_in_dim", "convert_element_type", "mul", "neg", "reshard", "sharding_constraint")
+    return _producing_primitive(x) in keeps_zero and any(map(_is_zero, _tracer_inputs(x)))
+
+
+def _ancestors(start: Sequence[Any], follows: Callable[[jax.Array, jax.Array], bool]) -> Iterator[Any]:
+    """Yields the given tracers and their ancestors, once each, along the edges (value, input) that `follows` accepts."""
+    seen, waiting = set(), list(start)
+    while waiting:
+        x = waiting.pop()
+        if id(x) not in seen:
+            seen.add(id(x))
+            yield x
+            waiting += [y for y in _tracer_inputs(x) if follows(x, y)]
+
+
+def _same_shape(x: Any, y: Any) -> bool:
+    return x.shape == y.shape
+
+
+def mixes_workers(values: Sequence[Any]) -> bool:
+    """Returns whether per-worker gradients depend on a reduction over all workers' gradients, such as a global norm."""
+    gradients = {id(x) for x in _ancestors(values, _same_shape)}
+    num_workers = values[0].shape[0]
+
+    def lacks_workers(x: Any) -> bool:
+        return not x.shape or num_workers not in x.shape
+
+    reduced = [x for x in _ancestors(values, lambda x, y: True) if lacks_workers(x)]
+    return any(id(x) in gradients for x in _ancestors(reduced, lambda x, y: True))
+
+
+def is_averaged(x: Any, axes: tuple[str, ...]) -> bool:
+    """Returns whether a traced gradient is the result of `lax.pmean` or `lax.psum` over the axes."""
+    scales = functools.partial(_is_elementwise_edge, ("div", "mul", "convert_element_type", "pvary"))
+    return any(
+        (_producing_primitive(y) or "").startswith("psum") and set(tracer_origin(y)[1]["axes"]) >= set(axes)
+        for y in _ancestors([x], scales)
+    )
+
+
+def _is_elementwise_edge(primitives: tuple[str, ...], x: Any, y: Any) -> bool:
+    return _producing_primitive(x) in primitives and _same_shape(x, y)

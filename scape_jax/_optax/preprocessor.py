@@ -1,0 +1,84 @@
+"""Wraps transformations, such as whitening, that change per-worker gradients before the optimizer's exchange."""
+
+import functools
+from typing import Any
+
+import jax
+import optax
+
+from _scape_common.mesh.user_mesh import is_bound
+from scape_jax._compat import running_chains
+from scape_jax._core.chain import Optimizer
+from scape_jax._core.varying import AxisName, axis_tuple
+from scape_jax._optax import diagnostics
+from scape_jax._optax.auto_shard_map import AxisFound, ShardMapDispatcher, probing_axis
+from scape_jax._optax.per_worker_gradient import is_per_worker_gradient
+
+
+def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: AxisName, name: str) -> Optimizer:
+    """Wraps a per-worker transformation that does not communicate, so that it runs inside or outside `shard_map`.
+
+    Args:
+      axis_name: None for that of the optimizer in the same chain.
+      name: for messages.
+    """
+    optimizer = Optimizer(lambda params: init(params), lambda *args, **extra: update(*args, **extra))
+
+    @functools.cache
+    def dispatcher(workers: tuple[str, ...]) -> ShardMapDispatcher:
+        return ShardMapDispatcher(
+            tx, workers[0] if len(workers) == 1 else workers or None, None, True, optimizer
+        )
+
+    def init(params: Any) -> Any:
+        if probing_axis.get():
+            return None
+        return dispatcher(axis_tuple(axis_name or _infer_axis_from_chain())).init(params)
+
+    def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        gradient = next(
+            filter(is_per_worker_gradient, jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)), None
+        )
+        workers = axis_tuple(axis_name) or (gradient.axes if gradient else ())
+        if axis_name is None and not (workers and is_bound(workers)):
+            _check_workers(gradient, state, name)
+        return dispatcher(workers).call("update", updates, state, params, **extra)
+
+    optimizer.in_front = True
+    return optimizer
+
+
+def _infer_axis_from_chain() -> AxisName:
+    """Returns the axis_name of our optimizer in the optax.chain whose `init` is running, or None if none is found.
+
+    In the latter case, `update` asks for the argument if it gets the gradients of several workers.
+    """
+    token = probing_axis.set(True)
+    try:
+        for chain in running_chains("init_fn"):
+            inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
+            for init in inits if "params" in chain else ():
+                jax.eval_shape(lambda init=init, params=chain["params"]: init(params))
+    except AxisFound as found:
+        return found.args[0]
+    finally:
+        probing_axis.reset(token)
+    return None
+
+
+def _check_workers(gradient: Any, state: Any, name: str) -> None:
+    """Raises ValueError if the gradients and the state disagree on whether there are several workers."""
+    rows = {
+        x.shape[0] for x in jax.tree.leaves([getattr(state, f) for f in getattr(state, "per_worker", ())])
+    }
+    if gradient is None and max(rows, default=1) > 1:
+        raise ValueError(
+            f"{name} has a state for each of {max(rows)} workers, but got gradients that are already summed over them. "
+            "It must come before the optimizer. " + diagnostics.conversion_advice("data")
+        )
+    if gradient is not None and rows == {1} and gradient.value.shape[0] > 1:
+        axis = gradient.axes[0] if len(gradient.axes) == 1 else gradient.axes
+        raise ValueError(
+            f"{name} got the gradients of {gradient.value.shape[0]} workers, but has the state of one. Build it with "
+            f"axis_name={axis!r}, and call init under the mesh."
+        )

@@ -1,0 +1,316 @@
+"""Runs a SCAPE step with GPU kernels, three for each leaf, which write every buffer only once.
+
+Source: arXiv 2607.01678, Algorithm 1; the equations are in pallas_kernels/moment_pass and pallas_kernels/apply_pass. Unlike
+in the XLA backend, masks stay packed, and the kept entries of all leaves are written directly into the all-reduce buffer and
+read back from it. The dense first step uses the XLA backend.
+"""
+
+import dataclasses
+import functools
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from _scape_common.arrays.finite import nonfinite_flag
+from _scape_common.mesh.shared_map import is_shared
+from pallas_kernels import divided_by_xla
+from pallas_kernels._dispatch import on_gpu
+from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
+from pallas_kernels.compact import index_rows, mask_rows
+from pallas_kernels.moment_pass import moment_pass, select_moment
+from scape_jax._core import collectives
+from scape_jax._core.exchange import Control, make_control
+from scape_jax._core.leaf_mask import LeafMask
+from scape_jax._core.norms import sum_of_squares
+from scape_jax._core.varying import mark_replicated, mark_varying
+from scape_jax._scape import backend_xla
+from scape_jax._scape.masks import gather_rows
+from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+
+# Offsets into the payload are int32, and it needs room for the dense leaves after the kept entries.
+MAX_KEPT = 1 << 30
+
+_logger = logging.getLogger("scape_jax")
+
+
+def use_gpu_kernels(opts: ScapeOptions) -> bool:
+    """Returns whether this step should use GPU kernels, because they were requested or the devices are GPUs.
+
+    By default, each operation still chooses where the program is lowered, so a wrong guess here costs speed only.
+    """
+    # A kernel writes the parameters together with one worker's buffers, so each would need a copy.
+    if is_shared():
+        if opts.implementation not in (None, "xla"):
+            raise NotImplementedError(
+                f"scape has no {opts.implementation!r} kernels for workers that share a device. Use implementation=None."
+            )
+        return False
+    if opts.implementation is not None:
+        return opts.implementation != "xla"
+    if not on_gpu():
+        return False
+    if reason := opts.no_kernel() or divided_by_xla():
+        _log_fallback(reason)
+        return False
+    return True
+
+
+@functools.cache
+def _log_fallback(reason: str) -> None:
+    _logger.warning("scape: plain JAX instead of kernels: %s.", reason)
+
+
+def _as_varying(step: Step, *arrays: Any) -> tuple[Any, ...]:
+    """Types operands as varying between workers, so that a kernel and its fallback have the same result types."""
+    return tuple(None if x is None else mark_varying(x, step.opts.axis_name) for x in arrays)
+
+
+def _kernel_row_options(step: Step, leaf: Leaf, index: int) -> dict[str, Any]:
+    """Returns a kernel's keyword arguments for a leaf's block size and top-k counts at a density level."""
+    k, k_last, _ = leaf.layout.kept(step.densities.levels[index])
+    implementation = step.opts.implementation
+    return {"k": k, "k_last": k_last, "block": leaf.layout.row, "implementation": implementation}
+
+
+def gather(step: Step, codec: str) -> list[LeafMask]:
+    """All-gathers the current masks from their owners, using GPU kernels for the index codec."""
+    # The codec has no Triton kernels.
+    implementation = None if step.opts.implementation == "triton" else step.opts.implementation
+    encode, decode = (functools.partial(fn, implementation=implementation) for fn in (index_rows, mask_rows))
+    return gather_packed(
+        encode, lambda columns, *args, **rows: decode(*_as_varying(step, columns), *args, **rows), step, codec
+    )
+
+
+def gather_packed(
+    encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
+) -> list[LeafMask]:
+    """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
+    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
+    local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
+    if codec == "index":
+        local = [
+            encode(words, leaf.layout.owned_entries, k, block=leaf.layout.row).reshape(-1)
+            for leaf, words, k in zip(step.sparse, local, keep, strict=True)
+        ]
+    masks = []
+    for leaf, rows, k in zip(step.sparse, gather_rows(step, local), keep, strict=True):
+        lay = leaf.layout
+        if codec == "bitmap":
+            masks.append(LeafMask(rows[: lay.mask_words]))
+            continue
+        words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
+        masks.append(LeafMask(mark_replicated(words, step.opts.axis_name)))
+    return masks
+
+
+def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+    """Selects the next mask in this worker's rows of every sparse leaf."""
+    opts, rows = step.opts, []
+    for leaf, keep in zip(step.sparse, keeps, strict=True):
+        lay = leaf.layout
+        _, k = owned_rows(lay, keep, worker)
+        h, g, mask, k, first_row = _as_varying(step, leaf.h, leaf.g, leaf.mask, k, worker * lay.owned_rows)
+        words = select_moment(
+            h,
+            g,
+            mask,
+            k,
+            b1=opts.b1,
+            first_row=first_row,
+            num_rows=lay.owned_rows,
+            block=lay.row,
+            finite=opts.drops_nonfinite,
+            implementation=opts.implementation,
+        )
+        rows.append(words[None])
+    return rows
+
+
+def make_passes(
+    step: Step, index: int, masks: list[LeafMask], selected: list[Any], fuse_select: bool = False
+) -> Passes:
+    """Builds the exchange and write passes. With `fuse_select`, the write also selects the next masks."""
+    opts = step.opts
+    kept = [leaf.layout.kept(step.densities.levels[index])[2] for leaf in step.sparse]
+    starts = [0, *itertools.accumulate(kept)]
+    # In the dense first step, and without sparse leaves, there is nothing to compact.
+    if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
+        if not fuse_select:
+            return make_xla_passes(step, index, masks, selected)
+        rows = next_masks(step, select)
+        plain = make_xla_passes(step, index, masks, rows)
+
+        def with_rows(means: Any, verdict: Decision) -> list[LeafResult]:
+            after = backend_xla.sequence_after(
+                step, verdict.write, verdict.ok, *[x for x in rows if x is not None]
+            )
+            return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
+
+        return plain._replace(write=with_rows)
+
+    def write(means: tuple[jax.Array, list[jax.Array]], verdict: Decision) -> list[LeafResult]:
+        sums, ok = means[0], verdict.ok
+        scalars = Scalars(
+            ok=ok,
+            scale=1.0 / collectives.axis_size(opts.axis_name),
+            clip=verdict.clip_factor,
+            eta=step.emit.eta,
+            decay=0.0,
+            rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
+        )
+        written, offsets, dense_means = [], iter(zip(masks, starts[:-1], strict=True)), iter(means[1])
+        for i, leaf in enumerate(step.leaves):
+            if leaf.layout.sparse:
+                mask, start = next(offsets)
+                written.append(
+                    _update_sparse_leaf(step, index, i, mask, sums, start, selected[i], scalars, fuse_select)
+                )
+            else:
+                written.append(
+                    backend_xla.update_dense_leaf(step, i, next(dense_means), verdict.clip_factor, ok)
+                )
+        return written
+
+    dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
+    payload, control = _build_payload(step, index, masks, starts, dense)
+    return Passes(functools.partial(_all_reduce_payload, step, payload, starts, dense, control), write)
+
+
+def make_xla_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+    """Falls back to the XLA backend's passes, after upcasting and checking the gradients as the kernels would."""
+    leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
+    control = make_control([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
+    plain = dataclasses.replace(step, leaves=leaves, control=control)
+    return backend_xla.make_passes(plain, index, masks, selected)
+
+
+def _payload_holds_control(opts: ScapeOptions) -> bool:
+    """Returns whether the float32 control scalars can be sent inside the payload, which depends on its dtype."""
+    return jnp.dtype(opts.payload_dtype) == jnp.float32
+
+
+def _build_payload(
+    step: Step, index: int, masks: list[LeafMask], starts: list[int], dense: list[jax.Array]
+) -> tuple[jax.Array, Control]:
+    """Compacts the sparse leaves into one buffer with room for the rest, and returns it with the control scalars."""
+    opts, (nonfinite, loss) = step.opts, step.control
+    check = nonfinite is None and opts.checks_all
+    payload: Any = starts[-1] + sum(g.size for g in dense) + (2 if _payload_holds_control(opts) else 0)
+    partial_squares: list[jax.Array] = []
+    for leaf, kept, start in zip(step.sparse, masks, starts[:-1], strict=True):
+        h, g, mask, words = _as_varying(step, leaf.h, leaf.g, leaf.mask, kept.words)
+        payload, squares = moment_pass(
+            h,
+            g,
+            mask,
+            words,
+            b1=opts.b1,
+            squares=check,
+            dtype=opts.payload_dtype,
+            into=payload,
+            first=start,
+            **_kernel_row_options(step, leaf, index),
+        )
+        partial_squares += [] if squares is None else [squares]
+    if nonfinite is None:
+        nonfinite = jnp.zeros((), jnp.float32)
+        if check:
+            total = sum([jnp.sum(x) for x in (*partial_squares, *map(jnp.square, dense))], nonfinite)
+            nonfinite = nonfinite_flag(total)
+    return payload, Control(nonfinite, loss)
+
+
+def _all_reduce_payload(
+    step: Step, payload: jax.Array, starts: list[int], dense: list[jax.Array], control: Control
+) -> tuple[tuple[jax.Array, list[jax.Array]], jax.Array, Control]:
+    """All-reduces the payload in one `psum`, and returns ((its sum, dense means), squared norm, control scalars).
+
+    The dense leaves are written after the kept entries, since XLA would otherwise copy everything into one buffer.
+    """
+    num_workers, one_vector = collectives.axis_size(step.opts.axis_name), _payload_holds_control(step.opts)
+    scalars = jnp.stack([control.nonfinite, control.loss.astype(jnp.float32)])
+    rest = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
+    if rest:
+        (tail,) = _as_varying(step, jnp.concatenate(rest))
+        payload = lax.dynamic_update_slice(payload, tail, (starts[-1],))
+    sums, alone = collectives.all_reduce_sum((payload, None if one_vector else scalars), step.opts.axis_name)
+    scalars = sums[-2:] if one_vector else alone
+    scale, means, start = 1.0 / num_workers, [], starts[-1]
+    for g in dense:
+        means.append((sums[start : start + g.size].astype(jnp.float32) * scale).reshape(g.shape))
+        start += g.size
+    control = Control(scalars[0], scalars[1] * scale)
+    kept_means = sums[: starts[-1]].astype(jnp.float32) / num_workers
+    all_means = [kept_means, *means]
+    if step.parts is not None:  # leaf by leaf, since they are replicated on different numbers of devices
+        sparse_means, dense_means = (
+            iter([kept_means[a:b] for a, b in itertools.pairwise(starts)]),
+            iter(means),
+        )
+        all_means = [next(sparse_means if leaf.layout.sparse else dense_means) for leaf in step.leaves]
+    return (sums, means), sum_of_squares(all_means, step.copies), control
+
+
+def _update_sparse_leaf(
+    step: Step,
+    index: int,
+    i: int,
+    kept: LeafMask,
+    sums: jax.Array,
+    start: int,
+    selected: jax.Array,
+    scalars: Scalars,
+    fuse_select: bool,
+) -> LeafResult:
+    """Updates the parameters and state of sparse leaf `i` from the reduced values that begin at `start`."""
+    opts, emit, leaf = step.opts, step.emit, step.leaves[i]
+    lam = 0.0 if emit.lam is None else emit.lam[i]
+    scalars = scalars._replace(decay=lam if emit.update else emit.eta * lam)
+    # An update without decay needs no parameters.
+    theta = None if emit.update and emit.lam is None else emit.theta[i]
+    theta, h, g, mask, words, sums, age = _as_varying(
+        step, theta, leaf.h, leaf.g, leaf.mask, kept.words, sums, leaf.age
+    )
+    new = apply_pass(
+        theta,
+        h,
+        g,
+        mask,
+        words,
+        sums,
+        scalars=jax.tree.map(lambda x: _as_varying(step, jnp.asarray(x, jnp.float32))[0], scalars),
+        first=start,
+        age=age,
+        staleness_power=opts.staleness_power,
+        bias_correction=opts.bias_correction,
+        clip_all=opts.clip_order == "before",
+        finite=opts.drops_nonfinite,
+        update_dtype=emit.dtypes[i] if emit.update else None,
+        after=() if fuse_select else _as_varying(step, selected),
+        next_k=_as_varying(step, selected)[0] if fuse_select else None,
+        **_kernel_row_options(step, leaf, index),
+    )
+    equal = functools.partial(mark_replicated, axis_name=opts.axis_name)
+    age = None if new.age is None else equal(new.age)
+    buffers = {"h": new.h, "mask": equal(new.last), "age": age}
+    if fuse_select:
+        padded = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
+        buffers |= {"mask": equal(jnp.where(scalars.ok, words, mask)), "next_mask": padded[None]}
+    return equal(new.out).reshape(leaf.layout.shape), buffers
+
+
+def gpu_backend(opts: ScapeOptions) -> Backend:
+    """Returns the GPU backend. A single worker has no all-reduce to hide selection in, so its last pass selects."""
+    if opts.mask_every > 1 or collectives.axis_size(opts.axis_name) > 1:
+        return Backend(gather, select, make_passes)
+    return Backend(
+        gather, lambda step, keeps, worker: list(keeps), functools.partial(make_passes, fuse_select=True)
+    )

@@ -1,0 +1,313 @@
+"""Runs a SCAPE step with sharded moments, by a reduce-scatter to the owners and an all-gather of their updates.
+
+Worker n owns the rows of a leaf in which it selects the mask; only it holds their moment q. Two rules use this backend.
+
+`rule="paper"`, arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
+
+    sum_n g^n + e^n / (1-b1)             reduce-scatter: every owner gets the sums of its rows
+    ghat = clip(mean_n(...) + c / (1-b1))
+    m_t, u_t = AdamS(ghat, m_{t-1})      all-gather
+
+c is what a moment leaves behind when its entry drops out of the mask, b1 m: the other backends add it to the residual of
+every worker, here the owner keeps it, in q. The results agree up to rounding.
+
+`rule="replay"`, ours: an entry that waited tau steps takes the tau steps of AdamS that it missed at once, each with the mean
+of the gradients that arrived meanwhile. Its moment is frozen while it waits.
+
+    r = clip(mean_n sum of the gradients since)    reduce-scatter
+    g = r / tau;  m_t = b1^tau m + (1 - b1^tau) g
+    u_t = (r + (m - m_t) b1 / (1-b1)) / (sqrt(b2 m^2 + (1-b2) g^2) + eps), within [-tau, tau] where tau > 1
+
+The numerator is the sum of the moment over these steps. With tau = 1 everywhere it is AdamS.
+
+`rule="replay_adam"` is the same with Adam's second moment. What is known of the tau gradients is their sum, so
+
+    v_t = b2^tau v + (1 - b2^tau) r^2 / tau
+
+whose second part is the mean square of gradients that are mostly noise; where they agree it is tau times that, and the step
+is shorter than tau of Adam's.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels.apply_pass import coefficients, direction
+from pallas_kernels.bits import unpack
+from pallas_kernels.compact import in_turn, is_computed, materialize
+from pallas_kernels.moment_pass import semi_updated
+from scape_jax._core import collectives
+from scape_jax._core.checks import has_weight_decay
+from scape_jax._core.exchange import Control
+from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
+from scape_jax._core.norms import sum_of_squares
+from scape_jax._core.varying import mark_replicated
+from scape_jax._scape.backend_xla import adams, increment_age, sequence_after
+from scape_jax._scape.masks import gather_masks, selected_columns
+from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+
+# (step, leaf index, its mask, the values gathered from the owners, whether to write) -> (result, new h, packed mask)
+SparsePass = Callable[[Step, int, LeafMask, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
+
+
+class OwnedEntries(NamedTuple):
+    """Indexes a leaf's kept entries in this worker's shard, padded to the same length on all workers."""
+
+    at: jax.Array | None  # int32 (n,), indices into the flat shard; None for all
+    exists: jax.Array  # bool (n,), False for padding
+
+    def take(self, shard: jax.Array) -> jax.Array:
+        """Gathers these entries from a shard (1, size) into a vector."""
+        shard = shard.reshape(-1)
+        return shard if self.at is None else shard.at[self.at].get(mode="promise_in_bounds")
+
+    def put(self, shard: jax.Array, values: jax.Array, ok: jax.Array) -> jax.Array:
+        """Replaces these entries of a shard (1, size) by `values` if `ok`."""
+        write = self.exists & ok
+        if self.at is None:
+            return jnp.where(write, values, shard[0])[None]
+        return shard.at[0, jnp.where(write, self.at, shard.size)].set(values, mode="drop")
+
+
+def sharded_backend(scale: Any = None) -> Backend:
+    """Returns the backend with sharded moments. `scale` is the new weight decay factor s of `sharded.py`."""
+    return Backend(
+        gather_masks, make_selector(score), functools.partial(make_passes, 1.0 if scale is None else scale)
+    )
+
+
+def make_passes(scale: Any, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+    """Gathers the error-corrected gradients on the masks, and returns the step's exchange and write passes."""
+    columns: list[Any] = [None] * len(step.sparse)
+    if index > 0:
+        layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
+        masks = materialize_indices(masks, layouts, density, is_computed(step.count))
+        columns = selected_columns(step, [layout.kept(density)[0] for layout in layouts])
+    corrected, turn = [], is_computed(step.count)
+    for leaf, kept in zip(step.sparse, masks, strict=True):
+        corrected.append(in_turn(turn, functools.partial(_corrected_gradient, leaf, 1 - step.opts.b1), kept))
+        turn = sequence_after(step, turn, corrected[-1])
+    owned = owned_entries(step, index, columns)
+    return Passes(
+        functools.partial(reduce_to_owners, step, owned, corrected),
+        functools.partial(update_and_gather, scale, step, masks, owned, _write_sparse_leaf),
+    )
+
+
+def reduce_to_owners(
+    step: Step, owned: list[OwnedEntries], corrected: list[jax.Array]
+) -> tuple[Any, jax.Array, Control]:
+    """Reduce-scatters the error-corrected gradients on the masks, and all-reduces the dense leaves and the norm."""
+    opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
+    worker = collectives.worker_index(opts.axis_name)
+    means = _reduce_scatter_means(step, corrected, owned)
+    # M_{t-2} in the rows of this worker.
+    had_ms = [
+        unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), leaf.moment.size) for leaf in step.sparse
+    ]
+    ghats, m_prevs = [], []
+    for had_m, leaf, entries, mean in zip(had_ms, step.sparse, owned, means, strict=True):
+        kept_m, q = entries.take(had_m), entries.take(leaf.moment)
+        if not opts.replays:  # off the last mask there is only what an earlier moment left behind
+            mean, q = mean + jnp.where(kept_m, 0.0, q) / (1 - opts.b1), jnp.where(kept_m, q, 0.0)
+        ghats.append(jnp.where(entries.exists, mean, 0.0))
+        m_prevs.append(q)
+
+    # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
+    dense = [leaf.g.astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
+    squares = sum_of_squares(ghats, _replica_counts(step, sparse=True))
+    scalars = jnp.stack([step.control.nonfinite, step.control.loss.astype(jnp.float32), squares])
+    dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
+    dense = [x.astype(jnp.float32) / num_workers for x in dense]
+    squares = scalars[2] + sum_of_squares(dense, _replica_counts(step, sparse=False))
+    return (ghats, m_prevs, had_ms, dense), squares, Control(scalars[0], scalars[1] / num_workers)
+
+
+def update_and_gather(
+    scale: Any,
+    step: Step,
+    masks: list[LeafMask],
+    owned: list[OwnedEntries],
+    write_leaf: SparsePass,
+    means: Any,
+    verdict: Decision,
+) -> list[LeafResult]:
+    """Updates the rows that this worker owns, all-gathers the results, and applies them to every leaf."""
+    (ghats, m_prevs, had_ms, dense), write = means, verdict.write
+    indices = [i for i, leaf in enumerate(step.leaves) if leaf.layout.sparse]
+    updated = [
+        _update_shard(step, scale, i, entries, ghat, m_prev, had_m, verdict.clip_factor, write)
+        for i, entries, ghat, m_prev, had_m in zip(indices, owned, ghats, m_prevs, had_ms, strict=True)
+    ]
+
+    # Everybody gets the new values of the kept entries, or how these change.
+    received = iter(())
+    if updated:
+        values = [value for _, value in updated]
+        gathered = collectives.all_gather(jnp.concatenate(values), step.opts.axis_name)
+        received = iter(split_rows(gathered, [x.size for x in values], axis=1))
+    results = []
+    sparse_inputs, dense_means = iter(zip(masks, owned, updated, strict=True)), iter(dense)
+    for i, leaf in enumerate(step.leaves):
+        if leaf.layout.sparse:
+            kept, entries, (new, _) = next(sparse_inputs)
+            out, h, words = write_leaf(step, i, kept, next(received), write)
+            new |= {"h": h, "mask": jnp.where(write, words, leaf.mask)}
+            if leaf.age is not None:
+                new["age"] = entries.put(
+                    increment_age(leaf.age, write), jnp.zeros((entries.exists.size,), jnp.uint8), write
+                )
+        else:
+            out, new = _update_dense(step, i, next(dense_means), verdict.clip_factor, write)
+        results.append((out, new))
+    return results
+
+
+def owned_entries(step: Step, index: int, columns: list[Any]) -> list[OwnedEntries]:
+    """Returns the kept entries of each sparse leaf in this worker's shard, from their column indices or None for all."""
+    owned, density, worker = [], step.densities.levels[index], collectives.worker_index(step.opts.axis_name)
+    for leaf, at in zip(step.sparse, columns, strict=True):
+        lay = leaf.layout
+        k, k_last, _ = lay.kept(density)
+        _, counts = owned_rows(lay, jnp.array([k, k_last], jnp.int32), worker)
+        exists = jnp.arange(k, dtype=jnp.int32)[None] < counts[:, None]
+        if at is not None:
+            start = jnp.arange(lay.owned_rows, dtype=jnp.int32)[:, None] * lay.row
+            at = materialize((at + start).reshape(-1))
+        owned.append(OwnedEntries(at, exists.reshape(-1)))
+    return owned
+
+
+def _reduce_scatter_means(
+    step: Step, corrected: list[jax.Array], owned: list[OwnedEntries]
+) -> list[jax.Array]:
+    """Returns each sparse leaf's mean of g^n + e^n / (1-b1) over the workers, on the kept entries in the local shard."""
+    if not step.sparse:
+        return []
+    opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
+    sent = []
+    for values, entries in zip(corrected, owned, strict=True):
+        # The values are in row order, so equal chunks correspond to the owners.
+        padding = num_workers * entries.exists.size - values.size
+        sent.append(jnp.pad(values, (0, padding)).reshape(num_workers, entries.exists.size))
+    payload = jnp.concatenate(sent, axis=1).astype(opts.payload_dtype)
+    sums = collectives.reduce_scatter(payload, opts.axis_name)
+    return split_rows(sums / num_workers, [entries.exists.size for entries in owned])
+
+
+def _corrected_gradient(leaf: Leaf, rest: Any, kept: LeafMask) -> jax.Array:
+    return kept.take(leaf.g) + kept.take(leaf.h) / rest
+
+
+def _update_shard(
+    step: Step,
+    scale: Any,
+    i: int,
+    entries: OwnedEntries,
+    ghat: jax.Array,
+    m_prev: jax.Array,
+    had_m: jax.Array,
+    clip_factor: jax.Array,
+    write: jax.Array,
+) -> tuple[dict[str, Any], jax.Array]:
+    """Updates this worker's shard of leaf `i`, and returns its new buffers and the values to all-gather."""
+    opts, leaf, emit = step.opts, step.leaves[i], step.emit
+    age = None if leaf.age is None else entries.take(leaf.age)
+    new: dict[str, Any] = {"second": None, "master": None}
+    if opts.replays:
+        second = None if leaf.second is None else entries.take(leaf.second)
+        m, second, u = _replay_missed_steps(opts, step.number, ghat, m_prev, second, clip_factor, age)
+        new["moment"] = entries.put(leaf.moment, m, write)
+        if second is not None:
+            new["second"] = entries.put(leaf.second, second, write)
+    else:
+        m, u = adams(opts, step.number, ghat, m_prev, clip_factor, age)
+        left_behind = jnp.where(write & had_m, opts.b1 * leaf.moment, leaf.moment)
+        new["moment"] = entries.put(left_behind, m, write)
+    if leaf.master is None:
+        return new, u.astype(opts.payload_dtype)
+    scale = scale if emit.lam is not None and has_weight_decay(emit.lam[i]) else 1.0
+    phi = entries.take(leaf.master) - emit.eta * u / scale
+    new["master"] = entries.put(leaf.master, phi, write)
+    return new, phi.astype(emit.dtypes[i])
+
+
+def _write_sparse_leaf(
+    step: Step, i: int, kept: LeafMask, gathered: jax.Array, write: jax.Array
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Applies the gathered values to a sparse leaf, and returns (result, new residual, packed mask)."""
+    opts, leaf = step.opts, step.leaves[i]
+    num_kept = kept.count(leaf.layout)
+    kept = dataclasses.replace(kept, words=kept.packed(leaf.layout))
+    new = materialize(gathered.reshape(-1)[:num_kept])
+    if leaf.master is None:
+        out = step.emit.leaf(i, kept, new.astype(jnp.float32), write)
+    else:
+        out = kept.put(step.emit.theta[i], new, write)
+    no_m = jnp.zeros((), bool)
+    grown = semi_updated(leaf.h, leaf.g[None], no_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
+    return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
+
+
+def _update_dense(
+    step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, write: jax.Array
+) -> LeafResult:
+    """Updates the dense leaf `i`, identically on all workers."""
+    opts, leaf = step.opts, step.leaves[i]
+    m_prev, second = mark_replicated(leaf.h[0], opts.axis_name), None
+    if leaf.second is None:
+        m, u = adams(opts, step.number, ghat, m_prev, clip_factor, None)
+    else:
+        v_prev, age = mark_replicated(leaf.second[0], opts.axis_name), jnp.zeros((), jnp.uint8)
+        m, v, u = _replay_missed_steps(opts, step.number, ghat, m_prev, v_prev, clip_factor, age)
+        second = jnp.where(write, v, v_prev)[None]
+    out = step.emit.leaf(i, LeafMask(), u, write)
+    return out, {"h": jnp.where(write, m, m_prev)[None], "second": second}
+
+
+def _replica_counts(step: Step, sparse: bool) -> list[int] | None:
+    """Returns on how many of this worker's devices each sparse, or each dense, leaf is replicated."""
+    if step.copies is None:
+        return None
+    return [n for n, leaf in zip(step.copies, step.leaves, strict=True) if leaf.layout.sparse == sparse]
+
+
+def _replay_missed_steps(
+    opts: ScapeOptions,
+    t: jax.Array,
+    r: jax.Array,
+    m_prev: jax.Array,
+    v_prev: Any,
+    clip_factor: jax.Array,
+    age: Any,
+) -> tuple[jax.Array, Any, jax.Array]:
+    """Computes (m_t, v_t, u_t) for entries that were not sent for `age` steps, from their summed mean gradient `r`."""
+    r, tau = clip_factor * r, age.astype(jnp.float32) + 1
+    g, decay = r / tau, opts.b1**tau
+    m = decay * m_prev + (1 - decay) * g
+    postponed = r + (m_prev - m) * (opts.b1 / (1 - opts.b1))
+    c = coefficients(t, b1=opts.b1, b2=opts.b2, eps=opts.eps)
+    if v_prev is None:
+        v, u = None, direction(postponed, m_prev, g, c, opts.bias_correction)
+    else:
+        decay = opts.b2**tau
+        v = decay * v_prev + (1 - decay) * r * g
+        u = postponed / c.m_part / (jnp.sqrt(v * c.v_scale) + c.eps)
+    return m, v, jnp.where(tau > 1, jnp.clip(u, -tau, tau), u)
+
+
+def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
+    """Returns the top-k scores in this worker's rows, which are mt^n, or with a replay rule the next residual."""
+    opts = step.opts
+    e, g = (owned_shard(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
+    grow = functools.partial(semi_updated, b1=opts.b1, rest=1 - opts.b1, finite=opts.drops_nonfinite)
+    if opts.replays:
+        being_sent = unpack(leaf.next_mask.reshape(-1), e.size) | (step.count == 0)
+        return jnp.where(being_sent, 0.0, grow(e, g, jnp.zeros((), bool)))
+    return grow(e + leaf.moment[0], g, unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), e.size))

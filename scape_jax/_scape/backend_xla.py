@@ -1,0 +1,173 @@
+"""Runs a SCAPE step in plain JAX, which works on every device.
+
+Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. Only the kept entries are computed with; the full-size
+work is one pass over h and, in the caller's `emit`, one over the parameters.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from pallas_kernels.apply_pass import MAX_AGE
+from pallas_kernels.bits import bit_at, unpack
+from pallas_kernels.compact import in_turn, is_computed
+from pallas_kernels.moment_pass import semi_updated
+from scape_jax._core.adams import adams_rule
+from scape_jax._core.exchange import Control, all_reduce_mean
+from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
+from scape_jax._core.norms import sum_of_squares
+from scape_jax._core.varying import mark_replicated
+from scape_jax._scape.masks import gather_masks
+from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.selection import make_selector, owned_shard
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+
+
+def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+    """Gathers the kept entries of every leaf, and returns the step's exchange and write passes."""
+    opts, turn = step.opts, is_computed(step.count)
+    if index > 0:
+        layouts = [leaf.layout for leaf in step.sparse]
+        masks = materialize_indices(masks, layouts, step.densities.levels[index], turn)
+    sparse_masks = iter(masks)
+    leaf_masks, m_prevs, payload = [], [], []
+    for leaf in step.leaves:
+        kept = next(sparse_masks) if leaf.layout.sparse else LeafMask()
+        if leaf.layout.sparse and index > 0:
+            # One leaf after the other, so that each uses the memory that the last one has freed.
+            m_prev, g = in_turn(turn, functools.partial(gather_kept, leaf, opts.b1), kept)
+            turn = sequence_after(step, turn, g)
+        else:
+            m_prev, g = gather_kept(leaf, opts.b1, kept)
+        leaf_masks.append(kept)
+        m_prevs.append(mark_replicated(m_prev, opts.axis_name))
+        payload.append(g)
+
+    exchange = functools.partial(all_reduce_payload, step, payload, step.control, bundle=index > 0)
+    return Passes(exchange, functools.partial(_update_leaves, step, leaf_masks, m_prevs))
+
+
+def all_reduce_payload(
+    step: Step, payload: Sequence[jax.Array], control: Control, bundle: bool
+) -> tuple[list[jax.Array], jax.Array, Control]:
+    """Averages each leaf's payload in one all-reduce, and returns (means, squared norm, control scalars)."""
+    ghats, control = all_reduce_mean(
+        list(payload), control, step.opts.axis_name, step.opts.payload_dtype, bundle
+    )
+    return ghats, sum_of_squares(ghats, step.copies), control
+
+
+def _update_leaves(
+    step: Step,
+    leaf_masks: list[LeafMask],
+    m_prevs: list[jax.Array],
+    ghats: list[jax.Array],
+    verdict: Decision,
+) -> list[LeafResult]:
+    written, write = [], verdict.write
+    rule = functools.partial(adams, step.opts, step.number)
+    for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
+        kept = delay_mask(write, kept, leaf.layout)
+        values = ghat, m_prev, verdict.clip_factor, None if leaf.age is None else kept.take(leaf.age)
+        m, u = rule(*values) if kept.at is None else in_turn(write, rule, *values)
+        out = step.emit.leaf(i, kept, u, write)
+        h, age = _next_moment_and_residual(step, leaf, kept, m, write), _next_age(leaf, kept, write)
+        write = sequence_after(step, write, out, h)
+        mask = None if kept.words is None else jnp.where(write, kept.words, leaf.mask)
+        written.append((out, {"h": h, "mask": mask, "age": age}))
+    return written
+
+
+def update_dense_leaf(
+    step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, ok: jax.Array
+) -> LeafResult:
+    """Applies AdamS to the dense leaf `i`, for which there is no kernel."""
+    leaf, ghat = step.leaves[i], ghat.reshape(-1)
+    m_prev = mark_replicated(leaf.h.reshape(-1), step.opts.axis_name)
+    m, u = adams(step.opts, step.number, ghat, m_prev, clip_factor, None)
+    return step.emit.leaf(i, LeafMask(), u, ok), {
+        "h": LeafMask().put(leaf.h, m, ok),
+        "mask": None,
+        "age": leaf.age,
+    }
+
+
+def adams(
+    opts: ScapeOptions, t: jax.Array, ghat: jax.Array, m_prev: jax.Array, clip_factor: jax.Array, age: Any
+) -> tuple[jax.Array, jax.Array]:
+    """Computes AdamS's (m_t, u_t) on kept entries from their mean gradient and, if given, their staleness `age`."""
+    clipped = clip_factor * ghat
+    in_v = clipped if age is None else clipped / (age.astype(jnp.float32) + 1) ** opts.staleness_power
+    return adams_rule(
+        ghat if opts.clip_order == "paper" else clipped,
+        m_prev,
+        t,
+        b1=opts.b1,
+        b2=opts.b2,
+        eps=opts.eps,
+        bias_correction=opts.bias_correction,
+        g_in_v=in_v,
+    )
+
+
+def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array:
+    """Returns the flag `turn` with a data dependency on `values`, which orders later work after them.
+
+    Leaves are processed sequentially, so that each reuses the previous one's memory. XLA's CPU backend allocates a step's
+    memory afresh every time, and a page fault costs more than filling the page.
+
+    It also orders reads before writes. Without such a data dependency XLA copies a buffer that others read before it is
+    overwritten in place; its CPU backend drops optimization_barrier before that decision.
+    """
+    after = turn & jnp.stack([is_computed(x) for x in values]).all()
+    return mark_replicated(after, step.opts.axis_name)
+
+
+def increment_age(age: jax.Array, ok: jax.Array) -> jax.Array:
+    """Increments each entry's uint8 age with saturation, unless the step is skipped."""
+    return jnp.where(ok & (age < MAX_AGE), age + 1, age)
+
+
+def gather_kept(leaf: Leaf, b1: Any, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
+    """Returns m_{t-1} and the error-corrected gradient g^n + e^n / (1-b1) on a leaf's kept entries."""
+    g, old = kept.take(leaf.g), kept.take(leaf.h)
+    if not leaf.layout.sparse:
+        return old, g
+    # h holds m where the entry was kept in the last step, the residual elsewhere.
+    had_m = unpack(leaf.mask, leaf.layout.size) if kept.at is None else bit_at(leaf.mask, kept.at)
+    return jnp.where(had_m, old, 0.0), g + jnp.where(had_m, 0.0, old) / (1 - b1)
+
+
+def semi_updated_moment(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
+    """Computes mt^n = b1 m_{t-1} + (1-b1) g^n + e^n, where `h` holds m on `mask` and the residual e elsewhere."""
+    had_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
+    return semi_updated(h, g.reshape(h.shape), had_m, b1, 1 - b1, step.opts.drops_nonfinite)
+
+
+def _next_moment_and_residual(
+    step: Step, leaf: Leaf, kept: LeafMask, m: jax.Array, ok: jax.Array
+) -> jax.Array:
+    """Returns the new buffer `h`, with `m` on the mask and mt^n off it, or the old one in a skipped step."""
+    h = leaf.h
+    if kept.at is not None:
+        h = jnp.where(ok, semi_updated_moment(step, h, leaf.g, leaf.mask), h)
+    return kept.put(h, m, ok)
+
+
+def _next_age(leaf: Leaf, kept: LeafMask, ok: jax.Array) -> jax.Array | None:
+    """Returns the steps since each entry was sent, which are reset on the mask and incremented off it."""
+    if leaf.age is None:
+        return None
+    return kept.put(increment_age(leaf.age, ok), jnp.zeros((kept.count(leaf.layout),), jnp.uint8), ok)
+
+
+def _score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
+    """Returns the top-k scores, the semi-updated moment mt^n, in the rows that the worker owns."""
+    h, g = (owned_shard(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
+    return semi_updated_moment(step, h, g, owned_shard(leaf.mask, leaf.layout, worker, 32))
+
+
+XLA_BACKEND = Backend(gather_masks, make_selector(_score), make_passes)

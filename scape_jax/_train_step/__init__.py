@@ -1,0 +1,1 @@
+"""Implements `make_train_step`, the ready-made data-parallel training step."""

@@ -1,0 +1,217 @@
+"""Finds our optimizers inside optax wrappers, such as chains, so that `make_train_step` can use their metadata.
+
+optax passes extra arguments of `update` to every transformation. One of them, `in_step`, first records our optimizers, and
+later gives them the arguments that they would get without a wrapper.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.replica import Replica
+from scape_jax._compat import warn
+from scape_jax._core.chain import Optimizer, chain_with_metadata
+from scape_jax._core.density import WARM_UP, Level
+from scape_jax._core.exchange import communicating_states, extra_args_after_exchange
+from scape_jax._core.varying import AxisName, axis_tuple
+from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
+from scape_jax._train_step.per_shard import on_parts
+
+
+class _RecordedCall(NamedTuple):
+    """Records the arguments and results of one of our optimizers in a trace."""
+
+    tx: Optimizer
+    workers: tuple[str, ...]
+    grads: Any
+    state: Any
+    params: Any
+    results: Any
+    new_state: Any
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True, eq=False)
+class _StepContext:
+    """Passes the step's density level and sharding to wrapped optimizers, and records their `calls`."""
+
+    level: Level
+    replica: Replica | None
+    calls: list[_RecordedCall]
+
+    def run(
+        self,
+        tx: Optimizer,
+        workers: tuple[str, ...],
+        grads: Any,
+        state: Any,
+        params: Any,
+        extra: dict[str, Any],
+    ) -> Any:
+        """Calls `tx.update` with the step's extra arguments, and records the call."""
+        extra["value"] = extra.pop("own_value")
+        names = lambda tree: {name for name, _ in named_leaves(tree)}  # noqa: E731
+        for call in self.calls:
+            if call.workers and not call.tx.in_front and names(grads) & names(call.grads):
+                extra = extra_args_after_exchange(extra, call.new_state)
+        if self.level is not None:
+            extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
+        update = tx.update
+        if self.replica is not None:
+            replica = dataclasses.replace(self.replica, specs=_select_by_path(self.replica.specs, grads))
+            if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
+                extra["parts"] = replica.parts
+            else:
+                level = {"level": extra.pop("level", None)}
+                update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
+        results = update(grads, state, params, **extra)
+        # The trees are copied, since a later transformation may mutate the containers.
+        self.calls.append(
+            _RecordedCall(tx, workers, *jax.tree.map(lambda x: x, (grads, state, params, *results)))
+        )
+        return results
+
+
+def _select_by_path(full: Any, subset: Any) -> Any:
+    """Returns a pytree shaped like `subset` with the leaves of `full` that have the same paths."""
+    by_name = dict(named_leaves(full))
+    if unknown := [name for name, _ in named_leaves(subset) if name not in by_name]:
+        raise ValueError(
+            f"with param_specs the optimizer must get the parameters' tree or a part of it, got a leaf {unknown[0]!r}. "
+            "Leave out the transformation that rearranges the tree."
+        )
+    return jax.tree.structure(subset).unflatten([by_name[name] for name, _ in named_leaves(subset)])
+
+
+def recover_optimizer(
+    tx: Any, axis_name: AxisName, replica: Replica | None, trace: Callable[[Any], Any]
+) -> Optimizer:
+    """Turns any optax transformation into an `Optimizer` with the exchange metadata of our optimizers inside it.
+
+    The surrounding transformations see unsharded parameters, and get the mean loss as `value`.
+
+    Args:
+      tx: anything that optax has built.
+      replica: how the parameters are sharded over the devices of a worker.
+      trace: traces a function of (gradients, state, parameters) on one device.
+
+    Raises:
+      ValueError: there is a replica, and a wrapper keeps extra arguments from the optimizer inside it.
+    """
+    wrapped_update = optax.with_extra_args_support(tx).update
+
+    def update(grads, state, params=None, *, level=None, value=None, parts=None, calls=None, **extra):
+        del parts  # each optimizer gets those of its own leaves
+        # XLA drops this all-reduce unless a transformation reads the loss.
+        mean = jnp.zeros((), jnp.float32) if value is None else lax.pmean(value, axis_tuple(axis_name))
+        in_step = _StepContext(level, replica, [] if calls is None else calls)
+        return wrapped_update(grads, state, params, value=mean, own_value=value, in_step=in_step, **extra)
+
+    optimizer = Optimizer(tx.init, update)
+
+    def inspect_calls(grads: Any, state: Any, params: Any) -> None:
+        calls: list[_RecordedCall] = []
+        results = update(grads, state, params, calls=calls)
+        if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
+            _copy_metadata(optimizer, calls, (grads, state, params), results)
+            if replica is not None:
+                again: list[_RecordedCall] = []
+                update(grads, state, params, calls=again)
+                optimizer.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
+                if optimizer.is_injected and not _form_entire_chain(calls, grads, results[0]):
+                    warn(
+                        "with param_specs and optax.inject_hyperparams, the transformations around the optimizer see "
+                        "each device's shard of the parameters, so any norm that they take is a shard's. If they take "
+                        "one, leave out inject_hyperparams and give the optimizer a schedule."
+                    )
+        elif replica is not None:
+            raise ValueError(
+                "with param_specs every wrapper around the optimizer must pass on the extra arguments of update, as "
+                "optax.chain and optax.partition do, got one that does not. Leave it out."
+            )
+
+    trace(inspect_calls)
+    return optimizer
+
+
+def _copy_metadata(
+    optimizer: Optimizer, calls: list[_RecordedCall], given: tuple[Any, ...], returned: Any
+) -> None:
+    """Sets the wrapper's density schedule, byte formula and fused `apply` from the recorded calls."""
+    optimizer.apply = _find_fused_apply(calls, given, returned)
+    calls = [call for call in calls if not call.tx.in_front]
+    optimizer.final_level = max(call.tx.final_level for call in calls)
+    optimizer.final_count = max(call.tx.final_count for call in calls)
+    optimizer.mask_every = max(call.tx.mask_every for call in calls)
+    optimizer.learning_rate = calls[0].tx.learning_rate
+    shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
+    if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):
+        sending = [call for call in calls if call.workers] or calls
+        formulas = [(call.tx.wire, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
+        optimizer.wire = functools.partial(_total_wire_bytes, formulas)
+
+
+def _have_identical_leaves(*pairs: tuple[Any, Any]) -> bool:
+    """Returns whether the two pytrees of each pair hold the very same array objects."""
+    return all(list(map(id, jax.tree.leaves(x))) == list(map(id, jax.tree.leaves(y))) for x, y in pairs)
+
+
+def _form_entire_chain(calls: list[_RecordedCall], grads: Any, updates: Any) -> bool:
+    """Returns whether the recorded calls alone, in sequence, turn the gradients into the updates."""
+    given, taken = [grads, *(call.results for call in calls)], [*(call.grads for call in calls), updates]
+    return _have_identical_leaves(*zip(given, taken, strict=True))
+
+
+def _find_fused_apply(
+    calls: list[_RecordedCall], given: tuple[Any, ...], returned: Any
+) -> Callable[..., Any] | None:
+    """Returns a fused `apply` if the wrappers only call one of our optimizers and at most one preprocessor."""
+    *preprocessors, last = calls
+    if last.tx.apply is None or len(preprocessors) > 1 or not all(call.tx.in_front for call in preprocessors):
+        return None
+    (grads, state, params), (updates, new_state) = given, returned
+    states, new_states = tuple(call.state for call in calls), [call.new_state for call in calls]
+    # Under inject_hyperparams the optimizer is made anew in each trace, but then the state has more leaves.
+    only_nests = _have_identical_leaves((state, states), (new_state, new_states), (params, last.params))
+    if not (only_nests and _form_entire_chain(calls, grads, updates)):
+        return None
+    tx, inner_state = (
+        (chain_with_metadata(preprocessors[0].tx, last.tx), states)
+        if preprocessors
+        else (last.tx, last.state)
+    )
+    return functools.partial(_apply_with_nested_state, tx, jax.tree.structure(inner_state))
+
+
+def _apply_with_nested_state(
+    tx: Any, inner_treedef: Any, grads: Any, state: Any, params: Any, **extra: Any
+) -> tuple[Any, Any]:
+    """Calls the fused `apply` of `tx` on a state that a wrapper such as `optax.chain(tx)` has only nested."""
+    leaves, treedef = jax.tree.flatten(state)
+    params, state = tx.apply(grads, inner_treedef.unflatten(leaves), params, **extra)
+    return params, treedef.unflatten(jax.tree.leaves(state))
+
+
+def _total_wire_bytes(
+    formulas: list[tuple[Any, Any]], params: Any, *, num_workers: int, step: int | None = None
+) -> WireBytes:
+    """Sums the bytes of several optimizers, given each one's formula and its subtree of the parameters."""
+    parts = [_select_by_path(params, like) for _, like in formulas]
+    found = [
+        wire(part, num_workers=num_workers, step=step)
+        for (wire, _), part in zip(formulas, parts, strict=True)
+    ]
+    size = lambda tree: sum(x.size for x in jax.tree.leaves(tree))  # noqa: E731
+    totals = {f.name: sum(getattr(x, f.name) for x in found) for f in dataclasses.fields(WireBytes)}
+    density = sum(
+        x.density * (size(part) / max(1, size(params))) for x, part in zip(found, parts, strict=True)
+    )
+    dense = float32_all_reduce_bytes(params, num_workers)
+    return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})
