@@ -83,18 +83,24 @@ MOVES = (
         resized=resize_worker_axis return_gaps=trim_heap retyped=reshard_explicit share_of=relative_weight
         swap_in_turn=swap_sequentially unshared=copy_aliased_buffers weighted=scale_by_share
     """),
-    # Private modules, which pickles name as the home of a class.
+    # Private modules, which pickles name as the home of a class or function.
     ("_scape_common", "", "_links=_scape_common _mesh=_scape_common _models=_scape_common"),
     ("scape_jax", "scape_jax._baselines", "_all_reduce=all_reduce _demo=demo _distributed_lion=distributed_lion"),
     ("scape_jax", "scape_jax._baselines", "_sparseloco=sparseloco _topk=topk"),
     ("scape_jax", "scape_jax._core", "_adams=adams _exchange=exchange _wire=wire"),
     ("scape_jax", "scape_jax._scape", "_owner_step=state _scape_state=state"),
+    ("scape_jax", ".", "_entry=_optax _step=_train_step"),
+    ("scape_jax._core", ".", "elastic=resize"),
+    ("scape_jax._train_step", ".", "on_parts=per_shard"),
+    ("scape_jax._train_step", "scape_jax._grad", "value_and_grad"),
     ("scape_jax._baselines", "scape_jax", "AllReduceState TopKState"),
     ("scape_jax._onebit", "scape_jax", "LingeringOneBitState OneBitState"),
     ("scape_jax._scape", "scape_jax", "ScaleByScapeState"),
     ("gasloc_jax", "gasloc_jax._gossip", "_graphs=graphs _payload=payload _topology=topology"),
     ("gasloc_jax", "gasloc_jax._outer", "_baselines=baselines _gasloc=gasloc"),
     ("gasloc_jax", "gasloc_jax._round", "_adapt=adapt _local_step=local_step _worker_round=worker_round"),
+    ("gasloc_jax._round", ".", "adapt=adaptive_steps"),
+    ("gasloc_jax._with_gossip", ".", "carried=state_args"),
 )  # fmt: skip
 
 

@@ -1,4 +1,7 @@
-"""GASLoC for JAX: workers train alone for some steps, then average over a random graph (arXiv 2606.11081)."""
+"""Implements GASLoC, in which workers take local steps and then average over a random graph (arXiv 2606.11081).
+
+Start with `with_gossip`, which wraps your training step. To exchange in every step instead, use `scape_jax.compress`.
+"""
 
 from _scape_common.collectives.traffic import traffic
 from _scape_common.legacy import legacy_getattr
@@ -27,7 +30,7 @@ from gasloc_jax._outer.baselines import (
     noloco,
 )
 from gasloc_jax._outer.gasloc import GaslocState, NesterovGossipState, gasloc, nesterov_gossip
-from gasloc_jax._round.adapt import AdaptiveLocalSteps
+from gasloc_jax._round.adaptive_steps import AdaptiveLocalSteps
 from gasloc_jax._round.fragments import layers_are_stacked
 from gasloc_jax._round.inputs import make_mesh
 from gasloc_jax._round.local_step import LocalStep, make_local_step

@@ -1,4 +1,4 @@
-"""Checks of settings. An error says what must hold, what was given and what to do. Traced values are not checked."""
+"""Validates settings, with errors that state the requirement, the given value and a remedy."""
 
 import inspect
 import math
@@ -25,7 +25,7 @@ def check_number(name: str, value: Any, must: str, holds: Callable[[Any], bool],
         raise ValueError(f"{name} must be {must}, got {value!r}. {hint}")
 
 
-def check_whole_number(name: str, value: Any, minimum: int, hint: str) -> None:
+def check_integer(name: str, value: Any, minimum: int, hint: str) -> None:
     """Raises ValueError unless `value` is an int >= minimum."""
     if isinstance(value, bool) or not isinstance(value, numbers.Integral) or value < minimum:
         raise ValueError(f"{name} must be a whole number >= {minimum}, got {value!r}. {hint}")
@@ -66,28 +66,28 @@ def check_hyperparams(state: Any) -> None:
 
 
 def _check_not_rounded(name: str, x: Any) -> None:
-    if _is_narrow(x) and (np.asarray(x) == 1).any():
+    if _is_low_precision(x) and (np.asarray(x) == 1).any():
         raise ValueError(
             f"{name} must be below 1, got 1 in {x.dtype}: optax.inject_hyperparams rounds it to the type of the parameters. "
             f"Add {name!r} to its static_args, or keep the parameters in float32."
         )
 
 
-def _is_narrow(x: Any) -> bool:
+def _is_low_precision(x: Any) -> bool:
     dtype = getattr(x, "dtype", np.dtype(np.float32))
     return jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
 
 
 def reads_loss(state: Any) -> bool:
-    """Whether it is the state of a transformation that decides by the loss: one with optax's reduce_on_plateau in it."""
+    """Returns whether an optax state contains `reduce_on_plateau`, which needs the loss."""
     is_it = lambda x: type(x).__name__ == "ReduceLROnPlateauState"  # noqa: E731
     return any(map(is_it, jax.tree.leaves(state, is_leaf=is_it)))
 
 
-def warn_if_narrow(params: Any) -> None:
-    """Warns of the first parameter whose type has too few digits to take small steps."""
+def warn_if_low_precision(params: Any) -> None:
+    """Warns about the first parameter whose dtype has too few bits for small updates."""
     for name, x in named_leaves(params):
-        if _is_narrow(x):
+        if _is_low_precision(x):
             warnings.warn(
                 f"parameter {name!r} is {x.dtype}, in which a step below {float(jnp.finfo(x.dtype).eps) / 4:.2%} of an "
                 "entry is rounded away, in local steps and exchanges alike. Keep the parameters in float32 and cast them in "

@@ -1,4 +1,4 @@
-"""All that this package reads of stack frames. Nothing is written to, and only a warning depends on it."""
+"""Isolates this package's read-only use of stack frames, on which only a warning depends."""
 
 import inspect
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def running_chains() -> Iterator[tuple[Any, Any, int, Any]]:
-    """(update functions, states, the position that runs now, its input) of each optax.chain among the callers.
+    """Yields (update functions, states, current position, its input) for each optax.chain on the stack.
 
     A chain tells its links nothing of each other. If optax has other variables than these, no chain is found.
     """

@@ -1,4 +1,4 @@
-"""`make_round`: a Round from a local step, an outer optimizer and a mesh, with all settings checked."""
+"""Defines `make_round`, which validates its settings and builds a `Round`."""
 
 from collections.abc import Callable
 from typing import Literal, overload
@@ -10,10 +10,10 @@ from jax.sharding import Mesh
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.replica import Replica
 from _scape_common.mesh.shared_mesh import SharedMesh, check_unshared, resolve_mesh
-from gasloc_jax._checks import check_one_of, check_transformation, check_whole_number
+from gasloc_jax._checks import check_integer, check_one_of, check_transformation
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments, layers_are_stacked
-from gasloc_jax._round.local_step import LocalStep, on_island
+from gasloc_jax._round.local_step import LocalStep, bind_island_axes
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import WorkerRound
 from gasloc_jax.swarm._round import SwarmRound
@@ -68,7 +68,7 @@ def make_round(
     replica: Replica | None = None,
     offload: bool | Literal["auto"] = False,
 ) -> Round:
-    """Rounds of H_i local steps on each worker and one exchange, jitted once for the whole run.
+    """Builds rounds of H_i local steps on each worker and one exchange, which are compiled once for the whole run.
 
     Communicated per worker and round: `Round.wire_bytes`. During the local steps only the devices of an island communicate,
     as their inner optimizer does.
@@ -81,16 +81,16 @@ def make_round(
         which may have islands. State and results are the same, to rounding. Or a `Swarm`, for rounds with other runs.
       axis_name: the workers' axis.
       fragments: F; each round exchanges one F-th of the model, split by layers, so that it sends an F-th of the bytes.
-        Graphs that are taken in turn change every F rounds, so that every fragment is exchanged over all of them.
+        Cyclic graphs change every F rounds, so that every fragment is exchanged over all of them.
       stacked: path -> whether the leaf's first axis is the layers. Default: below a part "layers" of the path.
       delay: D; the exchange of what the last round left is applied after D local steps of the next one, so that it can run
         beside them. 0 applies it at once. XLA on GPU overlaps the two only where the topology has a single graph (`ring`,
         `complete`, `mixing_matrix`): the choice among several is a conditional, beside which it runs nothing.
-      drift_weight: "steps" multiplies a worker's drift by H_i / reference_steps; "uniform" leaves it.
+      drift_weight: "steps" multiplies a worker's pseudo-gradient by H_i / reference_steps; "uniform" leaves it.
       reference_steps: see drift_weight.
-      replica: from `scape_jax.make_replica`, where the parameters are split over some of the mesh's axes. XLA then splits
-        the computation of the model too, the inner optimizer has to run on the parts (`scape_jax.on_parts`), and each
-        device exchanges its own.
+      replica: from `scape_jax.make_replica`, if the parameters are sharded over some of the mesh's axes. XLA then partitions
+        the model too, the inner optimizer has to run on the shards (`scape_jax.on_parts`), and each device exchanges its
+        shard.
       offload: keep the outer optimizer's state in pinned host memory during the local steps, and the anchor where the whole
         model is exchanged. "auto" does so if the devices have such memory, and otherwise logs a warning.
 
@@ -100,7 +100,7 @@ def make_round(
 
     Raises:
       ValueError: a setting is outside its range or does not fit the mesh.
-      TypeError: `outer` is no optax transformation.
+      TypeError: `outer` is not an optax transformation.
 
     Example:
       >>> import jax, jax.numpy as jnp, optax, gasloc_jax
@@ -134,25 +134,23 @@ def make_round(
                     "Build both for the same axes."
                 )
         outer.pool(int(mesh.shape[axis_name]))  # raises for a mixing matrix of another size
-    check_whole_number("fragments", fragments, 1, "1 exchanges the whole model in every round.")
-    check_whole_number("delay", delay, 0, "0 applies an exchange at once.")
+    check_integer("fragments", fragments, 1, "1 exchanges the whole model in every round.")
+    check_integer("delay", delay, 0, "0 applies an exchange at once.")
     offload = has_host_memory(mesh, offload)
     if delay and (replica is not None or offload):
         raise ValueError(
-            f"delay must be 0 with offload, or where parameters are divided over devices, got {delay}. Leave it out."
+            f"delay must be 0 with offload, or where parameters are sharded over devices, got {delay}. Leave it out."
         )
     check_one_of("drift_weight", drift_weight, ("uniform", "steps"))
     if drift_weight == "steps":
-        check_whole_number(
-            "reference_steps", reference_steps, 1, "Give the number of steps that counts as 1."
-        )
+        check_integer("reference_steps", reference_steps, 1, "Give the number of steps that counts as 1.")
         if fragments > 1 or delay:
             raise ValueError(
-                "drift_weight must be 'uniform' with fragments or a delay, got 'steps': drifts of several rounds add up "
+                "drift_weight must be 'uniform' with fragments or a delay, got 'steps': several rounds accumulate "
                 "there. Use 'uniform', or fragments=1 and delay=0."
             )
     # jit traces the step once for all its uses. Inlined, it leaves the program as it is without jit.
-    local_step = local_step._replace(step=jax.jit(on_island(local_step.step, inner_axes), inline=True))
+    local_step = local_step._replace(step=jax.jit(bind_island_axes(local_step.step, inner_axes), inline=True))
     worker = WorkerRound(
         local_step,
         optax.with_extra_args_support(outer),

@@ -1,4 +1,4 @@
-"""GASLoC in a few lines: one round of all workers for one matrix, beside its equations.
+"""Writes GASLoC in a few readable lines, as one round of all workers on one matrix.
 
 Source: GASLoC, arXiv 2606.11081, Algorithm 1, with Nesterov's momentum as the outer optimizer.
 
@@ -29,11 +29,11 @@ def gasloc_round(
     learning_rate: float = 0.7,
     gamma: float = 0.9,
 ) -> tuple[Array, Array, Any]:
-    """One round; returns the new (theta, b, state).
+    """Runs one round of GASLoC, and returns the new (theta, b, state).
 
     With theta^i the parameters of worker i at the start of the round, and Wt the mixing matrix of the round's graph:
 
-        y^i     = H_i steps of the inner optimizer from theta^i     nothing is sent; y^i - theta^i is the drift
+        y^i     = H_i steps of the inner optimizer from theta^i     nothing is sent
         z^i     = sum_j Wt_ij y^j                                   gossip: one message to each peer
         Delta^i = theta^i - z^i                                     what the outer optimizer takes as its gradient
         b^i     = gamma b^i + Delta^i                               outer momentum (Nesterov)
@@ -78,7 +78,7 @@ def gasloc_round(
 def spice_mix(
     theta: Array, y: Array, e: Array, mix: Array, k: int, beta: float = 0.95
 ) -> tuple[Array, Array]:
-    """What SPICE (arXiv 2611.23053) puts in the place of z in `gasloc_round`, and the new residual.
+    """Mixes sparsely by SPICE (arXiv 2611.23053), and returns the z for `gasloc_round` and the new residual.
 
         M^i = the k largest |beta e^i + theta^i - y^i| of each row
         s^i = y^i - M^i beta e^i                                     sent on M^i to each peer

@@ -1,4 +1,4 @@
-"""W workers that gossip, in NumPy float64, literally to the equations: the second source JAX is tested against.
+"""Implements gossip between W workers in NumPy float64, literally from the equations, as a reference for tests.
 
 Sources: GASLoC (arXiv 2606.11081), DiLoCo (arXiv 2311.08105), streaming DiLoCo (arXiv 2501.18512), NoLoCo (arXiv
 2506.10911). One worker after the other, full-size arrays, fragments as boolean masks, graphs as matrices: slow, and meant
@@ -15,12 +15,12 @@ Tree = dict[str, np.ndarray]
 
 
 def add(a: Tree, b: Tree, factor: float = 1.0) -> Tree:
-    """a + factor b."""
+    """Returns a + factor * b for each leaf."""
     return {path: a[path] + factor * b[path] for path in a}
 
 
 def mix(matrix: np.ndarray, trees: Sequence[Tree]) -> list[Tree]:
-    """z_i = sum_j matrix[i, j] y_j."""
+    """Mixes the workers' trees as z_i = sum_j matrix[i, j] y_j."""
     workers = range(len(trees))
     return [{path: sum(matrix[i, j] * trees[j][path] for j in workers) for path in trees[0]} for i in workers]
 
@@ -33,7 +33,7 @@ def finite(tree: Tree) -> bool:
 
 
 class Sgd:
-    """Momentum as optax has it: t <- g + mu t; the update is -eta t, or -eta (g + mu t) with Nesterov's look ahead."""
+    """Implements optax's SGD: t <- g + mu t, with the update -eta t, or -eta (g + mu t) for Nesterov's momentum."""
 
     def __init__(self, learning_rate: float, momentum: float = 0.0, nesterov: bool = False):
         self.learning_rate, self.momentum, self.nesterov = learning_rate, momentum, nesterov
@@ -49,7 +49,7 @@ class Sgd:
 
 
 class Adam:
-    """Adam with bias correction, and AdamW's decoupled decay; the learning rate may be a function of the steps taken."""
+    """Implements Adam with bias correction and decoupled weight decay. The learning rate may be a schedule."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Adam:
 
 
 class Optax:
-    """theta <- theta + rule(theta - z), z the mix of theta - delta: Algorithm 1. DiLoCo is the matrix of 1/W."""
+    """Implements Algorithm 1: theta <- theta + rule(theta - z), where z is the mix of theta - delta."""
 
     def __init__(self, make_rule: Callable[[], Any], num_workers: int):
         self.rules = [make_rule() for _ in range(num_workers)]
@@ -93,7 +93,7 @@ class Optax:
 
 
 class LocalDAdam(Optax):
-    """theta <- theta - delta + rule(theta - mix(theta)): the disagreement from before the local steps. DAdam is Sgd(1)."""
+    """Implements Local-DAdam: theta <- theta - delta + rule(theta - mix(theta)). DAdam has the rule Sgd(1)."""
 
     def step(self, anchors: list[Tree], deltas: list[Tree], matrix: np.ndarray) -> list[Tree]:
         y = [add(a, d, -1.0) for a, d in zip(anchors, deltas, strict=True)]
@@ -102,7 +102,7 @@ class LocalDAdam(Optax):
 
 
 class Spice(Optax):
-    """SPICE (arXiv 2611.23053): `Optax` with z the mean over a worker and those of its peers that sent an entry.
+    """Implements SPICE (arXiv 2611.23053), where z averages a worker with those of its peers that sent an entry.
 
     Each leaf is cut into chunks of its own. The library first joins small leaves into one.
     """
@@ -127,7 +127,7 @@ class Spice(Optax):
             for j, e in enumerate(self.residuals):
                 old, delta = self.decay * e.get(path, 0.0), deltas[j][path]
                 has_peer = any(matrix[i, j] for i in workers if i != j)
-                masks.append(self._largest(old + delta) * has_peer)
+                masks.append(self._top_k_mask(old + delta) * has_peer)
                 z.append(anchors[j][path] - delta - masks[j] * old)
                 e[path] = (1 - masks[j]) * (old + delta)
             for i in workers:
@@ -135,7 +135,7 @@ class Spice(Optax):
                 gradients[i][path] = anchors[i][path] - sum(weights[j] * z[j] for j in workers) / sum(weights)
         return [add(a, rule.update(g, a)) for rule, a, g in zip(self.rules, anchors, gradients, strict=True)]
 
-    def _largest(self, x: np.ndarray) -> np.ndarray:
+    def _top_k_mask(self, x: np.ndarray) -> np.ndarray:
         flat, mask = np.abs(x).reshape(-1), np.zeros(x.size)
         for start in range(0, x.size, self.chunk):
             mask[start + np.argsort(-flat[start : start + self.chunk], kind="stable")[: self.keep]] = 1
@@ -143,7 +143,7 @@ class Spice(Optax):
 
 
 class NesterovGossip:
-    """The two explicit forms: z + gamma (z - z_prev), "mixed", and z + gamma (y - y_prev), "local"."""
+    """Implements the explicit momenta z + gamma (z - z_prev), "mixed", and z + gamma (y - y_prev), "local"."""
 
     def __init__(self, learning_rate: float, gamma: float, momentum: str):
         self.learning_rate, self.gamma, self.momentum = learning_rate, gamma, momentum
@@ -159,7 +159,7 @@ class NesterovGossip:
 
 
 class NoLoCo:
-    """m <- mu m + beta mix(drift) + k (mix(theta) - theta), theta <- theta + m."""
+    """Implements NoLoCo: m <- mu m - beta mix(delta) + k (mix(theta) - theta), and theta <- theta + m."""
 
     def __init__(self, learning_rate: float, momentum: float, pull: float):
         self.beta, self.mu, self.k = learning_rate, momentum, pull
@@ -182,7 +182,7 @@ class NoLoCo:
 
 @dataclasses.dataclass
 class Workers:
-    """All workers of a run.
+    """Simulates all workers of a run.
 
     Attributes:
       params: theta^i, equal at the start.
@@ -190,7 +190,7 @@ class Workers:
       outer: an outer step for each fragment.
       fragments: for each fragment {path: boolean mask}; one fragment of everything by default.
       delay: inner steps after which the exchange of a fragment arrives; 0: at the round's end.
-      reference_steps: weigh drifts by H_i / reference_steps; None: uniform.
+      reference_steps: weigh pseudo-gradients by H_i / reference_steps; None: uniform.
     """
 
     params: list[Tree]
@@ -211,28 +211,28 @@ class Workers:
     def round(
         self, gradient: Callable[[Tree, int, int], Tree], matrix: np.ndarray, steps: Sequence[int]
     ) -> None:
-        """`gradient(params, worker, i)` is that of step i of this round; `steps` holds each worker's H_i."""
+        """Runs one round with `steps[n]` local steps on worker n, whose gradients are `gradient(params, n, i)`."""
         mask = self.fragments[self.count % len(self.fragments)]
         if self.delay:
             sent = [dict(p) for p in self.params]
-            new = self._exchanged(sent, matrix)
-            self._local(gradient, [0] * len(steps), [self.delay] * len(steps))
+            new = self._take_outer_step(sent, matrix)
+            self._take_local_steps(gradient, [0] * len(steps), [self.delay] * len(steps))
             for n in range(len(self.params)):
                 for path, on in mask.items():
                     self.params[n][path] = np.where(
                         on, self.params[n][path] + new[n][path] - sent[n][path], self.params[n][path]
                     )
                     self.anchors[n][path] = np.where(on, new[n][path], self.anchors[n][path])
-            self._local(gradient, [self.delay] * len(steps), steps)
+            self._take_local_steps(gradient, [self.delay] * len(steps), steps)
             self._drop_nonfinite()
         else:
-            self._local(gradient, [0] * len(steps), steps)
+            self._take_local_steps(gradient, [0] * len(steps), steps)
             self._drop_nonfinite()
             if self.reference_steps is not None:
                 for n, taken in enumerate(steps):
                     drift = add(self.params[n], self.anchors[n], -1.0)
                     self.params[n] = add(self.anchors[n], drift, taken / self.reference_steps)
-            new = self._exchanged(self.params, matrix)
+            new = self._take_outer_step(self.params, matrix)
             for n in range(len(self.params)):
                 for path, on in mask.items():
                     self.params[n][path] = np.where(on, new[n][path], self.params[n][path])
@@ -240,23 +240,23 @@ class Workers:
         self.count += 1
 
     def mean(self) -> Tree:
-        """The mean over workers."""
+        """Returns the mean of the workers' parameters."""
         return {path: np.mean([p[path] for p in self.params], axis=0) for path in self.params[0]}
 
     def consensus_distance(self) -> float:
-        """sqrt(mean_i |theta^i - mean|^2)."""
+        """Returns sqrt(mean_i |theta^i - mean|^2)."""
         mean = self.mean()
         squares = [sum(np.sum((p[path] - mean[path]) ** 2) for path in mean) for p in self.params]
         return float(np.sqrt(np.mean(squares)))
 
-    def _local(self, gradient: Callable, start: Sequence[int], stop: Sequence[int]) -> None:
+    def _take_local_steps(self, gradient: Callable, start: Sequence[int], stop: Sequence[int]) -> None:
         for n, rule in enumerate(self.inner):
             for i in range(start[n], stop[n]):
                 self.params[n] = add(
                     self.params[n], rule.update(gradient(self.params[n], n, i), self.params[n])
                 )
 
-    def _exchanged(self, sent: list[Tree], matrix: np.ndarray) -> list[Tree]:
+    def _take_outer_step(self, sent: list[Tree], matrix: np.ndarray) -> list[Tree]:
         # Whole models, of which the caller takes the fragment: entries do not act on each other.
         outer = self.outer[self.count % len(self.outer)]
         deltas = [add(a, p, -1.0) for a, p in zip(self.anchors, sent, strict=True)]

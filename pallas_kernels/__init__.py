@@ -1,4 +1,4 @@
-"""Hot loops of the optimizers and the models, one folder for each operation.
+"""Implements the hot loops of the optimizers and the models as kernels, with one folder for each operation.
 
     folder        serves                      kernels for    does
     moment_pass   SCAPE                       GPU            before the exchange: the payload, and the next mask
@@ -8,7 +8,7 @@
     masked        SCAPE                       CPU            all of these passes
     bits          all that send bits          GPU            packs and unpacks masks
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
-    low_rank      compress                    GPU            matrices to a rotated rest, and back from its codes
+    low_rank      compress                    GPU            the low-rank split, and the dequantizing join
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix
@@ -16,14 +16,14 @@
 
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
-An operation's `reference.py` is its plain-JAX form: it runs on every device, and kernels are tested against it.
+An operation's `reference.py` is its plain-JAX version: it runs on every device, and kernels are tested against it.
 `pallas.py` is a GPU kernel, written in Pallas for its Triton backend, which JAX 0.12.2 has lost. There `mosaic.py` takes
 its place, in Pallas for Mosaic GPU, or else `triton.py`, in Triton itself and called through jax-triton (the extra `cuda`).
 `native.c` holds kernels for CPUs.
 
 Operations with a kernel take `implementation`. None runs the first of these in a program that is lowered for CUDA, if it
 supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises
-NotImplementedError. Under `jax.shard_map` kernels see a worker's own arrays; XLA cannot divide one over devices by itself.
+NotImplementedError. Under `jax.shard_map` kernels see a worker's local arrays; XLA cannot partition one by itself.
 """
 
 from _scape_common.legacy import legacy_getattr

@@ -1,4 +1,4 @@
-"""Named shapes for tests and benchmarks: real leaves, and calls of the operations on them."""
+"""Defines realistic leaf shapes and kernel calls for tests and benchmarks."""
 
 import dataclasses
 import math
@@ -12,7 +12,7 @@ from pallas_kernels._rows import BLOCK, Rows
 
 @dataclasses.dataclass(frozen=True)
 class Leaf:
-    """A parameter, and how much of each of its rows is kept."""
+    """Describes a parameter and the density at which its rows are sparsified."""
 
     shape: tuple[int, ...]
     density: float
@@ -25,7 +25,7 @@ class Leaf:
 
     @property
     def rows(self) -> Rows:
-        """The cut in which max(1, round(density * length)) entries are kept of each row, also of a short last one."""
+        """Returns the row layout in which each row keeps max(1, round(density * length)) entries."""
         whole = Rows(self.size, self.block)
         k, k_last = (max(1, round(self.density * n)) for n in (self.block, whole.last))
         return Rows(self.size, self.block, k if whole.count > 1 else k_last, k_last)
@@ -40,14 +40,14 @@ class Leaf:
         return jax.ShapeDtypeStruct((self.rows.kept,), self.dtype)
 
     def cut(self, *names: str) -> dict[str, Any]:
-        """Settings of the cut, as an operation takes them by name."""
+        """Returns the named row settings as keyword arguments for an operation."""
         values = {"k": self.rows.k, "k_last": self.rows.k_last, "block": self.block, "size": self.size}
         return {name: values[name] for name in names}
 
 
 @dataclasses.dataclass(frozen=True)
 class Call:
-    """One call of an operation: operation(*arrays, **static)."""
+    """Describes one call, operation(*arrays, **static)."""
 
     arrays: tuple[jax.ShapeDtypeStruct, ...]
     static: dict[str, Any]

@@ -1,6 +1,6 @@
-"""All that the kernels borrow from the inside of JAX, Triton and jax-triton, each with its reason.
+"""Isolates the kernels' uses and patches of internals of JAX, Triton and jax-triton.
 
-Where a correction of the last two finds its names gone, it raises NotImplementedError. For jax-triton's rules the
+If a patch of the last two finds its names gone, it raises NotImplementedError. For jax-triton's rules the
 kernels in Triton then count as missing: one that was named raises, and otherwise Pallas' kernel or plain JAX runs.
 """
 
@@ -20,7 +20,7 @@ from jax.interpreters import mlir, partial_eval
 _SM_90 = 90
 
 
-def _needed(library: str, owner: Any, *names: str) -> Any:
+def _require_attributes(library: str, owner: Any, *names: str) -> Any:
     try:
         return operator.attrgetter(*names)(owner)
     except AttributeError as error:
@@ -30,7 +30,7 @@ def _needed(library: str, owner: Any, *names: str) -> Any:
 
 
 def may_ask_devices() -> bool:
-    """Whether JAX has started its devices, which a trace must not do; there is no public way to ask.
+    """Returns whether JAX has initialized its backends, which a trace must not trigger.
 
     If JAX no longer tells, a trace does start them: that is better than a kernel on a GPU that is too old for it.
     """
@@ -41,16 +41,16 @@ def may_ask_devices() -> bool:
     return backends_are_initialized()
 
 
-def mend_dead_code_rule(library: Any) -> None:
-    """jax-triton 0.4.1 registers a rule of two arguments, as JAX 0.11 calls it; JAX 0.12 gives three, the equation last."""
-    primitive = _needed("jax-triton", library, "triton_kernel_call_p")
-    rules = _needed("JAX", partial_eval, "dce_rules")
+def patch_dce_rule(library: Any) -> None:
+    """Replaces jax-triton 0.4.1's dead code elimination rule, which takes two arguments where JAX 0.12 passes three."""
+    primitive = _require_attributes("jax-triton", library, "triton_kernel_call_p")
+    rules = _require_attributes("JAX", partial_eval, "dce_rules")
     if primitive in rules and len(inspect.signature(rules[primitive]).parameters) == 2:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
 def assumed_capability(library: Any, may_start_devices: bool = False) -> int | None:
-    """Hopper's, as Pallas assumes, where jax-triton has neither a card to ask nor JAX's table of cards; else None.
+    """Returns Hopper's compute capability if jax-triton cannot determine one without a GPU, and None otherwise.
 
     Asking a driver that is not there can end the process.
     """
@@ -59,13 +59,15 @@ def assumed_capability(library: Any, may_start_devices: bool = False) -> int | N
     return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
 
 
-def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
-    """Replaces jax-triton 0.3.1's rule, which needs a GPU and has no argument for these options or for `maxnreg`.
+def patch_lowering(library: Any, options: Mapping[str, Any]) -> None:
+    """Replaces jax-triton 0.3.1's lowering rule, which needs a GPU and accepts neither `options` nor `maxnreg`.
 
     For kernels without `maxnreg`, which are not ours, the new rule does the same as the old one.
     """
-    _needed("jax-triton", library, "triton_kernel_call_p", "get_cuda_backend")
-    _needed("jax-triton", library, "triton_kernel_call_lowering", "cb.CUDABackend", "cb.GPUTarget")
+    _require_attributes("jax-triton", library, "triton_kernel_call_p", "get_cuda_backend")
+    _require_attributes(
+        "jax-triton", library, "triton_kernel_call_lowering", "cb.CUDABackend", "cb.GPUTarget"
+    )
     lower = library.triton_kernel_call_lowering
 
     def rule(ctx: Any, *args: Any, **params: Any) -> Any:
@@ -85,11 +87,11 @@ def mend_lowering(library: Any, options: Mapping[str, Any]) -> None:
 
 
 @functools.cache
-def with_unused(kernel: Any, place: int, count: int) -> Any:
-    """The kernel with `count` more pointers before parameter `place`, since jax-triton passes on every operand."""
+def add_unused_pointers(kernel: Any, place: int, count: int) -> Any:
+    """Returns the Triton kernel with `count` unused pointer parameters at `place`, since jax-triton passes every operand."""
     if count == 0:
         return kernel
-    function, params = _needed("Triton", kernel, "fn", "params")
+    function, params = _require_attributes("Triton", kernel, "fn", "params")
     names = "".join(f"unused_{i}, " for i in range(count))
     # A kernel's source begins with its parameters.
     first = params[place].name
@@ -103,13 +105,13 @@ def with_unused(kernel: Any, place: int, count: int) -> Any:
 
 
 @functools.cache
-def mend_interpreter(interpreter: Any) -> None:
-    """Triton 3.9's interpreter truncates a float32 to a bfloat16; a GPU rounds to the nearest.
+def patch_interpreter(interpreter: Any) -> None:
+    """Makes Triton 3.9's interpreter treat bfloat16 as a GPU does.
 
-    It also multiplies matrices of bfloat16 as the integers that hold their bits.
+    Unpatched, it truncates instead of rounding to the nearest, and multiplies bfloat16 matrices as raw integers.
     """
-    builder, handle = _needed("Triton", interpreter, "interpreter_builder", "TensorHandle")
-    cut, dot = _needed("Triton", builder, "create_fp_trunc", "create_dot")
+    builder, handle = _require_attributes("Triton", interpreter, "interpreter_builder", "TensorHandle")
+    cut, dot = _require_attributes("Triton", builder, "create_fp_trunc", "create_dot")
 
     def truncate(x: Any, to: Any) -> Any:
         if (x.dtype.scalar.name, to.scalar.name) == ("fp32", "bf16"):

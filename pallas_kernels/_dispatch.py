@@ -1,4 +1,4 @@
-"""Chooses the form of an operation, its plain-JAX reference or a GPU kernel, where the program is lowered.
+"""Dispatches an operation to its plain-JAX reference or to a GPU kernel when the program is lowered.
 
 Lowering knows the target platform, even if that device is absent: a compilation without a GPU and `jax.export` for CUDA get
 the kernel, a run on CPU gets the reference, all from the same trace.
@@ -17,6 +17,7 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
+from _scape_common.typing import PyTree
 from pallas_kernels import _compat, _pallas, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
@@ -27,8 +28,8 @@ _interpreted = contextvars.ContextVar("interpreted", default=False)
 
 
 @contextlib.contextmanager
-def interpreted() -> Iterator[None]:
-    """Inside, named kernels are traced as with interpret=True. For tests of code that calls an operation.
+def interpret_mode() -> Iterator[None]:
+    """Traces explicitly requested kernels with interpret=True inside this context, for tests.
 
     A function that was jitted and traced outside is not traced again.
     """
@@ -39,11 +40,11 @@ def interpreted() -> Iterator[None]:
         _interpreted.reset(token)
 
 
-def forms(
+def bind_implementations(
     reference: Callable[..., Any], pallas: Callable[..., Any], op: str, **options: Any
 ) -> dict[str, Any]:
-    """`reference` and `kernels` for `run`, bound to the options. The twin in `<op>/triton.py` is named like `pallas`."""
-    kernels = {"pallas": pallas, "triton": _triton.twin(op, pallas.__name__)}
+    """Binds options to an operation's reference, Pallas kernel and equally named Triton kernel, as arguments of `run`."""
+    kernels = {"pallas": pallas, "triton": _triton.lazy_kernel(op, pallas.__name__)}
     bound = {name: functools.partial(kernel, **options) for name, kernel in kernels.items()}
     return {"reference": functools.partial(reference, **options), "kernels": bound}
 
@@ -64,7 +65,7 @@ def run(
     Args:
       op: name of the operation, for messages.
       *args: the arrays, at least one.
-      reference: the plain-JAX form.
+      reference: the plain-JAX version.
       kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
       mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
@@ -73,7 +74,7 @@ def run(
       unsupported: why no kernel supports this call, None if one does. If no kernel was named, the reference runs instead,
         and a warning is logged once for each operation and reason, when the program is lowered for CUDA.
       interpret: run the named kernel by its language's interpreter, on CPU. Slow; for tests.
-      plain_if_divided: if no kernel was named, and only the lowering finds that XLA divides the arrays over devices, run the
+      plain_if_divided: if no kernel was named, and only the lowering finds that XLA shards the arrays over devices, run the
         reference instead of raising an error.
 
     Raises:
@@ -87,25 +88,30 @@ def run(
         raise ValueError(
             f"interpret=True needs a named kernel, got implementation={implementation!r}. Use 'pallas' or 'triton'."
         )
-    interpret, why_not = interpret or (implementation is not None and _interpreted.get()), missing
+    interpret, why_not = interpret or (implementation is not None and _interpreted.get()), unavailable_reason
     if mosaic and implementation != "xla" and not _pallas.has_backend():
-        kernels, why_not = {"pallas": mosaic}, lambda language: None if interpret else _not_hopper()
+        kernels, why_not = {"pallas": mosaic}, lambda language: None if interpret else _no_mosaic_reason()
     if implementation is None:
-        unsupported = unsupported or divided_by_xla() or old_gpu()
+        unsupported = unsupported or divided_by_xla() or old_gpu_reason()
         best = next((kernel for name, kernel in kernels.items() if why_not(name) is None), None)
         if unsupported is None and best is not None:
-            by_kernel = lambda x, *rest: best(_note(x, op=op, reason="", before="open kernel"), *rest)  # noqa: E731
+
+            def by_kernel(x: jax.Array, *rest: Any) -> PyTree:
+                return best(_check_at_lowering(x, op=op, reason="", before="open kernel"), *rest)
+
             if plain_if_divided:
-                by_kernel = lambda *args: lax.cond(_divided_p.bind(), reference, best, *args)  # noqa: E731
+                by_kernel = lambda *args: lax.cond(_partitioned_p.bind(), reference, best, *args)  # noqa: E731
             return lax.platform_dependent(*args, cuda=by_kernel, default=reference)
         unsupported = unsupported or "; ".join(filter(None, map(why_not, kernels)))
-        return reference(_note(args[0], op=op, reason=unsupported, before="reference"), *args[1:])
+        return reference(
+            _check_at_lowering(args[0], op=op, reason=unsupported, before="reference"), *args[1:]
+        )
     if implementation == "xla":
         return reference(*args)
     if implementation not in kernels:
         raise NotImplementedError(f"{op} has no {implementation!r} kernel, only {', '.join(kernels)}.")
     kernel = kernels[implementation]
-    unsupported = unsupported or (None if interpret else old_gpu())
+    unsupported = unsupported or (None if interpret else old_gpu_reason())
     if implementation == "pallas":  # the other's own message names what to install
         unsupported = unsupported or why_not(implementation)
     if unsupported is not None:
@@ -115,17 +121,17 @@ def run(
     if interpret:
         return kernel(*args, interpret=True)
     reason = f"the {implementation!r} kernel runs on CUDA devices only"
-    return kernel(_note(args[0], op=op, reason=reason, before="named kernel"), *args[1:])
+    return kernel(_check_at_lowering(args[0], op=op, reason=reason, before="named kernel"), *args[1:])
 
 
 def on_gpu() -> bool:
-    """Whether what is traced here is for GPUs. A shard_map knows its devices; outside of one it is JAX's default."""
+    """Returns whether the current trace is for GPUs, judging by the mesh or else by JAX's default backend."""
     device = jax.sharding.get_abstract_mesh().abstract_device
     return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")
 
 
 def capability() -> float | None:
-    """The lowest compute capability of this process's NVIDIA GPUs, such as 7.5; None if it has none, or no devices yet."""
+    """Returns the lowest compute capability of this process's NVIDIA GPUs, or None if it has none or no backend yet."""
     if not _compat.may_ask_devices() or jax.default_backend() != "gpu":
         return None
     found = [str(getattr(device, "compute_capability", "")) for device in jax.local_devices()]
@@ -134,16 +140,16 @@ def capability() -> float | None:
     return min(numbers, default=None)
 
 
-def old_gpu() -> str | None:
-    """Why no kernel can run on this process's GPUs; None if one can, or if they are not known."""
+def old_gpu_reason() -> str | None:
+    """Returns why this process's GPUs are too old for the kernels, or None if they are not or are unknown."""
     found = capability()
     if found is None or found >= MIN_CAPABILITY:
         return None
     return f"Triton needs GPUs of compute capability {MIN_CAPABILITY} or higher, this one has {found}"
 
 
-def _not_hopper() -> str | None:
-    """Why no kernel in Mosaic GPU is used. Only for Hopper can they be compiled without a card, and so be tested."""
+def _no_mosaic_reason() -> str | None:
+    """Returns why Mosaic GPU kernels cannot be used, or None on Hopper, the only target testable without a card."""
     found, device = capability(), jax.sharding.get_abstract_mesh().abstract_device
     if found is None and device is not None and device.platform != "cpu":
         is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
@@ -152,11 +158,11 @@ def _not_hopper() -> str | None:
     return None if is_hopper else "on this JAX the kernel is for GPUs of compute capability 9.0 only"
 
 
-def missing(language: str) -> str | None:
-    """Why kernels in "pallas" or "triton" cannot be compiled here."""
+def unavailable_reason(language: str) -> str | None:
+    """Returns why kernels in "pallas" or "triton" cannot be compiled here, or None if they can."""
     if language == "pallas":
         return None if _pallas.has_backend() else "this JAX has no Triton lowering for Pallas any more"
-    return _triton.missing()
+    return _triton.unavailable_reason()
 
 
 # The identity. It logs or raises when the program is lowered, since a trace does not know the device.
@@ -165,20 +171,20 @@ _note_p.def_abstract_eval(lambda x, **_: x)
 _note_p.def_impl(lambda x, **params: jax.jit(functools.partial(_note_p.bind, **params))(x))
 
 
-def _note(x: jax.Array, **params: Any) -> jax.Array:
+def _check_at_lowering(x: jax.Array, **params: Any) -> jax.Array:
     return _note_p.bind(x, **params)
 
 
 def divided_by_xla() -> str | None:
-    """Why no kernel can be used here: XLA is to divide the arrays over devices by itself. None if that is not known."""
+    """Returns why no kernel can be used if XLA would have to partition it over devices, and None otherwise."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.size == 1 or not set(mesh.axis_names) - set(mesh.manual_axes):
         return None
     return f"XLA cannot divide a kernel over {mesh.size} devices by itself; call it inside jax.shard_map over all axes"
 
 
-def _divided(ctx: Any) -> bool:
-    """Whether XLA divides the arrays at the place that is being lowered."""
+def _is_auto_partitioned(ctx: Any) -> bool:
+    """Returns whether XLA partitions the operation that is being lowered over several devices."""
     where = ctx.module_context.axis_context
     mesh = getattr(where, "mesh", None)
     if mesh is None:
@@ -186,14 +192,14 @@ def _divided(ctx: Any) -> bool:
     return mesh.size > 1 and not set(mesh.axis_names) <= set(where.manual_axes)
 
 
-# `_divided` as a constant of the program, so that XLA keeps one branch of a choice.
-_divided_p = Primitive("pallas_kernels_divided")
-_divided_p.def_abstract_eval(lambda: jax.core.ShapedArray((), bool))
-_divided_p.def_impl(lambda: True)  # without jit no lowering knows the devices
-mlir.register_lowering(_divided_p, lambda ctx: mlir.lower_fun(lambda: [_divided(ctx)])(ctx))
+# `_is_auto_partitioned` as a constant of the program, so that XLA keeps one branch of a choice.
+_partitioned_p = Primitive("pallas_kernels_divided")
+_partitioned_p.def_abstract_eval(lambda: jax.core.ShapedArray((), bool))
+_partitioned_p.def_impl(lambda: True)  # without jit no lowering knows the devices
+mlir.register_lowering(_partitioned_p, lambda ctx: mlir.lower_fun(lambda: [_is_auto_partitioned(ctx)])(ctx))
 
 
-def _lower_elsewhere(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
+def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
     if before == "named kernel":
         platforms = ctx.platforms or ctx.module_context.platforms
         raise NotImplementedError(
@@ -206,7 +212,7 @@ def _lower_elsewhere(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> 
 def _lower_on_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
     if before == "reference":
         _log_fallback(op, reason)
-    elif _divided(ctx):
+    elif _is_auto_partitioned(ctx):
         raise NotImplementedError(
             f"{op}: XLA cannot divide a kernel over devices by itself: every device would gather the whole arrays. Call it "
             "inside jax.shard_map over all axes of the mesh, or use implementation='xla'."
@@ -215,7 +221,7 @@ def _lower_on_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> li
 
 
 batching.defvectorized(_note_p)
-mlir.register_lowering(_note_p, _lower_elsewhere)
+mlir.register_lowering(_note_p, _lower_without_cuda)
 mlir.register_lowering(_note_p, _lower_on_cuda, platform="cuda")
 
 

@@ -1,4 +1,4 @@
-"""Shared parts of the kernels in Mosaic GPU, the only backend that Pallas has for GPUs since JAX 0.12.2.
+"""Provides helpers for kernels in Mosaic GPU, the only GPU backend of Pallas since JAX 0.12.2.
 
 It has vectors of whole tiles and scalars, but no mask on a load or store, and no index that differs from lane to lane. So
 what depends on data or ends inside a tile is scalar code, and each of a program's four warps takes a share of it.
@@ -12,11 +12,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels._pallas import Later, as_varying_as, equally_varying
+from pallas_kernels._pallas import LazyModule, as_varying_as, equally_varying
 
 WARPS = 4
 
-plgpu: Any = Later("jax.experimental.pallas.mosaic_gpu")
+plgpu: Any = LazyModule("jax.experimental.pallas.mosaic_gpu")
 
 
 def call(
@@ -54,11 +54,11 @@ def call(
 def for_each(first: Any, end: Any, body: Callable[[jax.Array], None]) -> None:
     """Runs the scalar code body(i) for first <= i < end, every fourth on each warp."""
 
-    def of_warp(warp: jax.Array) -> None:
+    def run_warp(warp: jax.Array) -> None:
         def step(i: jax.Array) -> jax.Array:
             body(i)
             return i + WARPS
 
         lax.while_loop(lambda i: i < end, step, first + warp)
 
-    plgpu.warp_map(of_warp)
+    plgpu.warp_map(run_warp)

@@ -1,4 +1,4 @@
-"""CPU kernels in C, which XLA calls through `jax.ffi`.
+"""Compiles and loads the CPU kernels, which are written in C and called through `jax.ffi`.
 
 They are compiled at their first use, against the headers of the jaxlib that runs them, and kept in the user's cache. So one
 wheel serves all processors and versions of JAX. Without a compiler, or with SCAPE_NATIVE=0, plain JAX runs instead.
@@ -37,7 +37,7 @@ _logger = logging.getLogger("pallas_kernels")
 
 @dataclasses.dataclass
 class Library:
-    """The kernels of one C file.
+    """Loads the kernels of one C file.
 
     Attributes:
       source: the file. The names of its handlers begin with that of its folder.
@@ -54,14 +54,16 @@ class Library:
         # A program that was compiled by another process calls kernels without a trace.
         with contextlib.suppress(OSError):
             if os.environ.get("SCAPE_NATIVE") != "0":
-                vars(self)["_loaded"] = self._registered(ctypes.CDLL(str(_kept(self.source, self.flags))))
+                vars(self)["_loaded"] = self._register_ffi_targets(
+                    ctypes.CDLL(str(_cache_path(self.source, self.flags)))
+                )
 
     def is_available(self) -> bool:
-        """Whether JAX runs on CPUs and has these kernels."""
+        """Returns whether JAX runs on CPUs and has these kernels."""
         return jax.default_backend() == "cpu" and self.is_built()
 
     def is_built(self) -> bool:
-        """Whether this machine has the kernels; the first call compiles them, or logs why it cannot."""
+        """Returns whether this machine has the kernels. The first call compiles them, or logs why it cannot."""
         if os.environ.get("SCAPE_NATIVE") == "0":
             return False
         with self._lock:
@@ -70,7 +72,7 @@ class Library:
             )
 
     def takes(self, *arrays: Any) -> bool:
-        """Whether the kernels are available, and these arrays lie on one CPU, as far as a trace can know."""
+        """Returns whether the kernels are available and these arrays are on one CPU, as far as a trace can tell."""
         for mesh in (jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)):
             if mesh.abstract_device is not None and mesh.abstract_device.platform != "cpu":
                 return False
@@ -84,7 +86,7 @@ class Library:
     def kernel(
         self, name: str, results: Any, in_place: Mapping[int, int] | None = None
     ) -> Callable[..., Any]:
-        """A handler as a function of arrays, whose types and shapes it does not check. A vmap adds a first axis to all.
+        """Wraps an FFI handler as a function of arrays, whose types it does not check. `vmap` adds a leading axis to all.
 
         results: their shapes and dtypes.
         in_place: number of an argument -> number of the result that overwrites it.
@@ -95,7 +97,7 @@ class Library:
             name, like, vmap_method="broadcast_all", input_output_aliases=dict(in_place or {})
         )
 
-    def _registered(self, library: ctypes.CDLL) -> ctypes.CDLL:
+    def _register_ffi_targets(self, library: ctypes.CDLL) -> ctypes.CDLL:
         for name in re.findall(
             rf"^[A-Z_]+\(({self.source.parent.name}_\w+),", self.source.read_text(), re.MULTILINE
         ):
@@ -105,21 +107,21 @@ class Library:
     @functools.cached_property
     def _loaded(self) -> ctypes.CDLL | None:
         try:
-            return self._registered(load(self.source, self.flags))
+            return self._register_ffi_targets(load(self.source, self.flags))
         except (OSError, subprocess.SubprocessError) as error:
             _log_fallback(" ".join((getattr(error, "stderr", None) or str(error)).split())[:300])
             return None
 
 
 def numbers(*values: Any) -> jax.Array:
-    """The scalars of a kernel as one float32 vector."""
+    """Packs a kernel's scalars into one float32 vector."""
     if any(isinstance(x, jax.Array) for x in values):
-        return _stacked(*values)
+        return _stack_scalars(*values)
     return jnp.asarray(np.array(values, np.float32))
 
 
 @jax.jit  # traced once for all leaves
-def _stacked(*values: jax.Array) -> jax.Array:
+def _stack_scalars(*values: jax.Array) -> jax.Array:
     return jnp.stack([jnp.asarray(x, jnp.float32).reshape(()) for x in values])
 
 
@@ -131,44 +133,54 @@ def _log_fallback(reason: str) -> None:
     )  # fmt: skip
 
 
-def load(source: Path, own_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
-    """The library of a C file, from the cache or compiled now.
+def load(source: Path, extra_flags: tuple[str, ...] = ()) -> ctypes.CDLL:
+    """Loads the shared library of a C file from the cache, compiling it first if necessary.
 
     Raises:
       OSError, subprocess.SubprocessError: there is no compiler, or it failed.
     """
-    kept = _kept(source, own_flags)
+    cached = _cache_path(source, extra_flags)
     with contextlib.suppress(OSError):
-        return ctypes.CDLL(str(kept))
+        return ctypes.CDLL(str(cached))
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        made, compiler = Path(folder) / kept.name, shlex.split(os.environ.get("CC") or "cc")
+        compiled, compiler = Path(folder) / cached.name, shlex.split(os.environ.get("CC") or "cc")
         includes = f"-I{jax.ffi.include_dir()}", f"-I{_HEADERS}"
-        command = [*compiler, *_flags(own_flags), *includes, str(source), "-o", str(made), "-lm"]
+        command = [
+            *compiler,
+            *_compiler_flags(extra_flags),
+            *includes,
+            str(source),
+            "-o",
+            str(compiled),
+            "-lm",
+        ]
         subprocess.run(command, capture_output=True, text=True, errors="replace", check=True, timeout=120)
         with contextlib.suppress(OSError):  # the home folder may be read-only
-            kept.parent.mkdir(parents=True, exist_ok=True)
-            # Renamed when whole, since the processes of a run all do this at the same moment.
-            os.replace(shutil.copy(made, kept.parent / Path(folder).name), kept)
-            return ctypes.CDLL(str(kept))
-        return ctypes.CDLL(str(made))
+            cached.parent.mkdir(parents=True, exist_ok=True)
+            # Renamed when complete, since the processes of a run all do this at the same moment.
+            os.replace(shutil.copy(compiled, cached.parent / Path(folder).name), cached)
+            return ctypes.CDLL(str(cached))
+        return ctypes.CDLL(str(compiled))
 
 
-def _flags(own: tuple[str, ...]) -> list[str]:
-    return [*_FLAGS, *own, *["-mavx2", "-mfma"] * has_avx2()]
+def _compiler_flags(extra: tuple[str, ...]) -> list[str]:
+    return [*_FLAGS, *extra, *["-mavx2", "-mfma"] * has_avx2()]
 
 
-def _kept(source: Path, own_flags: tuple[str, ...]) -> Path:
-    """The library's file in the cache."""
+def _cache_path(source: Path, extra_flags: tuple[str, ...]) -> Path:
+    """Returns the path of a C file's compiled library in the user's cache."""
     headers = *sorted(_HEADERS.glob("*.h")), Path(jax.ffi.include_dir()) / "xla/ffi/api/c_api.h"
     texts = [path.read_bytes() for path in (source, *headers)]
-    key = hashlib.sha256(repr((texts, _flags(own_flags), platform.machine(), platform.libc_ver())).encode())
+    key = hashlib.sha256(
+        repr((texts, _compiler_flags(extra_flags), platform.machine(), platform.libc_ver())).encode()
+    )
     cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
     return cache / f"{source.parent.name}-{key.hexdigest()[:16]}.so"
 
 
 @functools.cache
 def has_avx2() -> bool:
-    """Whether the processor has AVX2 and FMA; only Linux tells."""
+    """Returns whether the processor has AVX2 and FMA, which is only detected on Linux."""
     try:
         return {"avx2", "fma"} <= set(Path("/proc/cpuinfo").read_text().split())
     except OSError:

@@ -1,4 +1,4 @@
-"""Shared parts of the Pallas kernels: the call, and the entries, bits and ranks of one row.
+"""Provides helpers for the Pallas kernels: the launch, and the indices, bits and ranks of one row.
 
 One program holds one row in registers. Buffers come in whole and flat, and every load and store masks the lanes that are
 outside, because Pallas on Triton checks no bounds. A masked lane of a store must not point at an entry that another lane
@@ -16,8 +16,8 @@ from jax import lax
 from pallas_kernels._rows import Rows
 
 
-class Later:
-    """A module that is imported at its first use, which a run on CPUs may never come to."""
+class LazyModule:
+    """Imports a module at its first use, which a run on CPUs may never reach."""
 
     def __init__(self, name: str):
         self._name = name
@@ -29,12 +29,12 @@ class Later:
 
 
 _BACKEND = "jax.experimental.pallas.triton"
-pl: Any = Later("jax.experimental.pallas")
-plt: Any = Later(_BACKEND)
+pl: Any = LazyModule("jax.experimental.pallas")
+plt: Any = LazyModule(_BACKEND)
 
 
 def has_backend() -> bool:
-    """Whether Pallas can be lowered to Triton; imports both. From JAX 0.12.2 on it cannot."""
+    """Returns whether Pallas can be lowered to Triton, which it cannot from JAX 0.12.2 on. It imports both."""
     try:
         return bool(importlib.import_module(_BACKEND))
     except ImportError:
@@ -94,7 +94,7 @@ def call(
     )(*arrays)
 
 
-def call_for_one(
+def call_single_output(
     kernel: Callable[..., None],
     name: str,
     programs: int,
@@ -104,7 +104,7 @@ def call_for_one(
     num_warps: int,
     interpret: bool,
 ) -> jax.Array:
-    """`call` for a kernel with one output, which replaces `into` if that is given."""
+    """Launches a Pallas kernel with one output, which overwrites `into` if that is given."""
     replaced = None if into is None else {0: into}
     (out,) = call(
         kernel, name, programs, operands, [output], into=replaced, num_warps=num_warps, interpret=interpret
@@ -113,12 +113,12 @@ def call_for_one(
 
 
 def warps(block: int, entries_a_thread: int) -> int:
-    """Warps of a program that holds a block, with `entries_a_thread` entries in the registers of each thread."""
+    """Returns the number of warps for a program that holds `block` entries, `entries_a_thread` in each thread."""
     return max(block // (32 * entries_a_thread), 1)
 
 
 def as_varying_as(x: jax.Array, *others: Any) -> jax.Array:
-    """For shard_map's check_vma: `x`, typed as varying along every axis along which one of the others is."""
+    """Types `x` as varying along every axis along which one of the others varies, for `check_vma`."""
     axes = frozenset().union(*(jax.typeof(other).manual_axis_type.varying for other in others))
     missing = tuple(axes - jax.typeof(x).manual_axis_type.varying)
     return lax.pcast(x, missing, to="varying") if missing else x
@@ -129,14 +129,14 @@ def equally_varying(arrays: Sequence[jax.Array]) -> list[jax.Array]:
     return [as_varying_as(x, *arrays) for x in arrays]
 
 
-def entries(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
-    """int32 (B,) flat positions of a row's entries, bool (B,) which of them are inside the leaf."""
+def row_positions(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
+    """Returns the flat indices (B,) of a row's entries, and which of them are inside the leaf."""
     at = row * rows.block + lax.iota(jnp.int32, rows.block)
     return at, at < rows.size
 
 
 def tile(row: jax.Array, rows: Rows, start: jax.Array | int = 0, words: int | None = None) -> jax.Array:
-    """int32 (B / 32, 32) flat positions of a row's entries, one word in each line; or of `words` words from `start` on."""
+    """Returns the flat indices (B / 32, 32) of a row's entries, or of `words` mask words from `start` on."""
     shape = (rows.row_words if words is None else words, 32)
     inside = lax.broadcasted_iota(jnp.int32, shape, 0) * 32 + lax.broadcasted_iota(jnp.int32, shape, 1)
     return row * rows.block + start * 32 + inside
@@ -145,7 +145,7 @@ def tile(row: jax.Array, rows: Rows, start: jax.Array | int = 0, words: int | No
 def load_words(
     words_ref: jax.Ref, row: jax.Array, rows: Rows, start: jax.Array | int = 0, words: int | None = None
 ) -> jax.Array:
-    """uint32 (B / 32,), a row's part of a packed mask, zero behind the last entry whatever the pad bits hold.
+    """Loads a row's words (B / 32,) of a packed mask, with the padding bits cleared.
 
     With `words` only so many words, from the row's word `start` on.
     """
@@ -158,23 +158,25 @@ def load_words(
     return loaded
 
 
-def _lanes(num_words: int) -> jax.Array:
+def _bit_positions(num_words: int) -> jax.Array:
     return lax.broadcasted_iota(jnp.uint32, (num_words, 32), 1)
 
 
 def unpack_bits(words: jax.Array) -> jax.Array:
-    """uint32 (n,) -> bool (n, 32), lowest bit first."""
-    return (lax.shift_right_logical(words[:, None], _lanes(words.size)) & 1) > 0
+    """Unpacks uint32 (n,) to bool (n, 32), lowest bit first."""
+    return (lax.shift_right_logical(words[:, None], _bit_positions(words.size)) & 1) > 0
 
 
 def pack_bits(bits: jax.Array) -> jax.Array:
-    """bool (n, 32) -> uint32 (n,), lowest bit first."""
+    """Packs bool (n, 32) into uint32 (n,), lowest bit first."""
     # The bits are disjoint: their sum is their "or", which this backend cannot reduce by.
-    return jnp.sum(lax.shift_left(bits.astype(jnp.uint32), _lanes(bits.shape[0])), axis=1, dtype=jnp.uint32)
+    return jnp.sum(
+        lax.shift_left(bits.astype(jnp.uint32), _bit_positions(bits.shape[0])), axis=1, dtype=jnp.uint32
+    )
 
 
 def popcount(words: jax.Array) -> jax.Array:
-    """int32, set bits of each word, by sums of ever wider fields: Triton does not compile lax.population_count."""
+    """Counts the set bits of each word by bit tricks, since Triton cannot compile lax.population_count."""
     halves = lambda x, by, mask: (x & mask) + (lax.shift_right_logical(x, jnp.uint32(by)) & mask)  # noqa: E731
     fields = halves(words, 1, jnp.uint32(0x55555555))
     fields = halves(fields, 2, jnp.uint32(0x33333333))
@@ -185,7 +187,7 @@ def popcount(words: jax.Array) -> jax.Array:
 def ranks(
     words: jax.Array, row: jax.Array, rows: Rows, before: jax.Array | int = 0
 ) -> tuple[jax.Array, jax.Array]:
-    """The place of each kept entry of a row in the payload.
+    """Returns the index in the payload of each kept entry of a row.
 
     A prefix sum over the row's words and popcounts inside a word: a sum over the entries themselves costs 30 times the
     shuffles, and Triton computes it again for each layout that uses it.
@@ -201,7 +203,7 @@ def ranks(
       bool (B / 32, 32), the first k set bits of the row (k_last in the last row).
     """
     count = popcount(words)
-    below = lax.shift_left(jnp.uint32(1), _lanes(words.size)) - jnp.uint32(1)
+    below = lax.shift_left(jnp.uint32(1), _bit_positions(words.size)) - jnp.uint32(1)
     rank = (jnp.cumsum(count) - count + before)[:, None] + popcount(words[:, None] & below)
     kept = unpack_bits(words) & (rank < keeps(row, rows))
     return jnp.where(kept, row * rows.k + rank, rows.kept), kept
@@ -210,7 +212,7 @@ def ranks(
 def fill_rest(
     out_ref: jax.Ref, words: jax.Array, row: jax.Array, rows: Rows, value: int, first: int = 0
 ) -> None:
-    """Fills the list of a row that has fewer set bits than it keeps with `value`; first: where the list begins."""
+    """Pads a row's output with `value` if it has fewer set bits than it keeps. The output begins at `first`."""
     count = jnp.sum(popcount(words))
     slot = lax.iota(jnp.int32, pl.next_power_of_2(rows.k))
     rest = (slot >= count) & (slot < keeps(row, rows))
@@ -219,7 +221,7 @@ def fill_rest(
 
 
 def keeps(row: jax.Array, rows: Rows) -> jax.Array:
-    """int32 (): entries that this row keeps, none behind the last row."""
+    """Returns how many entries a row keeps, which is 0 beyond the last row."""
     # Typed constants: with Python's own, the condition of select's loop fails to lower, an i1 against an i32.
     last = jnp.where(row == rows.count - 1, jnp.int32(rows.keeps_last), jnp.int32(0))
     return jnp.where(row < rows.count - 1, jnp.int32(rows.k), last)

@@ -1,4 +1,4 @@
-"""How the entries of a leaf are cut into rows, and how many of each row are kept. Everything here is static."""
+"""Describes statically how a leaf is partitioned into rows, and how many entries each row keeps."""
 
 import dataclasses
 
@@ -15,7 +15,7 @@ MAX_KERNEL_SIZE = 1 << 30
 
 @dataclasses.dataclass(frozen=True)
 class Rows:
-    """`size` entries in rows of `block`, k kept in each; the last row may be shorter and keeps k_last.
+    """Partitions `size` entries into rows of `block` that keep k each. The last may be shorter and keeps k_last.
 
     Raises:
       ValueError: the block is no power of two in range, or more entries are to be kept than a row has.
@@ -35,32 +35,32 @@ class Rows:
 
     @property
     def count(self) -> int:
-        """R, number of rows."""
+        """Returns the number of rows, R."""
         return -(-self.size // self.block)
 
     @property
     def last(self) -> int:
-        """Entries of the last row; 0 without rows."""
+        """Returns the length of the last row, or 0 if there are no rows."""
         return self.size - max(self.count - 1, 0) * self.block
 
     @property
     def words(self) -> int:
-        """Words of the packed mask."""
+        """Returns the number of words in the packed mask."""
         return -(-self.size // 32)
 
     @property
     def row_words(self) -> int:
-        """Words of a full row."""
+        """Returns the number of mask words of a full row."""
         return self.block // 32
 
     @property
     def keeps_last(self) -> int:
-        """Entries kept in the last row."""
+        """Returns the number of entries that the last row keeps."""
         return min(self.k, self.last) if self.k_last is None else self.k_last
 
     @property
     def kept(self) -> int:
-        """Entries kept in all rows."""
+        """Returns the number of entries that all rows keep together."""
         return (self.count - 1) * self.k + self.keeps_last if self.count else 0
 
 
@@ -89,7 +89,7 @@ def check_entries(name: str, x: jax.Array, rows: Rows, allowed: tuple[str, ...] 
 
 
 def no_kernel(rows: Rows, *dtypes: jnp.dtype, allowed: tuple[str, ...]) -> str | None:
-    """Why no kernel takes these rows and dtypes, or None if one does."""
+    """Returns why no kernel supports these rows and dtypes, or None if one does."""
     if rows.size == 0:
         return "there are no entries"
     if rows.size > MAX_KERNEL_SIZE:

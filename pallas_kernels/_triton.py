@@ -1,7 +1,7 @@
-"""Shared parts of the Triton twins: the call of a `@triton.jit` kernel, through jax-triton or by Triton's interpreter.
+"""Launches `@triton.jit` kernels through jax-triton or Triton's interpreter.
 
-Triton and jax-triton come with the extra `cuda`, and neither is imported before a Triton kernel is asked for. What has
-to be corrected in them is in _compat.py.
+Triton and jax-triton come with the extra `cuda`, and neither is imported before a Triton kernel is requested. Their patches
+are in _compat.py.
 """
 
 import functools
@@ -33,52 +33,57 @@ _OPTIONS = {
 }
 
 
-def twin(op: str, function: str) -> Callable[..., Any]:
-    """`function` of `<op>/triton.py`, which is imported at the first call.
+def lazy_kernel(op: str, function: str) -> Callable[..., Any]:
+    """Returns `function` of `<op>/triton.py`, which is only imported at the first call.
 
     That call raises NotImplementedError if Triton is not installed.
     """
 
     def run(*args: Any, **options: Any) -> Any:
-        _imported("triton")
+        _import_or_raise("triton")
         return getattr(importlib.import_module(f"pallas_kernels.{op}.triton"), function)(*args, **options)
 
     return run
 
 
-def stacked(function: Callable[..., list[jax.Array]]) -> Callable[..., list[jax.Array]]:
-    """From a function of the stacked arrays of several workers, that of one worker. Under `vmap` it is still one call.
+def with_worker_axis(function: Callable[..., list[jax.Array]]) -> Callable[..., list[jax.Array]]:
+    """Adapts a kernel on arrays with a leading worker axis to one worker, so that `vmap` still launches it once.
 
     Both return flat arrays.
     """
 
     @functools.wraps(function)
-    def of_one(*arrays: jax.Array, **options: Any) -> list[jax.Array]:
-        of_all = jax.custom_batching.custom_vmap(lambda *stacks: function(*stacks, **options))
+    def single(*arrays: jax.Array, **options: Any) -> list[jax.Array]:
+        batched_call = jax.custom_batching.custom_vmap(lambda *stacks: function(*stacks, **options))
 
-        @of_all.def_vmap
-        def of_more(size: int, batched: list[bool], *stacks: jax.Array) -> tuple[list[jax.Array], list[bool]]:
-            whole = [x if own else lax.broadcast(x, (size,)) for x, own in zip(stacks, batched, strict=True)]
-            results = of_all(*(lax.collapse(x, 0, 2) for x in whole))
+        @batched_call.def_vmap
+        def vmap_rule(
+            size: int, batched: list[bool], *stacks: jax.Array
+        ) -> tuple[list[jax.Array], list[bool]]:
+            broadcast = [
+                x if is_batched else lax.broadcast(x, (size,))
+                for x, is_batched in zip(stacks, batched, strict=True)
+            ]
+            results = batched_call(*(lax.collapse(x, 0, 2) for x in broadcast))
             return [x.reshape(size, -1) for x in results], [True] * len(results)
 
-        return of_all(*(x[None] for x in arrays))
+        return batched_call(*(x[None] for x in arrays))
 
-    return of_one
+    return single
 
 
 @functools.cache
-def missing() -> str | None:
-    """Why no twin can be compiled here; imports Triton and jax-triton."""
+def unavailable_reason() -> str | None:
+    """Returns why Triton kernels cannot be compiled here, or None if they can. It imports Triton and jax-triton."""
     try:
-        _jax_triton()
-        _imported("triton")
+        _import_patched_jax_triton()
+        _import_or_raise("triton")
     except NotImplementedError as error:
         return str(error).rstrip(".")
     return None
 
 
-def _imported(module: str) -> Any:
+def _import_or_raise(module: str) -> Any:
     try:
         return importlib.import_module(module)
     # jax-triton 0.3.1 raises ImportError itself where JAX has no CUDA plugin.
@@ -133,19 +138,21 @@ def call(
         jax.ShapeDtypeStruct(old[i].shape if i in old else (size,), dtype)
         for i, (size, dtype) in enumerate(outputs)
     ]
-    _check_process(kernel, name, interpret)
+    _check_interpret_mode(kernel, name, interpret)
     with jax.named_scope(name):
         if interpret:
             outs = interpret_kernel(kernel, programs, flat, old, shapes, constants)
         else:
             first = [jnp.ravel(x) for x in after]
             options = {"grid": (programs,), "name": name, "num_warps": num_warps, "num_stages": 1}
-            outs = _compile(kernel, first, flat, old, shapes, {**options, **constants}, registers)
+            outs = _call_with_jax_triton(
+                kernel, first, flat, old, shapes, {**options, **constants}, registers
+            )
     # For shard_map's check_vma: a kernel's outputs come back typed as equal on all devices.
     return [as_varying_as(jnp.ravel(x), *flat, *old.values()) for x in outs]
 
 
-def _check_process(kernel: Any, name: str, interpret: bool) -> None:
+def _check_interpret_mode(kernel: Any, name: str, interpret: bool) -> None:
     if interpret == hasattr(kernel, "params"):
         raise RuntimeError(
             f"{name}: interpret={interpret}, but Triton was imported {'without' if interpret else 'with'} "
@@ -153,7 +160,7 @@ def _check_process(kernel: Any, name: str, interpret: bool) -> None:
         )
 
 
-def _compile(
+def _call_with_jax_triton(
     kernel: Any,
     unused: Sequence[jax.Array],
     operands: Sequence[Any],
@@ -162,11 +169,11 @@ def _compile(
     arguments: Mapping[str, Any],
     registers: int,
 ) -> Sequence[jax.Array]:
-    jax_triton = _jax_triton()
+    jax_triton = _import_patched_jax_triton()
     if _OLD_LINE:
         # It gives a kernel the replaced arrays in addition to the outputs that take their places.
         unused = [*unused, *old.values()]
-    kernel = _compat.with_unused(kernel, len(operands), len(unused))
+    kernel = _compat.add_unused_pointers(kernel, len(operands), len(unused))
     operands = [*operands, *unused]
     if _OLD_LINE:
         return jax_triton.triton_call(
@@ -174,7 +181,7 @@ def _compile(
             kernel=kernel,
             out_shape=list(shapes),
             input_output_aliases={len(operands) - len(old) + j: i for j, i in enumerate(old)},
-            maxnreg=registers,  # `mend_lowering` takes it out again
+            maxnreg=registers,  # `patch_lowering` takes it out again
             **arguments,
         )
     names = [p.name for p in kernel.params if not p.is_constexpr][len(operands) :]
@@ -194,11 +201,11 @@ def _compile(
 
 
 @functools.cache
-def _jax_triton() -> Any:
-    jax_triton = _imported("jax_triton")
-    library = _imported("jax_triton.triton_lib")
+def _import_patched_jax_triton() -> Any:
+    jax_triton = _import_or_raise("jax_triton")
+    library = _import_or_raise("jax_triton.triton_lib")
     if _OLD_LINE:
-        _compat.mend_lowering(library, _OPTIONS)
+        _compat.patch_lowering(library, _OPTIONS)
     else:
-        _compat.mend_dead_code_rule(library)
+        _compat.patch_dce_rule(library)
     return jax_triton

@@ -1,4 +1,4 @@
-"""Runs `@triton.jit` kernels by Triton's own interpreter, on CPU, inside of jit and without PyTorch. For tests: slow."""
+"""Runs `@triton.jit` kernels in Triton's slow CPU interpreter for tests, inside `jit` and without PyTorch."""
 
 import threading
 from collections.abc import Mapping, Sequence
@@ -22,7 +22,7 @@ def interpret(
     shapes: Sequence[jax.ShapeDtypeStruct],
     constants: Mapping[str, Any],
 ) -> Sequence[jax.Array]:
-    """The outputs of kernel(*operand pointers, *output pointers, **constants).
+    """Interprets kernel(*operand pointers, *output pointers, **constants), and returns its outputs.
 
     Args:
       kernel: a `@triton.jit` function of a process with TRITON_INTERPRET=1.
@@ -34,12 +34,12 @@ def interpret(
     """
     from triton.runtime import interpreter
 
-    _compat.mend_interpreter(interpreter)
+    _compat.patch_interpreter(interpreter)
 
     def run(*arrays: Any) -> list[np.ndarray]:
         arrays = [np.array(x) for x in arrays]
         replaced = dict(zip(old, arrays[len(operands) :], strict=True))
-        outs = [replaced[i] if i in replaced else _unwritten(shape) for i, shape in enumerate(shapes)]
+        outs = [replaced[i] if i in replaced else _poisoned_output(shape) for i, shape in enumerate(shapes)]
         # The interpreter also computes masked lanes.
         with _one_at_a_time, np.errstate(all="ignore"):
             kernel[(programs,)](*map(_Buffer, [*arrays[: len(operands)], *outs]), **constants)
@@ -48,14 +48,14 @@ def interpret(
     return jax.pure_callback(run, list(shapes), *operands, *old.values())
 
 
-def _unwritten(shape: jax.ShapeDtypeStruct) -> np.ndarray:
-    """An output before it is written. Not zeros, which a test could take for results."""
+def _poisoned_output(shape: jax.ShapeDtypeStruct) -> np.ndarray:
+    """Returns an output buffer that is filled with junk, since a test could mistake zeros for results."""
     size, itemsize = shape.shape[0], jnp.dtype(shape.dtype).itemsize
     return np.full(size * itemsize, 1 if shape.dtype == bool else 0xA5, np.uint8).view(shape.dtype)
 
 
 class _Buffer:
-    """A NumPy array with the few methods of a torch tensor that the interpreter calls."""
+    """Gives a NumPy array the few methods of a torch tensor that the interpreter calls."""
 
     def __init__(self, array: np.ndarray):
         self.array = array
@@ -87,4 +87,4 @@ class _Buffer:
         return (1,)
 
     def copy_(self, other: "_Buffer") -> None:
-        """Nothing to copy back: `cpu` gave the array itself."""
+        """Does nothing, since `cpu` has returned the array itself."""

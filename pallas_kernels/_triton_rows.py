@@ -1,4 +1,4 @@
-"""Operations on a row for the Triton kernels: its packed bits, the entries under them and the places of the kept ones.
+"""Provides Triton helpers for a row's packed mask bits and the ranks of its kept entries.
 
 These are the functions of `_pallas.py` for `@triton.jit` kernels. Import this file in `<op>/triton.py` only: it needs
 Triton.
@@ -10,13 +10,13 @@ import triton.language as tl
 
 @triton.jit
 def tile(first, words: tl.constexpr):
-    """int32 (words, 32): positions from `first` on, one word in each line."""
+    """Returns the indices (words, 32) from `first` on, with one mask word per line."""
     return first + tl.arange(0, words)[:, None] * 32 + tl.arange(0, 32)[None, :]
 
 
 @triton.jit
 def load_words(words_ptr, first, words: tl.constexpr, size: tl.constexpr):
-    """uint32 (words,) from number `first` on of the packed mask of `size` entries, zero behind the last entry."""
+    """Loads `words` words from index `first` of a packed mask of `size` entries, with the padding bits cleared."""
     num_words: tl.constexpr = (size + 31) // 32
     word = first + tl.arange(0, words)
     bits = tl.load(words_ptr + word, mask=word < num_words, other=0)
@@ -27,7 +27,7 @@ def load_words(words_ptr, first, words: tl.constexpr, size: tl.constexpr):
 
 @triton.jit
 def pack_bits(bits):
-    """bool (n, 32) -> uint32 (n,), lowest bit first."""
+    """Packs bool (n, 32) into uint32 (n,), lowest bit first."""
     lane = tl.arange(0, 32)[None, :].to(tl.uint32)
     # The bits are disjoint: their sum is their "or".
     return tl.sum(bits.to(tl.uint32) << lane, axis=1)
@@ -35,14 +35,14 @@ def pack_bits(bits):
 
 @triton.jit
 def unpack_bits(words):
-    """uint32 (n,) -> bool (n, 32)."""
+    """Unpacks uint32 (n,) to bool (n, 32)."""
     lane = tl.arange(0, 32)[None, :].to(tl.uint32)
     return ((words[:, None] >> lane) & 1) != 0
 
 
 @triton.jit
 def popcount(words):
-    """int32, set bits of each uint32, by sums of ever wider fields."""
+    """Counts the set bits of each uint32."""
     fields = (words & 0x55555555) + ((words >> 1) & 0x55555555)
     fields = (fields & 0x33333333) + ((fields >> 2) & 0x33333333)
     fields = (fields & 0x0F0F0F0F) + ((fields >> 4) & 0x0F0F0F0F)
@@ -51,7 +51,7 @@ def popcount(words):
 
 @triton.jit
 def ranks(words):
-    """int32 (n, 32): set bits before each, by a prefix sum over words and popcounts inside a word."""
+    """Returns the number of set bits before each bit (n, 32), by a prefix sum over the words' popcounts."""
     number = popcount(words)
     below = (1 << tl.arange(0, 32).to(tl.uint32)) - 1
     return (tl.cumsum(number) - number)[:, None] + popcount(words[:, None] & below[None, :])
@@ -59,5 +59,5 @@ def ranks(words):
 
 @triton.jit
 def keeps(row, count: tl.constexpr, k: tl.constexpr, k_last: tl.constexpr):
-    """int32 (): entries that a row keeps, none behind the last row."""
+    """Returns how many entries a row keeps, which is 0 beyond the last row."""
     return tl.where(row < count - 1, k, tl.where(row == count - 1, k_last, 0))

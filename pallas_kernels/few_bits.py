@@ -1,10 +1,10 @@
-"""One, two or four bits an entry in a rotated basis, where the entries of a row are about normally distributed.
+"""Quantizes rows to 1, 2 or 4 bits per entry in a Hadamard basis, in which they are nearly Gaussian.
 
 Source: DRIVE (arXiv 2105.08339) for one bit, with a Hadamard matrix and without its random signs. With b bits a code says in
 which of 2^b equal steps an entry lies; the step size has the least squared error for a normal distribution (Max, 1960).
 
 The first rotated entry of a row is its sum over the root of its length. If the entries are nearly equal, it holds nearly
-all of the row, and a few bits cannot express it. It then travels as a number, in bfloat16 next to the scale.
+all of the row, and a few bits cannot express it. It is then sent in bfloat16 next to the scale.
 """
 
 import math
@@ -18,12 +18,12 @@ from pallas_kernels.bits import pack, unpack
 
 # Bits -> size of a step, as a multiple of mean |x|. These lose 36, 12 and 1.2 % of a row's squares.
 STEPS = {1: 2.0, 2: 1.248, 4: 0.420}
-# The part of a row's squares from which its first entry travels as a number.
+# The fraction of a row's squared norm above which its first entry is sent as a float.
 NEARLY_ALL = 0.9
 
 
 def hadamard(n: int) -> np.ndarray:
-    """float32 (n, n), n a power of two: symmetric, orthogonal, every entry +-1."""
+    """Returns the unnormalized Hadamard matrix (n, n) in float32, where n is a power of two."""
     h = np.ones((1, 1), np.float32)
     while len(h) < n:
         h = np.block([[h, h], [h, -h]])
@@ -31,7 +31,7 @@ def hadamard(n: int) -> np.ndarray:
 
 
 def rotated(rows: jax.Array) -> jax.Array:
-    """H times every row, float32 (R, B), B a power of two; its own inverse. Two small products instead of one of B x B.
+    """Applies the self-inverse Hadamard transform to float32 rows (R, B), as two small matrix products.
 
     Sums of signs are exact.
     """
@@ -45,7 +45,7 @@ def rotated(rows: jax.Array) -> jax.Array:
 
 
 def to_bits(x: jax.Array, bits: int = 1, with_first: bool = True) -> tuple[jax.Array, jax.Array]:
-    """float32 (R, k) -> (message, the values that it decodes to).
+    """Quantizes float32 rows (R, k), and returns the message and the dequantized values.
 
     The message, uint32 (R, bits k/32 + 1), holds a plane for each bit, then mean |x| of each row.
 
@@ -56,23 +56,23 @@ def to_bits(x: jax.Array, bits: int = 1, with_first: bool = True) -> tuple[jax.A
     if with_first:
         first, others = x[:, :1], jnp.abs(x[:, 1:])
         is_all = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
-        scale = _rounded(jnp.where(is_all, jnp.mean(others, axis=1, keepdims=True), scale))
+        scale = _round_to_bfloat16(jnp.where(is_all, jnp.mean(others, axis=1, keepdims=True), scale))
     if bits == 1:
-        planes, arrives = [pack(x >= 0)], jnp.where(x >= 0, scale, -scale)
+        planes, dequantized = [pack(x >= 0)], jnp.where(x >= 0, scale, -scale)
     else:
         step = jnp.maximum(STEPS[bits] * scale, np.finfo(np.float32).tiny)
         code = jnp.clip(jnp.floor(x / step) + 2 ** (bits - 1), 0, 2**bits - 1)
         planes = [pack((code.astype(jnp.uint32) >> i & 1) != 0) for i in range(bits)]
-        arrives = _middle(code, scale, bits)
+        dequantized = _dequantize(code, scale, bits)
     last = lax.bitcast_convert_type(scale, jnp.uint32)
     if with_first:
-        first = _rounded(jnp.where(is_all, first, arrives[:, :1]))
+        first = _round_to_bfloat16(jnp.where(is_all, first, dequantized[:, :1]))
         last |= lax.bitcast_convert_type(first, jnp.uint32) >> 16
-        arrives = jnp.concatenate([first, arrives[:, 1:]], axis=1)
-    return jnp.concatenate([*planes, last], axis=1), arrives
+        dequantized = jnp.concatenate([first, dequantized[:, 1:]], axis=1)
+    return jnp.concatenate([*planes, last], axis=1), dequantized
 
 
-def _rounded(x: jax.Array) -> jax.Array:
+def _round_to_bfloat16(x: jax.Array) -> jax.Array:
     """Rounds to bfloat16, whose 16 bits are the first ones of a float32."""
     return lax.reduce_precision(x, exponent_bits=8, mantissa_bits=7)
 
@@ -84,10 +84,10 @@ def from_bits(message: jax.Array, bits: int = 1, with_first: bool = True) -> jax
     scale = lax.bitcast_convert_type(last & np.uint32(0xFFFF0000) if with_first else last, jnp.float32)
     planes = jnp.split(message[..., :-1], bits, axis=-1)
     code = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
-    found = _middle(code, scale, bits)
+    found = _dequantize(code, scale, bits)
     return jnp.concatenate([first, found[..., 1:]], axis=-1) if with_first else found
 
 
-def _middle(code: jax.Array, scale: jax.Array, bits: int) -> jax.Array:
-    """The value in the middle of step number `code`."""
+def _dequantize(code: jax.Array, scale: jax.Array, bits: int) -> jax.Array:
+    """Returns the value in the middle of the quantization bin `code`."""
     return (code - (2**bits - 1) / 2) * (STEPS[bits] * scale)

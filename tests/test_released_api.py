@@ -79,7 +79,9 @@ def test_settings_presets_and_commands(kind: str):
         "scape_jax._baselines.sparseloco.SparseLoCoState _core.wire.WireBytes",
         "gasloc_jax._outer.gasloc.GaslocState _outer.gasloc.NesterovGossipState _outer.baselines.NoLoCoState",
         "gasloc_jax._round.worker_round.RoundState _round.local_step.InnerState _with_gossip.carried.GossipState",
-        "gasloc_jax._gossip.graphs.Graph _gossip.topology.Topology",
+        "gasloc_jax._gossip.graphs.Graph _gossip.topology.Topology _round.adapt.AdaptiveLocalSteps",
+        "scape_jax._compress.transformation.CompressState _core.elastic.resize_workers _entry.make_method.make_method",
+        "scape_jax._step.train_step.TrainStep _step.on_parts.on_parts _step.value_and_grad.value_and_grad",
     ],
 )
 def test_a_pickled_state_finds_its_class(names: str):

@@ -1,1 +1,1 @@
-"""Who averages with whom, and in which form the numbers travel. It knows no outer optimizer."""
+"""Implements gossip averaging: the communication graphs, the payload codecs and the mixing itself."""

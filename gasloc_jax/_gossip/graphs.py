@@ -1,4 +1,4 @@
-"""Static communication graphs and the pool from which each round takes one. Source: GASLoC (arXiv 2606.11081).
+"""Defines static communication graphs, and the pool from which each round takes one (arXiv 2606.11081).
 
 `lax.ppermute` takes static pairs. So that each round can have another random graph without another compile, there is a fixed
 pool, and an index that depends on the seed and the round only: all processes compute the same one without communication, and
@@ -16,12 +16,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gasloc_jax._gossip.disagreement import (
-    gap_at_random,
-    gap_in_turn,
-    growth_at_random,
-    growth_in_turn,
-    left_until_agreement,
+from gasloc_jax._gossip.consensus import (
+    cyclic_growth,
+    cyclic_spectral_gap,
+    distances_until_consensus,
+    random_growth,
+    random_spectral_gap,
 )
 from gasloc_jax._gossip.payload import Payload
 
@@ -29,7 +29,7 @@ _MASK = 0xFFFFFFFF
 
 
 def hash32(x: Any) -> Any:
-    """A 32-bit hash of a Python int or a uint32 array. Never changes, so that every machine and version draws the same."""
+    """Hashes a Python int or a uint32 array to 32 bits. It must never change, since all versions must draw alike."""
     constant = int if isinstance(x, int) else np.uint32
     for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B)):
         x = ((x ^ (x >> shift)) * constant(factor)) & constant(_MASK)
@@ -37,14 +37,14 @@ def hash32(x: Any) -> Any:
 
 
 def seeded_permutation(seed: int, number: int, size: int) -> np.ndarray:
-    """Permutation number `number` of 0..size-1 for this seed."""
+    """Returns the `number`-th pseudo-random permutation of 0..size-1 for this seed."""
     start = hash32(hash32(seed & _MASK) ^ (number + 1))
     return np.argsort([hash32(start ^ hash32(i + 1)) for i in range(size)], kind="stable")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Graph:
-    """The messages of one round, and their weights at the receivers.
+    """Describes the messages of one gossip round, and their weights at the receivers.
 
     Attributes:
       messages: K tuples of (source, destination) pairs; in each a worker sends at most once and receives at most once.
@@ -57,7 +57,7 @@ class Graph:
     self_weights: np.ndarray
 
     def matrix(self) -> np.ndarray:
-        """The mixing matrix, float64 (W, W): z_i = sum_j matrix[i, j] y_j."""
+        """Returns the mixing matrix, float64 (W, W), such that z_i = sum_j matrix[i, j] y_j."""
         matrix = np.diag(self.self_weights)
         for pairs, weights in zip(self.messages, self.receive_weights, strict=True):
             for source, destination in pairs:
@@ -65,14 +65,14 @@ class Graph:
         return matrix
 
     def pairs(self) -> tuple[tuple[int, int], ...] | None:
-        """The pairs, each once, of a graph in which every worker exchanges both ways with one other; None for any other."""
+        """Returns the pairs of a graph that is a perfect matching, or None for any other graph."""
         to = dict(self.messages[0]) if len(self.messages) == 1 else {}
         if len(to) < self.self_weights.size or any(to[to[i]] != i for i in to):
             return None
         return tuple((i, j) for i, j in sorted(to.items()) if i < j)
 
     def matchings(self) -> tuple[tuple[tuple[tuple[int, int], ...], ...], np.ndarray] | None:
-        """A graph of rings of even length as two sets of pairs; None for any other graph.
+        """Decomposes a graph of even-length rings into two perfect matchings, or returns None for any other graph.
 
         In a ring every worker exchanges both ways with two others. Going around it, the exchanges belong to the one and the
         other set in turn, so that each worker is in one pair of each set.
@@ -102,7 +102,7 @@ class Graph:
         return tuple(tuple(sorted(pairs)) for pairs in sets), np.array(set_of, np.int32)
 
     def sources(self) -> np.ndarray:
-        """The worker from which each one receives its message k, int32 (K, W); -1 if it receives none."""
+        """Returns the sender of each worker's message k as int32 (K, W), with -1 where there is none."""
         sources = np.full((len(self.messages), self.self_weights.size), -1, np.int32)
         for row, pairs in zip(sources, self.messages, strict=True):
             for source, destination in pairs:
@@ -110,13 +110,13 @@ class Graph:
         return sources
 
     def sends(self) -> np.ndarray:
-        """The number of messages that each worker sends, int (W,)."""
+        """Returns the number of messages that each worker sends."""
         sources = [source for pairs in self.messages for source, _ in pairs]
         return np.bincount(np.array(sources, np.int64), minlength=self.self_weights.size)
 
 
-def graph_of(matrix: np.ndarray) -> Graph:
-    """The graph of a mixing matrix, with a message for each weight other than 0.
+def graph_from_matrix(matrix: np.ndarray) -> Graph:
+    """Builds the graph of a mixing matrix, with a message for each nonzero off-diagonal weight.
 
     Weights at the same cyclic offset form one permutation; those of several offsets are joined into one where no worker
     would send or receive twice.
@@ -140,8 +140,8 @@ def graph_of(matrix: np.ndarray) -> Graph:
     return Graph(tuple(tuple(sorted(m.items())) for m in messages), weights, np.diag(matrix).copy())
 
 
-class Graphs(Sequence[Graph]):
-    """Graphs that are made on first use: a simulated run over 4096 workers uses few of their 4095 matchings."""
+class LazyGraphs(Sequence[Graph]):
+    """Builds graphs on first use, since a simulation of 4096 workers needs few of their 4095 matchings."""
 
     def __init__(self, count: int, make: Callable[[int], Graph]):
         self._count, self._make = count, functools.cache(make)
@@ -157,13 +157,13 @@ class Graphs(Sequence[Graph]):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Pool:
-    """The graphs of a topology for W workers, made by `Topology.build`. NumPy, but for `index` of a traced round.
+    """Holds the graphs of a topology for W workers. `Topology.build` creates it.
 
     Attributes:
       name: name of the topology.
       num_workers: W.
       graphs: all with the same number of messages, in total and for the busiest worker.
-      seed: seed of the uniform draw of a graph in each round; None: graphs are taken in turn.
+      seed: seed of the uniform draw of a graph in each round; None: graphs are used cyclically.
       all_reduce: whether the only graph is the complete one, for which an all-reduce is cheaper than W - 1 messages.
     """
 
@@ -174,7 +174,7 @@ class Pool:
     all_reduce: bool = False
 
     def index(self, round: Any) -> Any:
-        """The number of the graph of a round: int for an int, traced int32 () for a traced int32 ()."""
+        """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
         if len(self.graphs) == 1:
             return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)
         number: Any = round if isinstance(round, int) else jnp.asarray(round).astype(jnp.uint32)
@@ -185,20 +185,20 @@ class Pool:
         return index if isinstance(round, int) else index.astype(jnp.int32)
 
     def graph(self, round: int) -> Graph:
-        """The graph of a round."""
+        """Returns the graph of a round."""
         return self.graphs[self.index(int(round))]
 
     def matrix(self, round: int) -> np.ndarray:
-        """The mixing matrix of a round, float64 (W, W)."""
+        """Returns the mixing matrix of a round, float64 (W, W)."""
         return self.graph(round).matrix()
 
     @property
     def in_turn(self) -> bool:
-        """Whether rounds take the graphs in a fixed order, or always the only one; otherwise each round draws one."""
+        """Returns whether rounds cycle through the graphs in a fixed order, rather than drawing them at random."""
         return self.seed is None or len(self.graphs) == 1
 
     def expected_gap(self) -> float:
-        """The part of the workers' squared disagreement that a round of mixing alone removes, 0 to 1.
+        """Returns the spectral gap, the fraction of the squared consensus distance that one round of mixing removes.
 
         For graphs drawn at random the expectation, 1 - lambda_2(E[W^T W]). For one graph, or several in turn, the geometric
         mean over a cycle in the long run; 1 where a cycle leaves no disagreement.
@@ -207,14 +207,14 @@ class Pool:
         a uniformly random ring 2/3 + 2 / (3 (n - 1)); the complete graph 1, and so the exponential one where n is a power
         of 2. That of the fixed ring falls as 1/n^2.
         """
-        return self._gap
+        return self._spectral_gap
 
     def growth(self, carried: Any, mixed: Any) -> float:
-        """The factor by which the squared disagreement changes in a round in the long run: at 1 or more it grows.
+        """Returns the asymptotic per-round factor of the squared consensus distance. Above 1 the workers diverge.
 
-        For rules that are linear where nobody drifts: each worker holds n numbers for a parameter, the parameter among them,
-        and s <- carried s + mixed (s - mix(s)), where at least one column of `mixed` is not 0. Exact for graphs in turn and
-        for random pairs, an estimate for a small pool of rings; `disagreement.py` derives it.
+        It applies to rules that are linear without local steps: each worker holds n values per parameter, including the
+        parameter, and s <- carried s + mixed (s - mix(s)), where at least one column of `mixed` is not 0. It is exact for
+        cyclic graphs and random pairs, and an estimate for a small pool of rings; `consensus.py` derives it.
 
         Args:
           carried, mixed: float (n, n).
@@ -230,47 +230,47 @@ class Pool:
         """
         if self.num_workers == 1:
             return 0.0
-        growth = growth_in_turn if self.in_turn else growth_at_random
+        growth = cyclic_growth if self.in_turn else random_growth
         matrices = [graph.matrix() for graph in self.graphs]
         return growth(matrices, np.asarray(carried, np.float64), np.asarray(mixed, np.float64))
 
     def rounds_to_agree(self) -> int | None:
-        """Rounds after which mixing alone leaves no disagreement, counted from round 0; None if some is always left."""
-        return len(self._left) or None
+        """Returns the number of rounds after which mixing alone reaches exact consensus, or None if it never does."""
+        return len(self._consensus_distances) or None
 
     def rounds_to_halve(self) -> float:
-        """Rounds until mixing alone has halved the workers' distance from their mean, at least 1.
+        """Returns the number of rounds in which mixing alone halves the consensus distance, which is at least 1.
 
         From `expected_gap`, so a mean over rounds of unequal effect. Where `rounds_to_agree` is a number the gap is 1 and
         says nothing; this is then counted from round 0.
         """
-        if self._left:
-            return 1.0 + next(n for n, left in enumerate(self._left) if left <= 0.5)
-        left = 1.0 - self._gap
+        if self._consensus_distances:
+            return 1.0 + next(n for n, left in enumerate(self._consensus_distances) if left <= 0.5)
+        left = 1.0 - self._spectral_gap
         if left <= 0.0:
             return 1.0
         return math.inf if left >= 1.0 - 1e-12 else max(1.0, 2.0 * math.log(2.0) / -math.log(left))
 
     @functools.cached_property
-    def _gap(self) -> float:
+    def _spectral_gap(self) -> float:
         if self.num_workers == 1:
             return 1.0
         if self.in_turn:
-            return gap_in_turn([graph.matrix() for graph in self.graphs])
-        return gap_at_random(graph.matrix() for graph in self.graphs)
+            return cyclic_spectral_gap([graph.matrix() for graph in self.graphs])
+        return random_spectral_gap(graph.matrix() for graph in self.graphs)
 
     @functools.cached_property
-    def _left(self) -> list[float]:
-        """See `left_until_agreement`."""
-        if not self.in_turn or self._gap < 1.0 - 1e-6:
+    def _consensus_distances(self) -> list[float]:
+        """Returns the consensus distance after each round, or [] if consensus is never exact."""
+        if not self.in_turn or self._spectral_gap < 1.0 - 1e-6:
             return []
-        return left_until_agreement([graph.matrix() for graph in self.graphs])
+        return distances_until_consensus([graph.matrix() for graph in self.graphs])
 
     def bytes_per_round(self, num_entries: int, payload: Payload, averaged: bool = True) -> int:
-        """Bytes that the busiest worker sends in a round of `num_entries` parameters.
+        """Returns the bytes that the busiest worker sends in a round of `num_entries` parameters.
 
-        averaged: whether the complete graph averages drifts. Otherwise it mixes parameters, which compressed ones can do
-          only by a message to each worker.
+        `averaged` says whether the complete graph averages pseudo-gradients. Otherwise it mixes parameters, which with a
+        lossy payload takes a message to each worker.
         """
         if self.num_workers == 1:
             return 0
@@ -282,15 +282,15 @@ class Pool:
 
     @property
     def receive_table(self) -> jax.Array:
-        """`receive_weights` of all graphs, float32 (G, K, W)."""
+        """Returns the `receive_weights` of all graphs, float32 (G, K, W)."""
         return jnp.asarray(np.stack([graph.receive_weights for graph in self.graphs]), jnp.float32)
 
     @property
     def self_table(self) -> jax.Array:
-        """`self_weights` of all graphs, float32 (G, W)."""
+        """Returns the `self_weights` of all graphs, float32 (G, W)."""
         return jnp.asarray(np.stack([graph.self_weights for graph in self.graphs]), jnp.float32)
 
     @property
     def sends_table(self) -> jax.Array:
-        """bool (G, W): whether a worker sends anything."""
+        """Returns for each graph and worker whether it sends anything, bool (G, W)."""
         return jnp.asarray(np.stack([graph.sends() > 0 for graph in self.graphs]))

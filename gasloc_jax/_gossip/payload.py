@@ -1,4 +1,4 @@
-"""The forms in which numbers are sent: float32, bfloat16, int8 with a scale per block, or fewer bits of a rotated block."""
+"""Defines the codecs of gossip messages: float32, bfloat16, blockwise int8, and fewer bits of a rotated block."""
 
 import dataclasses
 from typing import Any, ClassVar
@@ -8,23 +8,23 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from gasloc_jax._checks import check_whole_number
+from gasloc_jax._checks import check_integer
 from pallas_kernels.few_bits import from_bits, rotated, to_bits
 
 FEW_BITS = ("int4", "int2", "int1")
-_LARGEST = 127  # of int8, the same on both sides of 0
+_INT8_MAX = 127  # of int8, the same on both sides of 0
 
 
 @dataclasses.dataclass(frozen=True)
 class Payload:
-    """The form of a message of n float32 numbers, here float32; n must be a multiple of `granularity`.
+    """Encodes messages of n float32 values, where n is a multiple of `granularity`. This base class is lossless.
 
     Attributes:
       dtype: type of an entry.
       granularity: entries of a block.
-      feedback: the part of what a message loses that enters the residual, to be sent later. Below 1 the rounding of a mean
-        by its owner is not made up for.
-      of_drifts_only: whether too much is lost for numbers that are large and hardly change, as parameters are.
+      feedback: the fraction of the quantization error that enters the residual. Below 1, the error of quantizing a mean is
+        dropped.
+      of_drifts_only: whether it suits only pseudo-gradients, because it is too coarse for parameters.
     """
 
     dtype: Any
@@ -38,23 +38,23 @@ class Payload:
 
     @property
     def block_bytes(self) -> int:
-        """Bytes of a block."""
+        """Returns the bytes of one encoded block."""
         return self.granularity * int(self.dtype.itemsize)
 
     def encode(self, x: jax.Array) -> tuple[jax.Array, ...]:
-        """float32 (n,) -> the arrays of a message."""
+        """Encodes a float32 vector as the arrays of a message."""
         return (x,)
 
     def decode(self, message: tuple[jax.Array, ...]) -> jax.Array:
-        """A message -> float32 (n,). A missing one arrives as zeros, and gives zeros."""
+        """Decodes a message to a float32 vector. A missing message arrives as zeros, and decodes to zeros."""
         return message[0]
 
     def message_bytes(self, num_entries: int) -> int:
-        """Bytes of a message of `num_entries` numbers, with its scales and padding."""
+        """Returns the bytes of a message of `num_entries` values, including scales and padding."""
         return -(-num_entries // self.granularity) * self.block_bytes
 
     def all_reduce_bytes(self, num_entries: int, num_workers: int) -> int:
-        """Bytes that a worker sends in a mean over all workers: each other one its part, then all others one mean."""
+        """Returns the bytes that a worker sends in a reduce-scatter and all-gather of `num_entries` values."""
         share = -(-num_entries // num_workers)
         return 2 * (num_workers - 1) * self.message_bytes(share)
 
@@ -69,7 +69,7 @@ class _BFloat16(Payload):
 
 
 class _Int8(Payload):
-    """A message is int8 (n,) and the scales, float32 (blocks,)."""
+    """Quantizes to int8 with one float32 absmax scale per block."""
 
     @property
     def block_bytes(self):
@@ -77,11 +77,11 @@ class _Int8(Payload):
 
     def encode(self, x):
         blocks = x.reshape(-1, self.granularity)
-        scale = jnp.max(jnp.abs(blocks), axis=1) / _LARGEST
+        scale = jnp.max(jnp.abs(blocks), axis=1) / _INT8_MAX
         # A block below the smallest normal number is sent as zeros: 1 / scale would not be finite.
         usable = scale >= np.finfo(np.float32).tiny
         inverse = jnp.where(usable, 1.0 / jnp.where(usable, scale, 1.0), 0.0)
-        integers = jnp.clip(jnp.round(blocks * inverse[:, None]), -_LARGEST, _LARGEST).astype(jnp.int8)
+        integers = jnp.clip(jnp.round(blocks * inverse[:, None]), -_INT8_MAX, _INT8_MAX).astype(jnp.int8)
         return integers.reshape(-1), jnp.where(usable, scale, 0.0)
 
     def decode(self, message):
@@ -90,11 +90,9 @@ class _Int8(Payload):
 
 
 class _FewBits(Payload):
-    """A message is uint32 (blocks, bits * block / 32 + 1), see `pallas_kernels.few_bits`."""
+    """Quantizes Hadamard-rotated blocks to 1, 2 or 4 bits, as described in `pallas_kernels.few_bits`."""
 
-    feedback = (
-        0.5  # a late drift acts like momentum, which the outer optimizer has already (docs/rationale.md)
-    )
+    feedback = 0.5  # a late residual acts like momentum, which the outer optimizer has already
     of_drifts_only = True
 
     @property
@@ -113,13 +111,13 @@ class _FewBits(Payload):
 
 
 def make_payload(dtype: Any, block_size: int = 256) -> Payload:
-    """The payload of that dtype; None is float32.
+    """Returns the codec for a payload dtype, where None means float32.
 
     Raises:
       ValueError: another dtype, or a block size that is not a whole number >= 1; for int4, int2 and int1 a power of two
         from 32 on.
     """
-    check_whole_number("payload_block_size", block_size, 1, "Typical: 256.")
+    check_integer("payload_block_size", block_size, 1, "Typical: 256.")
     size = int(block_size)
     try:
         dtype = jnp.dtype(jnp.float32 if dtype is None else dtype)

@@ -1,4 +1,4 @@
-"""SPICE's messages: of each chunk the parameters that have moved most since they were last sent. Source: arXiv 2611.23053.
+"""Implements SPICE's sparse messages, the parameters of each chunk that have changed most (arXiv 2611.23053).
 
 With y the proposal of a worker, Delta its pseudo-gradient, and e its residual, which starts at 0:
 
@@ -29,11 +29,11 @@ from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
 
-CHUNK = 4096  # entries, which 12 bits number
+CHUNK = 4096  # entries, indexed by 12 bits
 
 
 class Message(NamedTuple):
-    """n entries of a piece, k of each chunk.
+    """Holds the n selected entries of a bucket, k from each chunk.
 
     Attributes:
       low, high: their positions in the chunks; uint8 (n,) with 8 bits of each, and uint8 (n / 2,) with 4 bits of two.
@@ -47,11 +47,11 @@ class Message(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Sparse(Payload):
-    """The payload that sends a part of each chunk. Pieces are float32 (chunks * granularity,).
+    """Sends the top k entries of each chunk. Buckets are float32 (chunks * granularity,).
 
     Attributes:
       granularity: entries of a chunk, at most CHUNK.
-      values: the form of the values that are sent.
+      values: the codec of the values that are sent.
       keep: k.
       decay: beta.
     """
@@ -68,30 +68,34 @@ class Sparse(Payload):
         sent = -(-num_entries // self.granularity) * self.keep
         return sent + -(-sent // 2) + self.values.message_bytes(sent)
 
-    def offer(
+    def sparsify(
         self, proposal: jax.Array, delta: jax.Array, residual: jax.Array, sends: jax.Array
     ) -> tuple[Message, jax.Array, jax.Array]:
-        """(message, z, new residual). A worker without a peer in this round, bool () `sends`, has an empty mask."""
-        waiting = self.decay * residual + delta
-        words, columns = _largest(waiting, self.keep, self.granularity)
-        mask = unpack(words, waiting.size) & sends
+        """Selects and encodes the entries to send (none without a peer), and returns (message, z, new residual)."""
+        accumulated = self.decay * residual + delta
+        words, columns = _top_k_per_chunk(accumulated, self.keep, self.granularity)
+        mask = unpack(words, accumulated.size) & sends
         z = jnp.where(mask, proposal - self.decay * residual, proposal)
-        return Message(*_packed(columns), self._encoded(z, columns)), z, jnp.where(mask, 0.0, waiting)
+        return (
+            Message(*_pack_12_bit_indices(columns), self._encode_selected(z, columns)),
+            z,
+            jnp.where(mask, 0.0, accumulated),
+        )
 
     def mean_of_senders(
         self, z: jax.Array, own_weight: jax.Array, messages: Sequence[Message], weights: jax.Array
     ) -> jax.Array:
-        """For each entry the weighted mean of z and the messages that have it. A missing message has the weight 0."""
+        """Averages each entry over `z` and the messages that contain it, by weight. A missing message has weight 0."""
         if not messages or not z.size:
             return z
 
         def add(sums: Any, peer: tuple[Message, jax.Array]) -> tuple[Any, None]:
             message, weight = peer
-            columns = _unpacked(message.low, message.high).reshape(-1, self.keep)
-            # Both sides are rounded, so that parameters on which the workers agree stay as they are.
-            theirs, own = map(self.values.decode, (message.values, self._encoded(z, columns)))
-            terms = weight * (theirs - own)[: columns.size], weight
-            at = _positions(columns, self.granularity)
+            columns = _unpack_12_bit_indices(message.low, message.high).reshape(-1, self.keep)
+            # Both sides are quantized, so that parameters on which the workers agree stay as they are.
+            theirs, local = map(self.values.decode, (message.values, self._encode_selected(z, columns)))
+            terms = weight * (theirs - local)[: columns.size], weight
+            at = _flat_indices(columns, self.granularity)
             return [x.at[at].add(y, mode="promise_in_bounds") for x, y in zip(sums, terms, strict=True)], None
 
         # Peer after peer: a scatter that meets an entry twice adds in any order, and a resumed run would differ.
@@ -99,13 +103,13 @@ class Sparse(Payload):
         (pull, total), _ = lax.scan(add, [jnp.zeros_like(z)] * 2, (stacked, weights))
         return z + pull / jnp.where(total > 0, own_weight + total, 1.0)
 
-    def _encoded(self, z: jax.Array, columns: jax.Array) -> tuple[jax.Array, ...]:
-        values = z.at[_positions(columns, self.granularity)].get(mode="promise_in_bounds")
+    def _encode_selected(self, z: jax.Array, columns: jax.Array) -> tuple[jax.Array, ...]:
+        values = z.at[_flat_indices(columns, self.granularity)].get(mode="promise_in_bounds")
         return self.values.encode(jnp.pad(values, (0, -values.size % self.values.granularity)))
 
 
-def sparse(values: Payload, density: float | None, decay: float | None) -> Payload:
-    """The payload that sends this fraction of the entries as `values`; at density 1 or None that payload itself.
+def make_sparse_payload(values: Payload, density: float | None, decay: float | None) -> Payload:
+    """Wraps the codec `values` to send only a fraction `density` of the entries, unless that is 1 or None.
 
     Raises:
       ValueError: a setting is outside its range, or the values have too few bits for parameters.
@@ -129,8 +133,8 @@ def sparse(values: Payload, density: float | None, decay: float | None) -> Paylo
     return Sparse(values.dtype, CHUNK, values=values, keep=max(1, round(float(density) * CHUNK)), decay=decay)
 
 
-def check_positions(params: Any, sent_by_one: Callable[[int], int]) -> None:
-    """Raises ValueError for a leaf of which a device sends a part, by its number of entries, that int32 cannot number."""
+def check_int32_indexable(params: Any, sent_by_one: Callable[[int], int]) -> None:
+    """Raises ValueError if a device's shard of some leaf has too many entries for int32 indices."""
     for name, x in named_leaves(params):
         if (entries := sent_by_one(math.prod(jnp.shape(x)))) >= 1 << 31:
             raise ValueError(
@@ -139,8 +143,8 @@ def check_positions(params: Any, sent_by_one: Callable[[int], int]) -> None:
             )
 
 
-def _largest(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:
-    """The k largest |x| of each chunk, of equal ones the first: as a packed mask, and as columns, uint16 (chunks, k)."""
+def _top_k_per_chunk(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:
+    """Selects the k largest |x| of each chunk, and returns them as a packed mask and as column indices."""
     if masked.LIBRARY.takes(x):
         words = masked.select_rows(x, k, block=chunk)
         return words, masked.index_rows(words, x.size, k, block=chunk)
@@ -150,16 +154,16 @@ def _largest(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:
     return words, index_rows(words, x.size, k, **options)
 
 
-def _positions(columns: jax.Array, chunk: int) -> jax.Array:
-    """Columns (chunks, k) -> positions in the piece, uint32 (chunks * k,)."""
+def _flat_indices(columns: jax.Array, chunk: int) -> jax.Array:
+    """Converts column indices (chunks, k) to flat uint32 indices into the bucket."""
     return (chunk * lax.broadcasted_iota(jnp.uint32, columns.shape, 0) + columns % chunk).reshape(-1)
 
 
-def _packed(columns: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _pack_12_bit_indices(columns: jax.Array) -> tuple[jax.Array, jax.Array]:
     flat = columns.reshape(-1)
     first, second = jnp.split(jnp.pad(flat >> 8, (0, flat.size % 2)), 2)
     return flat.astype(jnp.uint8), (first | second << 4).astype(jnp.uint8)
 
 
-def _unpacked(low: jax.Array, high: jax.Array) -> jax.Array:
+def _unpack_12_bit_indices(low: jax.Array, high: jax.Array) -> jax.Array:
     return low | jnp.concatenate([high & 15, high >> 4])[: low.size].astype(jnp.uint16) << 8

@@ -1,4 +1,4 @@
-"""Topologies: random pairs, random rings, a fixed ring, the exponential graph, the complete graph, or your own matrix.
+"""Defines the gossip topologies: random pairs and rings, a fixed ring, exponential, complete and custom graphs.
 
 Source: GASLoC (arXiv 2606.11081), 1-peer and 2-peer random graphs. Every mixing matrix is doubly stochastic, so that
 mixing keeps the mean over the workers.
@@ -13,24 +13,24 @@ from typing import Any
 
 import numpy as np
 
-from gasloc_jax._checks import check_whole_number
-from gasloc_jax._gossip.graphs import Graph, Graphs, Pool, graph_of, seeded_permutation
+from gasloc_jax._checks import check_integer
+from gasloc_jax._gossip.graphs import Graph, LazyGraphs, Pool, graph_from_matrix, seeded_permutation
 
 
 @dataclasses.dataclass(frozen=True)
 class Topology:
-    """A rule that makes the graphs for any number of workers; see `random_pairs`, `random_ring` and the others."""
+    """Builds the graphs for any number of workers. See `random_pairs`, `random_ring` and the others."""
 
     name: str
     make: Callable[[int], Pool] = dataclasses.field(repr=False)
 
     def build(self, num_workers: int) -> Pool:
-        """The static pool of graphs for W workers.
+        """Returns the static pool of graphs for W workers.
 
         Raises:
           ValueError: num_workers is below 1, or not the size of a given matrix.
         """
-        check_whole_number("num_workers", num_workers, 1, "One worker is an axis of size 1.")
+        check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
         return self.make(int(num_workers))
 
 
@@ -48,8 +48,8 @@ def check_topology(value: Any) -> None:
     raise TypeError(f"topology must be a gasloc_jax.Topology, got {given}. Write topology=gasloc_jax.{call}.")
 
 
-def _matrix(matrix: Any) -> np.ndarray:
-    """A copy in float64."""
+def _to_float64_matrix(matrix: Any) -> np.ndarray:
+    """Converts a user's mixing matrix to float64, and raises ValueError if it is ragged or not real."""
     try:
         array = np.asarray(matrix)
         if array.dtype.kind in "cSUMm":
@@ -62,16 +62,16 @@ def _matrix(matrix: Any) -> np.ndarray:
         ) from error
 
 
-def _one_worker(name: str) -> Pool:
-    return Pool(name, 1, (graph_of(np.ones((1, 1))),))
+def _single_worker_pool(name: str) -> Pool:
+    return Pool(name, 1, (graph_from_matrix(np.ones((1, 1))),))
 
 
 def _check_seed(seed: Any) -> None:
-    check_whole_number("seed", seed, 0, "All processes must use the same one.")
+    check_integer("seed", seed, 0, "All processes must use the same one.")
 
 
-def _pairing(pairs: list[tuple[int, int]], num_workers: int) -> Graph:
-    """The graph in which pairs average, and a worker without a partner keeps its own value."""
+def _matching_graph(pairs: list[tuple[int, int]], num_workers: int) -> Graph:
+    """Builds the graph in which the given pairs average, and an unpaired worker keeps its value."""
     both = tuple(sorted([*pairs, *((b, a) for a, b in pairs)]))
     receive = np.zeros((1, num_workers))
     receive[0, [destination for _, destination in both]] = 0.5
@@ -79,7 +79,7 @@ def _pairing(pairs: list[tuple[int, int]], num_workers: int) -> Graph:
 
 
 def random_pairs(seed: int = 0) -> Topology:
-    """1-peer gossip: in each round the workers average in random pairs; with an odd W one of them has no partner.
+    """Returns the topology in which workers average in random pairs. With an odd W, one has no partner.
 
     The pool is the W - 1 (even W) or W (odd W) matchings of a round-robin tournament, with workers relabelled by the seed.
     They are drawn uniformly, so that every pair is equally likely. A worker sends one message a round.
@@ -100,7 +100,7 @@ def random_pairs(seed: int = 0) -> Topology:
 
     def make(size: int) -> Pool:
         if size == 1:
-            return _one_worker("random_pairs")
+            return _single_worker_pool("random_pairs")
         label = seeded_permutation(seed, 0, size)
         # The circle method: workers stand in a circle and are paired across it, which turns by one place for each matching.
         # For an even W the last worker stands in the middle, and is paired with the one that is left over.
@@ -110,15 +110,15 @@ def random_pairs(seed: int = 0) -> Topology:
             pairs = [((turn + i) % wheel, (turn - i) % wheel) for i in range(1, (wheel + 1) // 2)]
             if size % 2 == 0:
                 pairs.append((turn, size - 1))
-            return _pairing([(int(label[a]), int(label[b])) for a, b in pairs], size)
+            return _matching_graph([(int(label[a]), int(label[b])) for a, b in pairs], size)
 
-        return Pool("random_pairs", size, Graphs(wheel, matching), seed)
+        return Pool("random_pairs", size, LazyGraphs(wheel, matching), seed)
 
     return Topology("random_pairs", make)
 
 
-def _ring(order: Any, peers: int = 2) -> Graph:
-    """The graph in which each worker averages with its nearest neighbours on both sides, with equal weights."""
+def _ring_graph(order: Any, peers: int = 2) -> Graph:
+    """Builds the graph in which each worker averages with its nearest neighbours in a ring, with equal weights."""
     size = len(order)
     peers = min(peers, size - 1)
     offsets = [side * distance for distance in range(1, size) for side in (1, -1)][:peers]
@@ -130,7 +130,7 @@ def _ring(order: Any, peers: int = 2) -> Graph:
 
 
 def random_ring(seed: int = 0, pool: int = 64, *, peers: int = 2) -> Topology:
-    """2-peer gossip, or more: in each round each worker averages with its nearest neighbours in a random ring.
+    """Returns the topology in which each worker averages with its nearest neighbours in a new random ring each round.
 
     A worker sends a message to each peer, and all weights are 1 / (peers + 1).
 
@@ -149,39 +149,42 @@ def random_ring(seed: int = 0, pool: int = 64, *, peers: int = 2) -> Topology:
       12
     """
     _check_seed(seed)
-    check_whole_number("pool", pool, 1, "Typical: 64.")
-    check_whole_number("peers", peers, 2, "random_pairs has one.")
+    check_integer("pool", pool, 1, "Typical: 64.")
+    check_integer("peers", peers, 2, "random_pairs has one.")
     if peers % 2:
         raise ValueError(f"peers must be even, half of them on each side, got {peers}. Use {peers + 1}.")
 
     def make(size: int) -> Pool:
         if size == 1:
-            return _one_worker("random_ring")
+            return _single_worker_pool("random_ring")
         num_rings = min(pool, max(1, math.factorial(size - 1) // 2)) if size < 12 else pool
         rings: dict[tuple[int, ...], None] = {}
         for number in itertools.count():
             if len(rings) >= num_rings:
                 break
-            # Each ring has one spelling: from worker 0 on, towards its smaller neighbour.
+            # Each ring has one canonical order: from worker 0 on, towards its smaller neighbour.
             order = seeded_permutation(seed, number, size)
             order = np.roll(order, -int(np.argmin(order)))
             if size > 2 and order[1] > order[-1]:
                 order = np.roll(order[::-1], 1)
             rings[tuple(order.tolist())] = None
-        return Pool("random_ring", size, tuple(_ring(order, peers) for order in rings), seed)
+        return Pool("random_ring", size, tuple(_ring_graph(order, peers) for order in rings), seed)
 
     return Topology("random_ring", make)
 
 
 def ring() -> Topology:
-    """The fixed ring 0, 1, .., W-1, weights 1/3: two messages a round, a spectral gap that falls as 1/W^2."""
+    """Returns the fixed ring 0, 1, .., W-1 with weights 1/3. It has two messages per round and a gap of order 1/W^2."""
     return Topology(
-        "ring", lambda size: _one_worker("ring") if size == 1 else Pool("ring", size, (_ring(range(size)),))
+        "ring",
+        lambda size: (
+            _single_worker_pool("ring") if size == 1 else Pool("ring", size, (_ring_graph(range(size)),))
+        ),
     )
 
 
 def exponential() -> Topology:
-    """In round t each worker averages with the worker 2^(t mod ceil(log2 W)) places before it.
+    """Returns the topology in which, in round t, each worker averages with the one 2^(t mod ceil(log2 W)) before it.
 
     One message a round. By mixing alone all workers agree after log2 W rounds if W is a power of 2. Momentum works against
     that: with Nesterov's, rate 0.7 and momentum 0.9, the squared disagreement changes in a round by a factor of 0.61 with 8
@@ -190,7 +193,7 @@ def exponential() -> Topology:
 
     def make(size: int) -> Pool:
         if size == 1:
-            return _one_worker("exponential")
+            return _single_worker_pool("exponential")
         graphs = []
         for power in range(math.ceil(math.log2(size))):
             pairs = tuple((i, (i + 2**power) % size) for i in range(size))
@@ -201,17 +204,17 @@ def exponential() -> Topology:
 
 
 def complete() -> Topology:
-    """The complete graph: all workers average in every round, by one all-reduce. This is DiLoCo."""
+    """Returns the complete graph, in which all workers average by one all-reduce in every round, as in DiLoCo."""
 
     def make(size: int) -> Pool:
-        everybody = Graphs(1, lambda _: graph_of(np.full((size, size), 1 / size)))
+        everybody = LazyGraphs(1, lambda _: graph_from_matrix(np.full((size, size), 1 / size)))
         return Pool("complete", size, everybody, all_reduce=True)
 
     return Topology("complete", make)
 
 
 def mixing_matrix(matrix: Any) -> Topology:
-    """The same graph in every round, given by its mixing matrix: z_i = sum_j matrix[i, j] y_j.
+    """Returns a fixed topology from its mixing matrix, z_i = sum_j matrix[i, j] y_j.
 
     A message is sent for each non-zero weight off the diagonal.
 
@@ -227,7 +230,7 @@ def mixing_matrix(matrix: Any) -> Topology:
       >>> gasloc_jax.mixing_matrix([[0.75, 0.25], [0.25, 0.75]]).build(2).expected_gap()
       0.75
     """
-    weights = _matrix(matrix)
+    weights = _to_float64_matrix(matrix)
     if weights.ndim != 2 or weights.shape[0] != weights.shape[1] or weights.size == 0:
         raise ValueError(
             f"a mixing matrix must be square, got shape {weights.shape}. Give one row for each worker."
@@ -251,6 +254,6 @@ def mixing_matrix(matrix: Any) -> Topology:
                 f"the mixing matrix must have a row for each worker, got {weights.shape[0]} rows for {size} workers. "
                 "Give a matrix of that size, or use random_pairs(), which fits any number."
             )
-        return Pool("mixing_matrix", size, (graph_of(weights),))
+        return Pool("mixing_matrix", size, (graph_from_matrix(weights),))
 
     return Topology("mixing_matrix", make)

@@ -1,1 +1,1 @@
-"""Outer optimizers: GASLoC and those that it is compared with. They know no round."""
+"""Implements the outer optimizers, which are GASLoC and its baselines."""

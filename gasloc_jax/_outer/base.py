@@ -1,4 +1,4 @@
-"""What all outer optimizers here share: the interface, and a step around the rule of each."""
+"""Defines the interface that all outer optimizers share, and the step around each one's update rule."""
 
 import dataclasses
 from collections.abc import Callable
@@ -12,11 +12,11 @@ from jax import lax
 from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
 from gasloc_jax._checks import check_floating
-from gasloc_jax._gossip.chained import warn_if_chained
+from gasloc_jax._gossip.buckets import bucket_sizes
+from gasloc_jax._gossip.diagnostics import warn_if_chained
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
-from gasloc_jax._gossip.pieces import piece_sizes
-from gasloc_jax._gossip.spice import CHUNK, Sparse, check_positions
+from gasloc_jax._gossip.spice import CHUNK, Sparse, check_int32_indexable
 from pallas_kernels.compact.reference import materialize
 
 # For optax.inject_hyperparams with any factory here: arguments that are not numbers which may change while training.
@@ -25,7 +25,7 @@ STATIC_ARGS = ("axis_name", "payload_dtype", "payload_block_size", "island_axis"
 
 
 class OuterOptimizer(optax.GradientTransformationExtraArgs):
-    """An optax transformation that also knows its exchange. Wrapped by optax it is an ordinary one, without the rest.
+    """Extends an optax transformation with metadata about its exchange, which wrapping it with optax discards.
 
     Attributes:
       mixer: the exchange.
@@ -43,19 +43,19 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
 
     @classmethod
     def made(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
-        """An optimizer whose update refuses the state of another model or worker."""
+        """Builds an outer optimizer whose `update` rejects the state of another model or worker."""
 
-        def checked(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        def update_with_checks(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
             like = jax.eval_shape(init, updates if params is None else params)
             if differs := describe_mismatch(state, like):
                 raise ValueError(
                     f"the state must be this worker's, as init makes it for these parameters, got another one: {differs}. "
-                    "Inside shard_map give each worker its own part, as gasloc_jax.make_round does."
+                    "Inside shard_map give each worker its own shard, as gasloc_jax.make_round does."
                 )
             warn_if_chained(mixer.axis_name)
             return update(updates, state, params, **extra)
 
-        optimizer = cls(init, checked)
+        optimizer = cls(init, update_with_checks)
         optimizer.mixer = mixer
         for name, value in attributes.items():
             setattr(optimizer, name, value)
@@ -70,23 +70,23 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         return self.mixer.island_axis
 
     def pool(self, num_workers: int) -> Pool:
-        """The graphs for W workers."""
+        """Returns the communication graphs for W workers."""
         return self.mixer.topology.build(num_workers)
 
     def bytes_per_round(self, params: Any, num_workers: int) -> int:
-        """Bytes that one worker (all its devices together) sends in a round; `params` may be ShapeDtypeStructs."""
+        """Returns the bytes that all devices of a worker send in a round. `params` may be ShapeDtypeStructs."""
         sent, pool = (params,) * self.trees_sent, self.pool(num_workers)
         sizes = (
-            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages) for size in piece_sizes(sent)
+            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages) for size in bucket_sizes(sent)
         )
         return sum(sizes) + self.mixer.flag_bytes(sent, num_workers)
 
     def growth(self, num_workers: int) -> float | None:
-        """The factor by which the squared disagreement of W workers changes in a round (`Pool.growth`); None if unknown."""
+        """Returns the per-round factor of the squared consensus distance (`Pool.growth`), or None if it is unknown."""
         return None if self.recursion is None else self.pool(num_workers).growth(*self.recursion)
 
     def describe(self, params: Any, num_workers: int) -> str:
-        """A line for the start of a run: topology, spectral gap, rounds to halve or end disagreement, bytes."""
+        """Returns a one-line summary of the topology, its spectral gap, its speed of consensus and its bytes."""
         pool, growth = self.pool(num_workers), self.growth(num_workers)
         if num_workers == 1:
             return f"{pool.name}, 1 worker: nobody to exchange with"
@@ -108,7 +108,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
 
 @dataclasses.dataclass(frozen=True)
 class OuterStep:
-    """One outer step of one worker: its own numbers in float32, and the exchange with the others.
+    """Holds one worker's float32 inputs to an outer step, and gives access to the exchange.
 
     Attributes:
       updates: the pseudo-gradient as `update` got it.
@@ -131,36 +131,36 @@ class OuterStep:
 
     @property
     def averages(self) -> bool:
-        """Whether all workers meet, so that `mean` does for drifts what `mix` does for parameters."""
+        """Returns whether the graph is complete, so that averaging pseudo-gradients equals mixing parameters."""
         pool = self.mixer.pool()
         return pool.num_workers == 1 or (pool.all_reduce and self.mixer.averages)
 
     def mean(self, tree: Any) -> tuple[Any, Any]:
-        """(mean over all workers, new residual)"""
+        """Averages a pytree over all workers, and returns it with the new residual."""
         return self.mixer.mean(tree, self.residual)
 
     def mix(self, tree: Any) -> tuple[Any, Any]:
-        """(`tree` mixed over the graph of the round, new residual)"""
+        """Mixes a pytree over the round's graph, and returns it with the new residual."""
         return self.mixer.mix(tree, self.residual, self.round, self.turn, self.delta)
 
     def rate(self, rate: optax.ScalarOrSchedule) -> Any:
-        """A number as it is, a schedule at this step: float32 ()."""
+        """Evaluates a schedule at this step, or returns a constant rate unchanged."""
         return jnp.asarray(rate(self.count), jnp.float32) if callable(rate) else rate
 
     def cast(self, tree: Any) -> Any:
-        """`tree` in the dtypes of the updates, which optax's own transformations keep for their state."""
+        """Casts a pytree to the dtypes of the updates, which optax's transformations use for their state."""
         return jax.tree.map(lambda u, x: x.astype(u.dtype), self.updates, tree)
 
 
 def make_outer(
     state_type: Callable[..., Any],
     mixer: Mixer,
-    begin: Callable[[Any], Any],
+    init_memory: Callable[[Any], Any],
     rule: Callable[[OuterStep, Any, Any, dict[str, Any]], tuple[Any, Any, Any]],
     trees_sent: int = 1,
     **attributes: Any,
 ) -> OuterOptimizer:
-    """The outer optimizer of a rule.
+    """Builds an outer optimizer from an update rule.
 
     Args:
       state_type: (round, memory of the rule, residual, skipped) -> state.
@@ -172,9 +172,9 @@ def make_outer(
     def init(params):
         check_floating(params)
         if isinstance(mixer.payload, Sparse) and mixer.pool().num_workers > 1:
-            check_positions(params, mixer.pieces(mixer.pool()).own_size)
+            check_int32_indexable(params, mixer.bucketing(mixer.pool()).shard_size)
         zero = jnp.zeros((), jnp.int32)
-        return state_type(zero, begin(params), mixer.init((params,) * trees_sent), zero.copy())
+        return state_type(zero, init_memory(params), mixer.init((params,) * trees_sent), zero.copy())
 
     def update(
         updates, state, params=None, *, round=None, turn=None, nonfinite=None, proposal=None, **extra_args
@@ -202,12 +202,12 @@ def make_outer(
 
 
 def any_nonfinite(tree: Any) -> jax.Array:
-    """int32 (): 1 if an entry is NaN or infinite, or the sum of squares overflows, else 0."""
+    """Returns an int32 1 if an entry is NaN or infinite, or if the sum of squares overflows, and 0 otherwise."""
     return finite.any_nonfinite(jax.tree.leaves(tree)).astype(jnp.int32)
 
 
-def once_on_cpu(tree: Any) -> Any:
-    """The same arrays, computed once.
+def materialize_on_cpu(tree: Any) -> Any:
+    """Forces XLA on a CPU to compute the arrays once, instead of fusing them into each consumer.
 
     XLA on CPU makes a loop for each result. It would mix once for the updates and again for the momentum, and keep copies of
     what either overwrites. On GPU one kernel has both results.

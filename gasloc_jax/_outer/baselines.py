@@ -1,4 +1,4 @@
-"""The baselines of GASLoC in the same interface: DiLoCo, local SGD, plain gossip, DAdam, Local-DAdam and NoLoCo.
+"""Defines GASLoC's baselines: DiLoCo, local SGD, plain gossip, DAdam, Local-DAdam and NoLoCo.
 
 The first three are `gasloc` with one setting changed, so that a comparison varies one thing at a time.
 """
@@ -14,8 +14,8 @@ import optax
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
 from gasloc_jax._gossip.mix import make_mixer
 from gasloc_jax._gossip.topology import Topology, complete
-from gasloc_jax._outer.base import OuterOptimizer, make_outer, once_on_cpu
-from gasloc_jax._outer.gasloc import GaslocState, mixed_chain
+from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
+from gasloc_jax._outer.gasloc import GaslocState, make_gossip_optimizer
 
 
 def diloco(
@@ -27,7 +27,7 @@ def diloco(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    """DiLoCo: Nesterov's SGD on the mean of all workers' pseudo-gradients. Source: arXiv 2311.08105.
+    """Builds DiLoCo (arXiv 2311.08105), which applies Nesterov's SGD to the mean of all pseudo-gradients.
 
     Communicated per worker and round: one all-reduce of the P entries, 2 (W-1)/W * 4 P bytes in float32.
 
@@ -46,7 +46,7 @@ def diloco(
     check_rate("learning_rate", learning_rate, "Typical: 0.7.")
     check_momentum("momentum", momentum)
     mixer = make_mixer(complete(), axis_name, payload_dtype, payload_block_size, island_axis)
-    return mixed_chain(optax.sgd(learning_rate, momentum=momentum, nesterov=True), mixer)
+    return make_gossip_optimizer(optax.sgd(learning_rate, momentum=momentum, nesterov=True), mixer)
 
 
 def local_sgd(
@@ -56,7 +56,7 @@ def local_sgd(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    """Local SGD: after its local steps each worker takes the mean of all parameters.
+    """Builds local SGD, in which all workers average their parameters after the local steps.
 
     Bytes as in `diloco`, arguments as in `gasloc`.
 
@@ -65,7 +65,7 @@ def local_sgd(
       >>> state = gasloc_jax.local_sgd().init({"w": jnp.ones(3)})
     """
     mixer = make_mixer(complete(), axis_name, payload_dtype, payload_block_size, island_axis)
-    return mixed_chain(optax.sgd(1.0), mixer)
+    return make_gossip_optimizer(optax.sgd(1.0), mixer)
 
 
 def local_gossip(
@@ -76,7 +76,7 @@ def local_gossip(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    """GASLoC without an outer step: after its local steps each worker takes the mix of its neighbours' parameters.
+    """Builds GASLoC without an outer step, in which each worker takes the mix of its neighbours' parameters.
 
     Bytes and arguments as in `gasloc`.
 
@@ -85,7 +85,7 @@ def local_gossip(
       >>> state = gasloc_jax.local_gossip(gasloc_jax.ring()).init({"w": jnp.ones(3)})
     """
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis)
-    return mixed_chain(optax.sgd(1.0), mixer)
+    return make_gossip_optimizer(optax.sgd(1.0), mixer)
 
 
 def local_dadam(
@@ -97,7 +97,7 @@ def local_dadam(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""Local-DAdam: workers mix the parameters from before their local steps, and each keeps its own local progress.
+    r"""Builds Local-DAdam, which mixes the parameters from before the local steps and keeps each worker's progress.
 
     .. math::
       \theta_{t+1}^i = \theta_{t,H}^i + \mathrm{outer}\big(\theta_t^i - \sum_j W_{ij}\,\theta_t^j\big)
@@ -123,14 +123,14 @@ def local_dadam(
             "That rule is gasloc_jax.local_gossip.",
             stacklevel=2,
         )
-        return mixed_chain(optax.sgd(1.0), mixer)
+        return make_gossip_optimizer(optax.sgd(1.0), mixer)
     if outer is not None:
         check_transformation("outer", outer, "optax.sgd(0.8, momentum=0.2, nesterov=True)")
     chain = optax.with_extra_args_support(optax.sgd(1.0) if outer is None else outer)
 
     def rule(step, state, params, extra_args):
         mixed, residual = step.mix(step.anchor)
-        disagreement = once_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
+        disagreement = materialize_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
         pull, state = chain.update(step.cast(disagreement), state, step.cast(step.proposal), **extra_args)
         return step.cast(jax.tree.map(jnp.subtract, pull, step.delta)), state, residual
 
@@ -145,7 +145,7 @@ def dadam(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    """DAdam: `local_dadam` with one local step a round and no outer chain; rounds raise an error for any other number.
+    """Builds DAdam, which is `local_dadam` with exactly one local step per round and no outer chain.
 
     Example:
       >>> import gasloc_jax
@@ -164,7 +164,7 @@ def dadam(
 
 
 class NoLoCoState(NamedTuple):
-    """State of `noloco` on one worker.
+    """Holds the state of `noloco` on one worker.
 
     Attributes:
       round: int32 (), rounds done.
@@ -192,19 +192,19 @@ def noloco(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""NoLoCo: heavy-ball momentum on a pair's mean pseudo-gradient, with a pull towards the pair's mean parameters.
+    r"""Builds NoLoCo, heavy-ball momentum on a pair's mean pseudo-gradient with a pull towards its mean parameters.
 
     .. math::
       m \leftarrow \mu\,m - \beta\,\mathrm{mix}(\Delta) + k\,(\mathrm{mix}(\theta_t) - \theta_t), \qquad
       \theta_{t+1} = \theta_t + m
 
-    Communicated per worker and round: twice the bytes of `gasloc`, since pseudo-gradient and parameters travel apart.
+    Communicated per worker and round: twice the bytes of `gasloc`, since pseudo-gradient and parameters are both sent.
 
     Args:
       learning_rate: beta, a number or a schedule as in `nesterov_gossip`.
       momentum: mu in [0, 1).
       pull: k, a number or a schedule, for which `growth` is unknown. By default a round of random pairs (8 workers, no
-        drift) reduces the squared disagreement to 0.67 of itself, and with k = 1 to 0.75. With momentum 0.9 and k = 0.7 it
+        steps) reduces the squared disagreement to 0.67 of itself, and with k = 1 to 0.75. With momentum 0.9 and k = 0.7 it
         grows from 4 workers on, by 1.07 a round with 8: see `growth(num_workers)` of the optimizer, and its `describe`.
       topology, axis_name, payload_dtype, payload_block_size, island_axis: as in `gasloc`.
 
@@ -223,7 +223,7 @@ def noloco(
     check_momentum("momentum", momentum)
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=False)
 
-    def begin(params):
+    def init_velocity(params):
         return jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)
 
     def rule(step, velocity, params, extra_args):
@@ -232,9 +232,9 @@ def noloco(
         velocity = jax.tree.map(
             lambda m, d, z, a: momentum * m - rate * d + k * (z - a), velocity, delta, mean, step.anchor
         )
-        velocity = once_on_cpu(velocity)
+        velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
-    # (theta, m) without drift: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
+    # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
     recursion = None if callable(pull) else ([[1.0, momentum], [0.0, momentum]], [[-pull, 0.0], [-pull, 0.0]])
-    return make_outer(NoLoCoState, mixer, begin, rule, trees_sent=2, recursion=recursion)
+    return make_outer(NoLoCoState, mixer, init_velocity, rule, trees_sent=2, recursion=recursion)

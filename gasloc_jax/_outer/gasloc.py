@@ -1,4 +1,4 @@
-"""GASLoC's outer step as optax transformations. Source: GASLoC (arXiv 2606.11081); DiLoCo (arXiv 2311.08105).
+"""Implements GASLoC's outer step (arXiv 2606.11081) as optax transformations.
 
 One round of worker i, whose parameters were theta_t and are theta_{t,H} after its local steps:
 
@@ -6,7 +6,7 @@ One round of worker i, whose parameters were theta_t and are theta_{t,H} after i
     z^i = sum_j W_ij y^j                                 W: this round's random graph
     theta_{t+1}^i = theta_t^i + outer(theta_t^i - z^i)   any optax chain
 
-The arguments of `update` are the worker's own pseudo-gradient theta_t - theta_{t,H}, which has the sign of a gradient, and
+The arguments of `update` are the worker's local pseudo-gradient theta_t - theta_{t,H}, which has the sign of a gradient, and
 theta_t. This is Algorithm 1 of the paper; `nesterov_gossip` has the forms with explicit momentum.
 
 `plain.gasloc_round` is the same in a few lines of readable JAX.
@@ -21,17 +21,16 @@ import optax
 from gasloc_jax._checks import check_momentum, check_one_of, check_rate, check_transformation
 from gasloc_jax._gossip.mix import Mixer, make_mixer
 from gasloc_jax._gossip.topology import Topology
-from gasloc_jax._outer.base import OuterOptimizer, make_outer, once_on_cpu
+from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
 
 
 class GaslocState(NamedTuple):
-    """State of `gasloc` on one worker.
+    """Holds the state of `gasloc` on one worker.
 
     Attributes:
       round: int32 (), rounds done.
       outer: state of the outer chain.
-      residual: float32 (1, entries sent) for each piece: what compression has lost and is sent later; None for
-        dense float32.
+      residual: float32 (1, entries sent) for each bucket, the error feedback buffer; None for dense float32.
       skipped: int32 (), rounds in which this worker's pseudo-gradient was not finite.
     """
 
@@ -46,7 +45,7 @@ GaslocState.per_worker = ("residual",)  # type: ignore[attr-defined]
 
 
 class NesterovGossipState(NamedTuple):
-    """State of `nesterov_gossip` on one worker.
+    """Holds the state of `nesterov_gossip` on one worker.
 
     Attributes:
       round: int32 (), rounds done.
@@ -74,7 +73,7 @@ def gasloc(
     payload_decay: float | None = None,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""GASLoC's Algorithm 1: workers average their local parameters over a random graph, then optax takes the outer step.
+    r"""Builds GASLoC, in which workers average their parameters over a random graph and optax takes the outer step.
 
     .. math::
       z^i = \sum_j W_{ij}\,(\theta_t^j - \Delta^j), \qquad
@@ -96,19 +95,19 @@ def gasloc(
       outer: the chain that takes the step. None: optax.sgd(0.7, momentum=0.9, nesterov=True).
       topology: who exchanges with whom in a round. None: random_pairs().
       axis_name: mesh axis of the workers; None: one worker.
-      payload_dtype: jnp.float32 (None), jnp.bfloat16 or jnp.int8; where the complete graph averages drifts also jnp.int4,
-        jnp.int2 and jnp.int1. Below float32 a residual keeps what is lost (error feedback).
+      payload_dtype: jnp.float32 (None), jnp.bfloat16 or jnp.int8, and on the complete graph, which averages
+        pseudo-gradients, also jnp.int4, jnp.int2 and jnp.int1. Quantization uses error feedback.
       payload_block_size: entries that share a scale in int8 and below.
       payload_density: below 1 this is SPICE. Of every 4096 parameters a worker sends that fraction, those which have moved
         most since they were last sent, and each entry becomes the mean over the worker and those peers that sent it. The
         paper takes one local step, `random_ring(peers=...)` and optax.sgd(0.9, momentum=0.2, nesterov=True).
-      payload_decay: the part of SPICE's residual that lasts a round. None: 0.95.
-      island_axis: mesh axis of the devices of one worker, which have equal parameters: each then sends its part only.
+      payload_decay: the decay of SPICE's residual in each round. None: 0.95.
+      island_axis: mesh axis of the devices of one worker, which have equal parameters: each then sends its shard only.
 
     Returns:
       An optax transformation. With an axis_name `init` and `update` must run inside shard_map, as in `make_round`.
       `update` takes three more arguments: `round=` (int32 ()) chooses the graph, by default its own count; `turn=` does so
-      for graphs that are taken in turn; and `proposal=` is theta_{t,H}, which is otherwise computed as theta_t - Delta.
+      for cyclic graphs; and `proposal=` is theta_{t,H}, which is otherwise computed as theta_t - Delta.
 
     Raises:
       ValueError: a setting is outside its range, or at `init` the topology is not for that number of workers.
@@ -130,20 +129,20 @@ def gasloc(
         check_transformation("outer", outer, "optax.sgd(0.7, momentum=0.9, nesterov=True)")
     chain = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
     exchange = topology, axis_name, payload_dtype, payload_block_size, island_axis
-    return mixed_chain(chain, make_mixer(*exchange, density=payload_density, decay=payload_decay))
+    return make_gossip_optimizer(chain, make_mixer(*exchange, density=payload_density, decay=payload_decay))
 
 
-def mixed_chain(chain: optax.GradientTransformation, mixer: Mixer) -> OuterOptimizer:
-    """The outer optimizer in which `chain` takes the step, with theta_t^i - z^i as its gradient."""
+def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> OuterOptimizer:
+    """Builds an outer optimizer that mixes the proposals to z^i, and gives theta_t^i - z^i to `chain` as its gradient."""
     chain = optax.with_extra_args_support(chain)
 
     def rule(step, state, params, extra_args):
         if step.averages:
-            # All theta_t are equal, so the mean drift says all. This is DiLoCo, bit for bit.
+            # All theta_t are equal, so the mean pseudo-gradient suffices. This is DiLoCo, bit for bit.
             gradient, residual = step.mean(step.delta)
         else:
             mixed, residual = step.mix(step.proposal)
-            gradient = once_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
+            gradient = materialize_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
         updates, state = chain.update(step.cast(gradient), state, params, **extra_args)
         return updates, state, residual
 
@@ -161,7 +160,7 @@ def nesterov_gossip(
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
-    r"""Gossip with Nesterov's momentum written out, in two forms, without an optax chain.
+    r"""Builds gossip with an explicit Nesterov momentum, in one of two forms and without an optax chain.
 
     .. math::
       y_t = \theta_t - \eta\,\Delta, \quad z_t = W_t\,y_t, \quad
@@ -193,7 +192,7 @@ def nesterov_gossip(
         topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=momentum == "mixed"
     )
 
-    def begin(params):
+    def init_previous(params):
         # A copy, so that parameters and state can both be donated.
         return jax.tree.map(lambda p: jnp.array(p, jnp.float32, copy=True), params)
 
@@ -211,9 +210,9 @@ def nesterov_gossip(
         )
         return step.cast(updates), moved, residual
 
-    # (theta, z or y of the last round) without drift, where z = theta - L theta and y = theta. The rate plays no part.
+    # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
     recursion = (
         [[1.0 + gamma, -gamma], [1.0, 0.0]],
         [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]],
     )
-    return make_outer(NesterovGossipState, mixer, begin, rule, recursion=recursion)
+    return make_outer(NesterovGossipState, mixer, init_previous, rule, recursion=recursion)

@@ -1,1 +1,1 @@
-"""Rounds: local steps on every worker, then an outer optimizer. Begin at `worker_round.py`."""
+"""Implements rounds of local steps followed by an outer step. `worker_round.py` has the algorithm."""

@@ -1,4 +1,4 @@
-"""The model in F fragments of nearly equal bytes, of which each round exchanges one.
+"""Splits a model into F fragments of nearly equal size, of which each round exchanges one.
 
 Source: streaming DiLoCo (arXiv 2501.18512). All fragments have the same shapes, so that one program serves all. Fragment f
 has layers f, f + F, .. of a leaf whose first axis is the layers, and consecutive rows of any other leaf. Where the rows do
@@ -13,17 +13,17 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from gasloc_jax._checks import check_whole_number, path_name
+from gasloc_jax._checks import check_integer, path_name
 
 
 def layers_are_stacked(path: str) -> bool:
-    """Whether a leaf's first axis is the layers: all below a part of the path called "layers", as in `models`."""
+    """Returns whether a leaf is stacked over layers, which is assumed if its path has a component "layers"."""
     return "layers" in path.split("/")
 
 
 @dataclasses.dataclass(frozen=True)
 class Fragments:
-    """A way to split trees.
+    """Describes how pytrees are split into fragments.
 
     Attributes:
       count: F.
@@ -35,7 +35,7 @@ class Fragments:
 
     def check(self, params: Any) -> None:
         """Raises ValueError unless there is a layer for each fragment."""
-        check_whole_number("fragments", self.count, 1, "1 exchanges the whole model in every round.")
+        check_integer("fragments", self.count, 1, "1 exchanges the whole model in every round.")
         if self.count == 1:
             return
         layers = {
@@ -56,41 +56,43 @@ class Fragments:
             )
 
     def take(self, tree: Any, number: jax.Array) -> Any:
-        """Fragment `number` (int32 (), traced) of a tree like the parameters."""
+        """Extracts the fragment with the traced index `number` from a pytree like the parameters."""
         if self.count == 1:
             return tree
 
         def take(path, leaf):
-            runs = self._runs(path, leaf, number)
-            return jnp.concatenate([_run(_rows(leaf), start, length) for start, _, length in runs])
+            runs = self._row_ranges(path, leaf, number)
+            return jnp.concatenate(
+                [_slice_rows(_at_least_1d(leaf), start, length) for start, _, length in runs]
+            )
 
         return jax.tree_util.tree_map_with_path(take, tree)
 
     def put(self, tree: Any, fragment: Any, number: jax.Array) -> Any:
-        """`tree` with its fragment `number` replaced."""
+        """Returns `tree` with its fragment `number` replaced."""
         if self.count == 1:
             return fragment
 
         def put(path, leaf, new):
-            rows, at = _rows(leaf), 0
-            for start, first, length in self._runs(path, leaf, number):
+            rows, at = _at_least_1d(leaf), 0
+            for start, first, length in self._row_ranges(path, leaf, number):
                 part = new[at : at + length].astype(leaf.dtype)
                 if rows.shape[0] % self.count:
                     belongs = start + jnp.arange(length) >= first
                     belongs = belongs.reshape(-1, *[1] * (rows.ndim - 1))
-                    part = jnp.where(belongs, part, _run(rows, start, length))
+                    part = jnp.where(belongs, part, _slice_rows(rows, start, length))
                 rows, at = lax.dynamic_update_slice_in_dim(rows, part, start, 0), at + length
             return rows.reshape(leaf.shape)
 
         return jax.tree_util.tree_map_with_path(put, tree, fragment)
 
-    def _runs(self, path: Any, leaf: Any, number: jax.Array) -> list[tuple[jax.Array, jax.Array, int]]:
-        """The runs of consecutive rows of a fragment: (start, first row that belongs to the fragment, length).
+    def _row_ranges(self, path: Any, leaf: Any, number: jax.Array) -> list[tuple[jax.Array, jax.Array, int]]:
+        """Returns a fragment's ranges of consecutive rows as (start, first row that belongs to it, length).
 
         Slices, since XLA on CPU gathers and scatters entry by entry. A run that would end past the leaf starts earlier, with
         rows of another fragment.
         """
-        size = _rows(leaf).shape[0]
+        size = _at_least_1d(leaf).shape[0]
         share = -(-size // self.count)
         if self.stacked(path_name(path)) and leaf.ndim:
             firsts, length = [number + self.count * j for j in range(share)], 1
@@ -99,9 +101,9 @@ class Fragments:
         return [(jnp.minimum(first, size - length), first, length) for first in firsts]
 
 
-def _run(rows: jax.Array, start: jax.Array, length: int) -> jax.Array:
+def _slice_rows(rows: jax.Array, start: jax.Array, length: int) -> jax.Array:
     return lax.dynamic_slice_in_dim(rows, start, length, 0)
 
 
-def _rows(leaf: jax.Array) -> jax.Array:
+def _at_least_1d(leaf: jax.Array) -> jax.Array:
     return leaf.reshape(1) if leaf.ndim == 0 else leaf

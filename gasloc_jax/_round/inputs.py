@@ -1,4 +1,4 @@
-"""The mesh of a round, and checks of its batches and numbers of steps before anything is compiled."""
+"""Builds the mesh of a round, and validates its batches and step counts before anything is compiled."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh
 
-from gasloc_jax._checks import check_whole_number, path_name
+from gasloc_jax._checks import check_integer, path_name
 
 
 def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | None = None) -> Mesh:
-    """A mesh of W workers, each an island of that many devices: axes "worker", and "data" where islands have several.
+    """Builds a mesh of W workers with the axis "worker", and the axis "data" if each is an island of several devices.
 
     Args:
       num_workers: W.
@@ -27,8 +27,8 @@ def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | N
       >>> gasloc_jax.make_mesh(1, devices=jax.devices()[:1]).axis_names
       ('worker',)
     """
-    check_whole_number("num_workers", num_workers, 1, "One worker trains alone.")
-    check_whole_number("island_size", island_size, 1, "1 is a worker of one device.")
+    check_integer("num_workers", num_workers, 1, "One worker trains alone.")
+    check_integer("island_size", island_size, 1, "1 is a worker of one device.")
     devices = jax.devices() if devices is None else list(devices)
     if len(devices) % island_size:
         raise ValueError(
@@ -45,8 +45,8 @@ def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | N
     return Mesh(np.array(devices).reshape(shape), names, axis_types=(AxisType.Auto,) * len(names))
 
 
-def runs_one_at_a_time(mesh: Mesh) -> bool:
-    """Whether a program may begin only when the last one has ended.
+def needs_synchronous_dispatch(mesh: Mesh) -> bool:
+    """Returns whether each program must finish before the next is dispatched.
 
     With several virtual CPU devices in a process, rounds that are dispatched ahead have been seen to wait forever for each
     other's threads in a collective.
@@ -56,7 +56,7 @@ def runs_one_at_a_time(mesh: Mesh) -> bool:
 
 
 def check_batches(batches: Any, num_workers: int, island_size: int) -> int:
-    """The number of steps that the batches are for.
+    """Validates the shapes of a round's batches, and returns the number of steps that they hold.
 
     Raises:
       ValueError: leaves are not (W, H_max, batch, ...), differ in H_max, or do not divide over an island.
@@ -82,10 +82,10 @@ def check_batches(batches: Any, num_workers: int, island_size: int) -> int:
     return next(iter(lengths.values()))
 
 
-def steps_of_workers(
+def resolve_local_steps(
     local_steps: Any, *, num_workers: int, held: int, delay: int, wanted: int | None
 ) -> tuple[int, ...]:
-    """H_i of each worker.
+    """Validates `local_steps`, and returns each worker's number of local steps H_i.
 
     Args:
       local_steps: H for all, or a list.
@@ -103,7 +103,7 @@ def steps_of_workers(
             f"{len(steps_of_each)} numbers. Give each worker its own."
         )
     for steps in steps_of_each:
-        check_whole_number("local_steps", steps, 1, "Every worker takes at least one step a round.")
+        check_integer("local_steps", steps, 1, "Every worker takes at least one step a round.")
         if steps > held:
             raise ValueError(
                 f"local_steps must be at most the {held} steps that batches hold, got {steps}. Give more batches."

@@ -1,4 +1,4 @@
-"""How workers and their arrays lie on a mesh, so that a user never writes a PartitionSpec."""
+"""Computes the shardings of a round's arrays, so that users write no PartitionSpec."""
 
 import dataclasses
 import math
@@ -15,13 +15,13 @@ from gasloc_jax._round.worker_round import RoundState
 
 @dataclasses.dataclass(frozen=True)
 class Layout:
-    """W workers along one axis of a mesh; its other axes are the devices of each worker.
+    """Lays out W workers along one axis of a mesh, whose other axes are the devices of each worker.
 
     Attributes:
       mesh, axis_name: as given to `make_round`.
       inner_axes: mesh axes of an island, over which a worker splits its batches.
       fragments: F.
-      replica: how the parameters of a worker are split over the mesh axes that are left; None: each device has all.
+      replica: how a worker's parameters are sharded over the remaining axes, or None if they are replicated.
     """
 
     mesh: Workers
@@ -42,21 +42,21 @@ class Layout:
 
     @property
     def per_worker(self) -> PartitionSpec:
-        """The spec of arrays (W, ...)."""
+        """Returns the spec of arrays with a leading worker axis."""
         return PartitionSpec(self.axis_name)
 
     @property
     def batches(self) -> PartitionSpec:
-        """The spec of arrays (W, H_max, batch, ...), whose batch axis goes to the devices of an island."""
+        """Returns the spec of arrays (W, H_max, batch, ...), whose batch axis is sharded over an island."""
         return PartitionSpec(self.axis_name, None, self.inner_axes) if self.inner_axes else self.per_worker
 
     @property
     def model(self) -> Any:
-        """The specs of parameters that are equal on all workers."""
+        """Returns the specs of parameters that are replicated over the workers."""
         return PartitionSpec() if self.replica is None else self.replica.specs
 
     def state(self, state: RoundState) -> RoundState:
-        """The specs of a round's state, as a prefix of its tree.
+        """Returns the specs of a round's state, as a prefix of its pytree.
 
         Fields that a type names `per_worker` differ between the devices of an island too.
         """
@@ -67,7 +67,7 @@ class Layout:
         if replica is not None:
             for name in ("params", "anchor", "arrival"):
                 specs[name] = state_specs(getattr(state, name), lead, (), replica)
-        # With fragments the axis F comes before that of the island's devices, each of which sends its own part.
+        # With fragments the axis F comes before that of the island's devices, each of which sends its shard.
         outer_lead = (*lead, None) if self.fragments > 1 else lead
         senders = self.inner_axes if replica is None else (*self.inner_axes, *replica.axes)
         per_sender = (*outer_lead, senders) if senders else outer_lead
@@ -80,10 +80,10 @@ class Layout:
         return NamedSharding(device_mesh(self.mesh), spec)
 
     def shard_map(self, fn: Callable, in_specs: Any, out_specs: Any, *, local: bool = False) -> Callable:
-        """`fn` on every device, with its part of the arguments.
+        """Wraps `fn` in a `shard_map` over all devices of the round's mesh.
 
-        local: `fn` takes local steps. Over the axes that split the parameters it then sees whole arrays, and XLA divides
-          the work. Workers that share a device take turns.
+        With `local`, `fn` takes local steps. It then sees global arrays along the axes that shard the parameters, which XLA
+        partitions, and workers that share a device run sequentially.
         """
         # check_vma=False: gradients stay those of the device, also where parameters are equal over an island.
         options: dict[str, Any] = {"check_vma": False, "results": out_specs}

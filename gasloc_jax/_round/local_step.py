@@ -1,4 +1,4 @@
-"""A worker's step between two exchanges, for any optax transformation and any model."""
+"""Builds a worker's local step between two exchanges, for any optax transformation and any model."""
 
 import functools
 from collections.abc import Callable
@@ -12,15 +12,15 @@ from jax.tree_util import Partial
 from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
 from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
-from gasloc_jax._checks import check_whole_number, reads_loss
+from gasloc_jax._checks import check_integer, reads_loss
 from gasloc_jax._round.preflight import NO_GRADIENTS
 
-# Its axes, while a round traces a step.
+# The island's axes, while a round traces a step.
 _island: ContextVar[tuple[str, ...]] = ContextVar("island", default=())
 
 
 class LocalStep(NamedTuple):
-    """An inner step and the start of its state.
+    """Pairs an inner step with the function that initializes its state.
 
     Attributes:
       init: params -> inner state.
@@ -38,7 +38,7 @@ class LocalStep(NamedTuple):
 
 
 class InnerState(NamedTuple):
-    """The inner state of a model that is more than a tree of trained parameters.
+    """Holds the inner state of a model that also has non-trainable state.
 
     Attributes:
       opt_state: of the inner optimizer.
@@ -61,7 +61,7 @@ def make_local_step(
     wrt: Any = None,
     has_aux: bool = False,
 ) -> LocalStep:
-    """The inner step of any optax transformation.
+    """Builds the inner step for a loss function and any optax transformation.
 
     Communicates only as `tx` does: not at all, or over the devices of an island.
 
@@ -92,9 +92,9 @@ def make_local_step(
       >>> params = {"w": jnp.ones(3)}
       >>> params, state, metrics = step.step(params, step.init(params), jnp.ones((8, 3)))
     """
-    check_whole_number("accumulate", accumulate, 1, "1 is no accumulation.")
-    is_own = value_and_grad is not jax.value_and_grad
-    if is_own and (accumulate > 1 or has_aux):
+    check_integer("accumulate", accumulate, 1, "1 is no accumulation.")
+    has_custom_grad = value_and_grad is not jax.value_and_grad
+    if has_custom_grad and (accumulate > 1 or has_aux):
         raise ValueError(
             "value_and_grad must be left out with accumulate or has_aux, got both. Use these alone."
         )
@@ -102,9 +102,9 @@ def make_local_step(
     # scape_jax's optimizers can write into the parameters, without an update tree of the same size.
     apply = getattr(tx, "apply", None)
 
-    def evaluated(params: Any, rest: Rest, batch: Any, share: Any) -> LossAndGrads:
-        if not is_own:
-            shares = _shares(loss_fn, batch, accumulate, share)
+    def compute_gradients(params: Any, rest: Rest, batch: Any, share: Any) -> LossAndGrads:
+        if not has_custom_grad:
+            shares = _make_weighting(loss_fn, batch, accumulate, share)
             return accumulate_gradients(
                 loss_fn, params, rest, batch, accumulate=accumulate, has_aux=has_aux, share=shares
             )
@@ -113,8 +113,8 @@ def make_local_step(
                 "value_and_grad must be left out for a model with state or frozen parameters, got one. For "
                 "micro-batches use accumulate."
             )
-        whole = functools.wraps(loss_fn)(lambda params, batch: loss_fn(rest.join(params), batch))
-        loss, grads = value_and_grad(whole)(params, batch)
+        loss_of_params = functools.wraps(loss_fn)(lambda params, batch: loss_fn(rest.join(params), batch))
+        loss, grads = value_and_grad(loss_of_params)(params, batch)
         if share is not None:
             loss, grads = scale_by_share((loss, grads), share)
         return LossAndGrads(loss, grads, {}, [])
@@ -123,7 +123,7 @@ def make_local_step(
         rest, opt_state = EMPTY_REST, state
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
-        found = evaluated(params, rest, batch, share)
+        found = compute_gradients(params, rest, batch, share)
         value = found.loss
         if _island.get() and reads_loss(opt_state):  # its devices must all decide alike
             with jax.named_scope(NO_GRADIENTS):
@@ -145,31 +145,33 @@ def make_local_step(
     return LocalStep(tx.init, step, wrt)
 
 
-def on_island(step: Callable[..., Any], axes: tuple[str, ...]) -> Callable[..., Any]:
-    """The step for an island along these axes, which one of `make_local_step` learns through whatever wraps it."""
+def bind_island_axes(step: Callable[..., Any], axes: tuple[str, ...]) -> Callable[..., Any]:
+    """Wraps a step so that `make_local_step`'s code inside it sees the island's mesh axes."""
 
     @functools.wraps(step)
-    def placed(*args: Any) -> Any:
+    def step_on_island(*args: Any) -> Any:
         token = _island.set(axes)
         try:
             return step(*args)
         finally:
             _island.reset(token)
 
-    return placed if axes else step
+    return step_on_island if axes else step
 
 
-def _shares(
+def _make_weighting(
     loss_fn: Callable[..., Any], batch: Any, accumulate: int, share: Any
 ) -> Callable[[Any], Any] | None:
-    """From a micro-batch to its factor; None if all count equally.
+    """Returns a function from a micro-batch to its weight, or None if all count equally.
 
     share: this device's part of the island's total weight, times the number of devices; None without weights.
     """
-    weight_of = getattr(loss_fn, "batch_weight", None)
-    if accumulate == 1 or weight_of is None or (weight := weight_of(batch)) is None:
-        return None if share is None else Partial(lambda share, part: share / accumulate, share)
-    whole = 1.0 if share is None else share
+    weight_fn = getattr(loss_fn, "batch_weight", None)
+    if accumulate == 1 or weight_fn is None or (weight := weight_fn(batch)) is None:
+        return None if share is None else Partial(lambda share, micro_batch: share / accumulate, share)
+    total = 1.0 if share is None else share
     return Partial(
-        lambda whole, weight, part: whole * relative_weight(weight_of(part), weight), whole, weight
+        lambda total, weight, micro_batch: total * relative_weight(weight_fn(micro_batch), weight),
+        total,
+        weight,
     )

@@ -1,6 +1,8 @@
-"""A check of a round's collectives before it is first compiled: a wrong one would wait forever, or never exchange."""
+"""Checks a round's collectives before it is compiled, since a wrong one would deadlock or never exchange."""
 
 from typing import Any
+
+from jax.extend.core import jaxprs_in_params
 
 # The scope of collectives that do not count as those of an inner optimizer.
 NO_GRADIENTS = "loss_of_island"
@@ -20,7 +22,7 @@ def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], e
     """
     inside: set[str] = set()
     outside: set[str] = set()
-    _walk(jaxpr, inside, outside, in_loop=False)
+    _collect_collective_axes(jaxpr, inside, outside, in_loop=False)
     if axis_name in inside:
         raise ValueError(
             f"a local step must not communicate over the workers' axis {axis_name!r}: workers take different numbers of "
@@ -42,13 +44,13 @@ def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], e
 
 
 def axes_of_collectives(jaxpr: Any) -> set[str]:
-    """The axes over which a program communicates, anywhere."""
+    """Returns all mesh axes over which a jaxpr communicates."""
     axes: set[str] = set()
-    _walk(jaxpr, axes, axes, in_loop=False)
+    _collect_collective_axes(jaxpr, axes, axes, in_loop=False)
     return axes
 
 
-def _walk(jaxpr: Any, inside: set[str], outside: set[str], in_loop: bool) -> None:
+def _collect_collective_axes(jaxpr: Any, inside: set[str], outside: set[str], in_loop: bool) -> None:
     for eqn in jaxpr.eqns:
         name = eqn.primitive.name
         if NO_GRADIENTS in str(eqn.source_info.name_stack):
@@ -58,8 +60,5 @@ def _walk(jaxpr: Any, inside: set[str], outside: set[str], in_loop: bool) -> Non
         ):
             axes = eqn.params.get("axes", eqn.params.get("axis_name", ()))
             (inside if in_loop else outside).update((axes,) if isinstance(axes, str) else axes)
-        for value in eqn.params.values():
-            for sub in value if isinstance(value, tuple | list) else (value,):
-                inner = getattr(sub, "jaxpr", sub)
-                if hasattr(inner, "eqns"):
-                    _walk(inner, inside, outside, in_loop or name in ("while", "scan"))
+        for inner in jaxprs_in_params(eqn.params):
+            _collect_collective_axes(inner, inside, outside, in_loop or name in ("while", "scan"))

@@ -1,4 +1,4 @@
-"""Rounds of all workers, as a user drives them. Source: GASLoC (arXiv 2606.11081).
+"""Defines `Round`, through which users run rounds on all workers (arXiv 2606.11081).
 
 Everything that a worker owns is a global array with a leading axis W, sharded over the workers' axis.
 """
@@ -22,23 +22,23 @@ from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, partition_model
 from _scape_common.mesh.replica import Replica, is_spec
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
-from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_narrow
+from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_low_precision
 from gasloc_jax._outer.base import OuterOptimizer
-from gasloc_jax._round.elastic import resized_state
-from gasloc_jax._round.inputs import check_batches, runs_one_at_a_time, steps_of_workers
+from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps
+from gasloc_jax._round.jit_round import RoundBuilder
 from gasloc_jax._round.layout import Layout
-from gasloc_jax._round.own_state import OwnState, one_worker
-from gasloc_jax._round.programs import Programs
-from gasloc_jax._round.readers import Readers
+from gasloc_jax._round.reductions import Reductions
+from gasloc_jax._round.resize import resize_round_state
+from gasloc_jax._round.state_checks import StateChecker, per_worker_structs
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 
 
 class Round:
-    """A round of all workers; made by `make_round`.
+    """Runs rounds of local steps and one exchange on all workers. `make_round` creates it.
 
     Attributes:
       workers: the mesh of the workers.
-      mesh: that of their devices, on which all arrays lie; the same unless workers share devices.
+      mesh: the physical mesh, on which all arrays are placed. It differs only if workers share devices.
     """
 
     def __init__(self, worker: WorkerRound, mesh: Workers, axis_name: str, replica: Replica | None = None):
@@ -46,12 +46,12 @@ class Round:
         self.workers, self.mesh = mesh, device_mesh(mesh)
         self._layout = Layout(mesh, axis_name, worker.inner_axes, worker.fragments.count, replica)
         self.num_workers, self.island_size = self._layout.num_workers, self._layout.island_size
-        self._build = Programs(worker, self._layout)
-        self._own_state = OwnState(self.num_workers, self._abstract_state)
-        self._one_at_a_time = runs_one_at_a_time(self.mesh)
+        self._build = RoundBuilder(worker, self._layout)
+        self._state_checker = StateChecker(self.num_workers, self._abstract_state)
+        self._one_at_a_time = needs_synchronous_dispatch(self.mesh)
         self._bytes: int | None = None
         self._programs: dict[str, Any] = {}
-        self._readers = Readers(self._layout, self._one_at_a_time)
+        self._reductions = Reductions(self._layout, self._one_at_a_time)
         self._placed_steps: dict[tuple[int, ...], jax.Array] = {}
 
     # Rounds -------------------------------------------------------------------------------------------------------
@@ -62,7 +62,7 @@ class Round:
         Communicates 4 bytes per leaf and device.
 
         Args:
-          params: the model, the same on all processes; what is trained of it are floating-point arrays.
+          params: the model, the same on all processes; its trainable leaves must be floating-point arrays.
 
         Raises:
           TypeError: a leaf is not floating-point.
@@ -74,25 +74,25 @@ class Round:
         specs = jax.tree.broadcast(self._layout.model, params, is_leaf=is_spec)
         params = jax.tree.map(lambda x, spec: place_param(x, self._layout.sharding(spec)), params, specs)
         parts = () if self.replica is None else self.replica.axes
-        self._own_state.began_with(params)
+        self._state_checker.remember_model(params)
         check_initial_params(params, self.mesh, (self.axis_name,), self._layout.model, parts, finite=True)
         rest = jax.tree.map(lambda x: place_param(x, self._layout.sharding(PartitionSpec())), rest)
         if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
             check_initial_params(unwrap_keys(rest), self.mesh, (self.axis_name,))
         state = self._build.init(params, rest)
         check_hyperparams(state)
-        warn_if_narrow(params)
+        warn_if_low_precision(params)
         return state
 
     def __call__(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
-        """One round. `state` is donated: use the returned one.
+        """Runs one round. `state` is donated, so use the returned one.
 
         Args:
           state: as returned by `init` or the previous round.
           batches: a tree of arrays (W, H_max, batch, ...): step i of worker n takes [n, i], an island splits the batch
-            axis over its devices. Global jax.Arrays (see `batch_sharding`), or NumPy arrays that every process has whole.
+            axis over its devices. Global jax.Arrays (see `batch_sharding`), or NumPy arrays that every process has in full.
           local_steps: H, or a list of each worker's H_i; all processes must give the same.
 
         Returns:
@@ -106,28 +106,28 @@ class Round:
             workers and islands. All before anything is compiled.
         """
         self._check_half(state, after_first=False)
-        batches, steps = self._checked(batches, local_steps)
-        return self._with_bytes(
+        batches, steps = self._prepare_inputs(batches, local_steps)
+        return self._add_wire_bytes(
             self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
         )
 
     def local(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
-        """The local half of a round as a program of its own, so that a driver can time it; arguments as for the round.
+        """Runs only the local steps of a round, so that a driver can time them. It takes the round's arguments.
 
         It comes first without a delay, and second with one. Nothing is communicated between workers.
         """
         self._check_half(state, after_first=self.worker.delay > 0)
-        batches, steps = self._checked(batches, local_steps)
+        batches, steps = self._prepare_inputs(batches, local_steps)
         state, arrival = (
             copy_aliased_buffers(state._replace(arrival=None), (batches, state.arrival)),
             state.arrival,
         )
-        return self._with_bytes(self._program("local", state)(state, batches, steps, arrival))
+        return self._add_wire_bytes(self._program("local", state)(state, batches, steps, arrival))
 
     def exchange(self, state: RoundState) -> RoundState:
-        """The exchanging half of a round as a program of its own; see `local`. Bytes: `wire_bytes`."""
+        """Runs only the exchange of a round, as a separate program like `local`."""
         self._check_half(state, after_first=self.worker.delay == 0)
         anchor = None
         if not self.worker.keeps_anchor:
@@ -135,14 +135,14 @@ class Round:
         return self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
 
     def resize(self, state: RoundState, *, drift: Literal["merge", "drop"] = "merge") -> RoundState:
-        """A state of another number of workers, converted for those of this round; between two rounds, as at a restart.
+        """Converts a state from a different number of workers to this round's, between two rounds or at a restart.
 
-        The mean over the workers of the parameters stays, to a rounding: workers that join start at it, and the drift of
-        those that leave, the last ones, goes to those that stay. See `elastic.py` for the other fields.
+        The mean over the workers of the parameters stays, to a rounding: workers that join start at it, and the progress of
+        those that leave, the last ones, goes to those that stay. See `resize.py` for the other fields.
         Communicates what the arrays' shardings ask for, once.
 
         Args:
-          state: from a round that differs in its mesh only; its arrays may lie anywhere on the devices of this mesh.
+          state: from a round that differs in its mesh only; its arrays may be anywhere on the devices of this mesh.
           drift: "drop" discards what the leaving workers have learned since their last exchange: those that stay keep their
             own parameters, and the mean moves to theirs.
 
@@ -151,13 +151,15 @@ class Round:
             neither.
         """
         check_one_of("drift", drift, ("merge", "drop"))
-        like = self._own_state.check_resizable(state)
-        return jax.device_put(resized_state(state, like, drift), jax.tree.map(lambda x: x.sharding, like))
+        like = self._state_checker.check_resizable(state)
+        return jax.device_put(
+            resize_round_state(state, like, drift), jax.tree.map(lambda x: x.sharding, like)
+        )
 
     def lower(
         self, state: RoundState, batches: Any, *, platforms: tuple[str, ...] | None = None
     ) -> jax.stages.Lowered:
-        """A round's program before XLA compiles it, to be inspected or compiled elsewhere. Nothing runs.
+        """Lowers the round without compiling or running it, so that it can be inspected or compiled elsewhere.
 
         Args:
           state, batches: of a round, or their ShapeDtypeStructs with shardings; see `abstract_state`, `batch_sharding`.
@@ -166,17 +168,17 @@ class Round:
         Raises:
           ValueError: the batches do not fit workers and islands.
         """
-        self._own_state.check(state)
+        self._state_checker.check(state)
         check_batches(batches, self.num_workers, self.island_size)
         sharding = self._layout.sharding(self._layout.per_worker)
         steps = jax.ShapeDtypeStruct((self.num_workers,), np.int32, sharding=sharding)
-        traced = self._build.jitted("round", state).trace(state, batches, steps)
+        traced = self._build.build_jit("round", state).trace(state, batches, steps)
         return traced.lower(lowering_platforms=platforms)
 
     # Data ---------------------------------------------------------------------------------------------------------
 
     def place(self, batches: Any) -> Any:
-        """Puts host arrays on the devices, each worker's part on its own; leaves jax.Arrays as they are.
+        """Shards host arrays over the workers' devices, and leaves jax.Arrays as they are.
 
         Raises:
           ValueError: they do not fit workers and islands.
@@ -189,21 +191,21 @@ class Round:
 
     @property
     def batch_sharding(self) -> NamedSharding:
-        """The sharding of the leaves of `batches`, for `jax.make_array_from_process_local_data`."""
+        """Returns the sharding of the leaves of `batches`, for `jax.make_array_from_process_local_data`."""
         return self._layout.sharding(self._layout.batches)
 
-    # The model and its figures ------------------------------------------------------------------------------------
+    # The model and its metrics ------------------------------------------------------------------------------------
 
     def mean_params(self, state: RoundState) -> Any:
-        """The mean over workers of their models, the same on all: the one to evaluate or export.
+        """Returns the replicated mean of the workers' models, which is the one to evaluate or export.
 
-        Of what is no floating-point array it has that of worker 0. Communicates one all-reduce of the parameters.
+        Leaves that are not floating-point come from worker 0. Communicates one all-reduce of the parameters.
         """
-        self._own_state.check(state)
-        return self._readers.mean(state)
+        self._state_checker.check(state)
+        return self._reductions.mean(state)
 
     def worker_params(self, state: RoundState, worker: int) -> Any:
-        """One worker's model, on all workers. Communicates one all-reduce of the parameters.
+        """Returns one worker's model, replicated on all workers by one all-reduce.
 
         Raises:
           ValueError: there is no such worker.
@@ -213,19 +215,19 @@ class Round:
             raise ValueError(
                 f"worker must be in 0..{self.num_workers - 1}, got {worker!r}. Count from 0, in whole numbers."
             )
-        self._own_state.check(state)
-        return self._readers.of_worker(state, worker)
+        self._state_checker.check(state)
+        return self._reductions.worker_model(state, worker)
 
     def consensus_distance(self, state: RoundState) -> jax.Array:
-        """sqrt(mean_i |theta^i - mean|^2), float32 (): how far the workers are from their mean.
+        """Returns sqrt(mean_i |theta^i - mean|^2), the workers' distance from their mean, as a float32 scalar.
 
         Communicates one all-reduce of the parameters.
         """
-        self._own_state.check(state)
-        return self._readers.distance(state)
+        self._state_checker.check(state)
+        return self._reductions.distance(state)
 
     def wire_bytes(self, params: Any) -> int:
-        """Bytes that one worker (all its devices together) sends in a round.
+        """Returns the bytes that all devices of one worker send in a round.
 
         Args:
           params: the model or its ShapeDtypeStructs, without the axis W.
@@ -233,24 +235,24 @@ class Round:
         Returns:
           The closed form; 0 for an outer optimizer that is wrapped by optax, since it is then unknown.
         """
-        return self._bytes_of(partition_model(params, self.worker.local_step.wrt)[0])
+        return self._bytes_per_round(partition_model(params, self.worker.local_step.wrt)[0])
 
-    def _bytes_of(self, params: Any) -> int:
+    def _bytes_per_round(self, params: Any) -> int:
         if not isinstance(self.worker.outer, OuterOptimizer):
             return 0
         take = lambda tree: self.worker.fragments.take(tree, jnp.int32(0))  # noqa: E731
         devices = 1 if self.replica is None else self.replica.devices
-        of_each = params if self.replica is None else self.replica.part(params)
-        return devices * self.worker.outer.bytes_per_round(jax.eval_shape(take, of_each), self.num_workers)
+        shard = params if self.replica is None else self.replica.part(params)
+        return devices * self.worker.outer.bytes_per_round(jax.eval_shape(take, shard), self.num_workers)
 
     def specs(self, state: RoundState) -> RoundState:
-        """PartitionSpecs of a state, as a prefix of its tree."""
+        """Returns the PartitionSpecs of a state, as a prefix of its pytree."""
         return self._layout.state(state)
 
     def abstract_state(self, params: Any) -> RoundState:
-        """The state's ShapeDtypeStructs with their shardings, for a checkpoint's restore. Nothing is allocated."""
+        """Returns the sharded ShapeDtypeStructs of the state, for restoring a checkpoint without allocating."""
         params, rest = partition_model(params, self.worker.local_step.wrt)
-        self._own_state.began_with(params)
+        self._state_checker.remember_model(params)
         return self._abstract_state(params, rest)
 
     # Programs -----------------------------------------------------------------------------------------------------
@@ -264,13 +266,13 @@ class Round:
         if self._one_at_a_time:
             jax.block_until_ready(state.round)
         if name not in self._programs:
-            self._programs[name] = self._build.jitted(name, state)
+            self._programs[name] = self._build.build_jit(name, state)
         return self._programs[name]
 
-    def _with_bytes(self, result: tuple[RoundState, dict]) -> tuple[RoundState, dict[str, Any]]:
+    def _add_wire_bytes(self, result: tuple[RoundState, dict]) -> tuple[RoundState, dict[str, Any]]:
         state, metrics = result
         if self._bytes is None:
-            self._bytes = self._bytes_of(one_worker(state.params))
+            self._bytes = self._bytes_per_round(per_worker_structs(state.params))
         return state, metrics | {"wire_bytes": self._bytes}
 
     # Arguments ----------------------------------------------------------------------------------------------------
@@ -284,7 +286,7 @@ class Round:
 
         With fragments and no delay a state looks the same in both places.
         """
-        self._own_state.check(state)
+        self._state_checker.check(state)
         worker = self.worker
         is_after = state.arrival is not None or (state.anchor is not None and not worker.keeps_anchor)
         if is_after != after_first and (worker.delay or not worker.keeps_anchor):
@@ -294,9 +296,9 @@ class Round:
                 f"{'after' if is_after else 'before'} the first. Call them in turn."
             )
 
-    def _checked(self, batches: Any, local_steps: Any) -> tuple[Any, jax.Array]:
-        """The batches on the devices, and each worker's number of steps, int32 (W,) over the workers."""
-        steps = steps_of_workers(
+    def _prepare_inputs(self, batches: Any, local_steps: Any) -> tuple[Any, jax.Array]:
+        """Validates and places a round's inputs, and returns the batches and each worker's step count."""
+        steps = resolve_local_steps(
             local_steps,
             num_workers=self.num_workers,
             held=check_batches(batches, self.num_workers, self.island_size),

@@ -1,4 +1,4 @@
-"""One worker's round in its two halves: local steps, and the exchange. Source: GASLoC (arXiv 2606.11081).
+"""Implements one worker's round in two halves, the local steps and the exchange (arXiv 2606.11081).
 
 Without a delay the local half comes first. With a delay of D steps the exchange comes first, on the values that the last
 round left, and its result is applied after D local steps: theta <- theta_now + (theta_outer - theta_sent).
@@ -16,13 +16,13 @@ from _scape_common.adapters.micro_batches import relative_weight
 from _scape_common.adapters.partition import Rest
 from _scape_common.arrays.trees import named_leaves
 from gasloc_jax._checks import path_name
-from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, once_on_cpu
+from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, materialize_on_cpu
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.local_step import InnerState, LocalStep
 
 
 class RoundState(NamedTuple):
-    """The whole state of a run: one tree to save and to resume from. Every array has a leading axis W.
+    """Holds the entire state of a run as one pytree to checkpoint. Every array has a leading worker axis W.
 
     Attributes:
       params: each worker's parameters, (W, *shape).
@@ -46,15 +46,15 @@ class RoundState(NamedTuple):
     skipped: jax.Array
 
 
-_OWN_METRICS = ("local_steps", "skipped", "weight", "wire_bytes")
+_RESERVED_METRICS = ("local_steps", "skipped", "weight", "wire_bytes")
 
 
 class Weights(NamedTuple):
-    """Weights of the targets of each local step, float32 (H_max,).
+    """Holds the target weights of each local step, float32 (H_max,).
 
     Attributes:
       total: their sum over the devices of the worker.
-      share: this device's part of it, over the mean part of a device.
+      share: this device's weight relative to the mean over the devices.
     """
 
     total: jax.Array
@@ -63,12 +63,12 @@ class Weights(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class WorkerRound:
-    """The two halves under shard_map; states come in and go out with an axis W of size 1.
+    """Runs the two halves of a round inside `shard_map`, where states have a worker axis of size 1.
 
     Attributes:
       local_step, outer, fragments, delay, drift_weight, reference_steps: as given to `make_round`.
       inner_axes: mesh axes inside a worker.
-      offload: whether the anchor waits in host memory during the local steps.
+      offload: whether the anchor is kept in host memory during the local steps.
     """
 
     local_step: LocalStep
@@ -82,14 +82,14 @@ class WorkerRound:
 
     @property
     def keeps_anchor(self) -> bool:
-        """Whether parameters and anchors differ between rounds."""
+        """Returns whether the anchor must be stored between rounds, because it differs from the parameters."""
         return self.fragments.count > 1 or self.delay > 0
 
     def init(self, params: Any, rest: Rest) -> RoundState:
-        """The state of one worker that starts from these parts of a model."""
+        """Initializes one worker's state from a model's trainable parameters and its rest."""
         inner = self.local_step.init(params)
         if not rest.is_nothing:
-            inner = InnerState(inner, with_axis(rest))
+            inner = InnerState(inner, add_leading_axis(rest))
         outer = [
             self.outer.init(self.fragments.take(params, jnp.int32(f))) for f in range(self.fragments.count)
         ]
@@ -103,38 +103,38 @@ class WorkerRound:
             steps=jnp.zeros((), jnp.int32),
             skipped=jnp.zeros((), jnp.int32),
         )
-        return with_axis(state)
+        return add_leading_axis(state)
 
     def round(self, state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
-        """Both halves."""
+        """Runs the local steps and the exchange, in the order that the delay requires."""
         if self.delay:
             return self.local(self.exchange(state), batches, steps)
         state, metrics = self.local(state, batches, steps)
         return self.exchange(state), metrics
 
     def local(self, state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
-        """`steps` (int32 (1,)) inner steps on batches (1, H_max, ...), and their mean metrics."""
-        state, batches, steps = without_axis((state, batches, steps))
+        """Takes `steps` inner steps on batches (1, H_max, ...), and returns the state and their mean metrics."""
+        state, batches, steps = drop_leading_axis((state, batches, steps))
         anchor = state.anchor if self.keeps_anchor else state.params
-        weights = self._weights(batches)
+        weights = self._target_weights(batches)
         carry = (state.params, state.inner, self._zero_metrics(state, batches))
 
         # The first D steps do not know the result of the exchange, which is then added to what they have reached.
         if self.delay:
-            params, *rest = self._run(carry, batches, weights, 0, self.delay)
-            number = self._fragment(state)
-            corrected = jax.tree.map(jnp.add, self.fragments.take(params, number), state.arrival)
-            carry = (self.fragments.put(params, corrected, number), *rest)
+            params, *rest = self._run_steps(carry, batches, weights, 0, self.delay)
+            index = self._fragment_index(state)
+            corrected = jax.tree.map(jnp.add, self.fragments.take(params, index), state.arrival)
+            carry = (self.fragments.put(params, corrected, index), *rest)
 
         anchor_on_host = self.offload and not self.keeps_anchor
         if anchor_on_host:
             anchor = jax.device_put(anchor, jax.memory.Space.Host)
-        params, inner, sums = self._run(carry, batches, weights, self.delay, steps)
+        params, inner, sums = self._run_steps(carry, batches, weights, self.delay, steps)
         if anchor_on_host:  # the barrier keeps XLA from fetching it before the steps are taken
             anchor, params = lax.optimization_barrier((anchor, params))
             anchor = jax.device_put(anchor, jax.memory.Space.Device)
 
-        params, inner, bad = dropped_if_nonfinite(params, inner, anchor)
+        params, inner, bad = reset_if_nonfinite(params, inner, anchor)
 
         if self.drift_weight == "steps":
             weight = steps.astype(jnp.float32) / self.reference_steps
@@ -143,7 +143,9 @@ class WorkerRound:
         metrics = jax.tree.map(lambda total: total / steps, sums)
         if weights is not None:  # the loss is then a sum over targets, of the steps that were taken
             total = jnp.sum(jnp.where(jnp.arange(weights.total.size) < steps, weights.total, 0.0))
-            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _by_target(sums)) | {"weight": total}
+            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _target_weighted_metrics(sums)) | {
+                "weight": total
+            }
         metrics |= metrics.pop("aux", {})
         if self.inner_axes:
             metrics = lax.pmean(metrics, self.inner_axes)
@@ -157,18 +159,18 @@ class WorkerRound:
             steps=state.steps + steps,
             skipped=state.skipped + bad,
         )
-        return with_axis((state, metrics | {"local_steps": steps, "skipped": bad}))
+        return add_leading_axis((state, metrics | {"local_steps": steps, "skipped": bad}))
 
     def exchange(self, state: RoundState) -> RoundState:
-        """The outer step of this round's fragment."""
-        state = without_axis(state)
-        number = self._fragment(state)
-        sent = self.fragments.take(state.params, number)
-        anchor = self.fragments.take(state.anchor, number)
-        outer = self._outer_of(state.outer, number)
+        """Exchanges this round's fragment, and applies the outer step to it."""
+        state = drop_leading_axis(state)
+        index = self._fragment_index(state)
+        sent = self.fragments.take(state.params, index)
+        anchor = self.fragments.take(state.anchor, index)
+        outer = self._take_outer_state(state.outer, index)
         if self.fragments.count > 1:
             # All reads come before the first write, so that XLA can write in place without a copy of the whole model.
-            sent, anchor, outer = once_on_cpu((sent, anchor, outer))
+            sent, anchor, outer = materialize_on_cpu((sent, anchor, outer))
 
         updates, outer = self.outer.update(
             jax.tree.map(jnp.subtract, anchor, sent),
@@ -181,39 +183,39 @@ class WorkerRound:
         )
         new = optax.apply_updates(anchor, updates)
 
-        state = state._replace(outer=self._put_outer(state.outer, outer, number))
+        state = state._replace(outer=self._put_outer_state(state.outer, outer, index))
         if self.keeps_anchor:
-            state = state._replace(anchor=self.fragments.put(state.anchor, new, number))
+            state = state._replace(anchor=self.fragments.put(state.anchor, new, index))
         else:
             state = state._replace(anchor=None)
         if self.delay:
-            return with_axis(state._replace(arrival=jax.tree.map(jnp.subtract, new, sent)))
-        params = self.fragments.put(state.params, new, number)
-        return with_axis(state._replace(params=params, round=state.round + 1))
+            return add_leading_axis(state._replace(arrival=jax.tree.map(jnp.subtract, new, sent)))
+        params = self.fragments.put(state.params, new, index)
+        return add_leading_axis(state._replace(params=params, round=state.round + 1))
 
     def first_loss(self, params: Any, inner: Any, batches: Any) -> jax.Array:
-        """The loss of the first local step, float32 (1,). XLA drops the rest of that step."""
-        params, inner, batch = without_axis((params, inner, without_axis(batches)))
+        """Returns the loss of the first local step as float32 (1,). XLA eliminates the rest of that step."""
+        params, inner, batch = drop_leading_axis((params, inner, drop_leading_axis(batches)))
         loss = self.local_step.step(params, inner, batch)[2]["loss"].astype(jnp.float32)
         return (lax.pmean(loss, self.inner_axes) if self.inner_axes else loss)[None]
 
     # Parts --------------------------------------------------------------------------------------------------------
 
-    def _weights(self, batches: Any) -> "Weights | None":
-        """The weights of the targets, None for batches without any.
+    def _target_weights(self, batches: Any) -> "Weights | None":
+        """Returns the target weights of each local step, or None if batches are unweighted.
 
         Communicates 4 bytes a step among the devices of an island, all at once.
         """
-        weight_of = getattr(self.local_step.step, "batch_weight", None)
-        weights = None if weight_of is None else jax.vmap(weight_of)(batches)
+        weight_fn = getattr(self.local_step.step, "batch_weight", None)
+        weights = None if weight_fn is None else jax.vmap(weight_fn)(batches)
         if weights is None:
             return None
         total = lax.psum(weights, self.inner_axes) if self.inner_axes else weights
         devices = lax.axis_size(self.inner_axes) if self.inner_axes else 1
         return Weights(total, relative_weight(weights, total / devices))
 
-    def _run(self, carry: Any, batches: Any, weights: "Weights | None", start: Any, stop: Any) -> Any:
-        """Local steps number `start` to `stop` - 1 on (parameters, inner state, sums of the metrics)."""
+    def _run_steps(self, carry: Any, batches: Any, weights: "Weights | None", start: Any, stop: Any) -> Any:
+        """Runs the local steps `start` to `stop` - 1 on the carry (parameters, inner state, metric sums)."""
 
         def step(i, carry):
             params, inner, sums = carry
@@ -221,13 +223,15 @@ class WorkerRound:
             share = () if weights is None else (weights.share[i],)
             params, inner, metrics = self.local_step.step(params, inner, batch, *share)
             if weights is not None:
-                metrics = metrics | jax.tree.map(lambda x: weights.total[i] * x, _by_target(metrics))
+                metrics = metrics | jax.tree.map(
+                    lambda x: weights.total[i] * x, _target_weighted_metrics(metrics)
+                )
             return params, inner, jax.tree.map(lambda a, x: a + x.astype(jnp.float32), sums, metrics)
 
         return lax.fori_loop(start, stop, step, carry)
 
     def _zero_metrics(self, state: RoundState, batches: Any) -> dict[str, Any]:
-        """A zero for each metric. Checks what the local step returns, which JAX's own error for a loop would not name."""
+        """Returns a zero for each metric, after checking the step's results more clearly than JAX's loop would."""
         batch = jax.tree.map(lambda x: x[0], batches)
         params, inner, metrics = jax.eval_shape(self.local_step.step, state.params, state.inner, batch)
         check_same_types("parameters", state.params, params)
@@ -237,44 +241,44 @@ class WorkerRound:
                 raise ValueError(
                     f"metrics of a local step must be scalars, got shape {x.shape} for {name!r}. Take its mean."
                 )
-        if taken := sorted(metrics.get("aux", {}).keys() & {*metrics, *_OWN_METRICS}):
+        if taken := sorted(metrics.get("aux", {}).keys() & {*metrics, *_RESERVED_METRICS}):
             raise ValueError(
                 f"auxiliary values must not have the names of a round's own metrics, got {taken[0]!r}. Give it another name."
             )
         return jax.tree.map(lambda _: jnp.zeros((), jnp.float32), metrics)
 
-    def _fragment(self, state: RoundState) -> jax.Array:
+    def _fragment_index(self, state: RoundState) -> jax.Array:
         return lax.rem(state.round, jnp.int32(self.fragments.count))
 
-    def _outer_of(self, outer: Any, number: jax.Array) -> Any:
+    def _take_outer_state(self, outer: Any, index: jax.Array) -> Any:
         if self.fragments.count == 1:
             return outer
-        return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, number, 0, keepdims=False), outer)
+        return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, index, 0, keepdims=False), outer)
 
-    def _put_outer(self, outer: Any, new: Any, number: jax.Array) -> Any:
+    def _put_outer_state(self, outer: Any, new: Any, index: jax.Array) -> Any:
         if self.fragments.count == 1:
             return new
-        return jax.tree.map(lambda x, n: lax.dynamic_update_index_in_dim(x, n, number, 0), outer, new)
+        return jax.tree.map(lambda x, n: lax.dynamic_update_index_in_dim(x, n, index, 0), outer, new)
 
 
-def dropped_if_nonfinite(params: Any, inner: Any, anchor: Any) -> tuple[Any, Any, jax.Array]:
-    """(parameters, inner state, 1 if dropped): steps that ended in NaN leave no drift, so that nothing spreads."""
+def reset_if_nonfinite(params: Any, inner: Any, anchor: Any) -> tuple[Any, Any, jax.Array]:
+    """Resets non-finite parameters to the anchor, and returns (parameters, inner state, 1 if they were reset)."""
     bad = any_nonfinite(params)
-    # A loop of 0 or 1 turns leaves big buffers where they are, which a conditional does not promise.
+    # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise.
     drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
     return *lax.fori_loop(0, bad, drop, (params, inner)), bad
 
 
-def _by_target(metrics: dict[str, Any]) -> dict[str, Any]:
-    """Those that count by the weights of the targets."""
+def _target_weighted_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Selects the metrics that are averaged by target weight, which are the loss and the auxiliary values."""
     return {name: x for name, x in metrics.items() if name in ("loss", "aux")}
 
 
-def with_axis(tree: Any) -> Any:
+def add_leading_axis(tree: Any) -> Any:
     return jax.tree.map(lambda x: x[None], tree)
 
 
-def without_axis(tree: Any) -> Any:
+def drop_leading_axis(tree: Any) -> Any:
     return jax.tree.map(lambda x: x[0], tree)
 
 

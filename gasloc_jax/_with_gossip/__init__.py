@@ -1,1 +1,1 @@
-"""`with_gossip`: a round made of the calls of a step that the user wrote. Begin at `wrapper.py`."""
+"""Implements `with_gossip`, which turns calls of a user-defined step into rounds. Start at `wrapper.py`."""

@@ -1,4 +1,4 @@
-"""`with_gossip`: GASLoC for a loop of single steps. The user's step is the local step, and a `Round` does the exchange."""
+"""Defines `with_gossip`, which uses a user's step as GASLoC's local step and a `Round` for the exchange."""
 
 from collections.abc import Callable
 from typing import Any
@@ -8,19 +8,25 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from gasloc_jax._checks import check_transformation, check_whole_number
-from gasloc_jax._round.inputs import steps_of_workers
-from gasloc_jax._with_gossip import carried as _carried
-from gasloc_jax._with_gossip.given import batch_specs, names_of, put, spec_of, split_given
-from gasloc_jax._with_gossip.own_step import OwnStep, result_of
-from gasloc_jax._with_gossip.step_program import step_program
-from gasloc_jax._with_gossip.stepping import Stepping
+from gasloc_jax._checks import check_integer, check_transformation
+from gasloc_jax._round.inputs import resolve_local_steps
+from gasloc_jax._with_gossip import state_args
+from gasloc_jax._with_gossip.batch_args import (
+    argument_names,
+    array_spec,
+    batch_specs,
+    flatten_batch_args,
+    place_value,
+)
+from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result
+from gasloc_jax._with_gossip.jit_step import jit_local_step
+from gasloc_jax._with_gossip.state_manager import StateManager
 
 
 def with_gossip(
     step: Callable[..., Any], outer: optax.GradientTransformation, local_steps: int, *, wrt: Any = None
 ) -> "GossipStep":
-    """Your own training step on workers that train alone, and exchange their parameters in every `local_steps`-th call.
+    """Runs your training step on independent workers, which exchange their parameters in every `local_steps`-th call.
 
     The workers lie along the outer optimizer's `axis_name`, on the mesh of `jax.set_mesh`, else on that of the state, else
     on all devices. Each takes the step on its own copy of the state and its rows of the batch. The parameters are those of
@@ -43,7 +49,7 @@ def with_gossip(
 
     Raises:
       ValueError: `local_steps` is below 1, or not the number that `outer` is defined for.
-      TypeError: `step` is no function, or `outer` no optax transformation.
+      TypeError: `step` is not a function, or `outer` is not an optax transformation.
 
     Example:
       >>> import jax, jax.numpy as jnp, gasloc_jax
@@ -62,22 +68,22 @@ def with_gossip(
             "function that your loop calls."
         )
     check_transformation("outer", outer, 'gasloc_jax.gasloc(axis_name="data")')
-    check_whole_number("local_steps", local_steps, 1, "It is the number of calls between two exchanges.")
+    check_integer("local_steps", local_steps, 1, "It is the number of calls between two exchanges.")
     wanted = getattr(outer, "local_steps", None)
-    steps_of_workers(local_steps, num_workers=1, held=local_steps, delay=0, wanted=wanted)
+    resolve_local_steps(local_steps, num_workers=1, held=local_steps, delay=0, wanted=wanted)
     return GossipStep(step, outer, int(local_steps), wrt)
 
 
 class GossipStep:
-    """A step of all workers; made by `with_gossip`."""
+    """Runs a user's step on all workers, with periodic gossip. `with_gossip` creates it."""
 
     def __init__(self, step: Callable[..., Any], outer: Any, local_steps: int, wrt: Any):
         self._step, self._outer, self._local_steps, self._wrt = step, outer, local_steps, wrt
-        self._began: Stepping | None = None
+        self._manager: StateManager | None = None
         self._programs: dict[Any, tuple[Any, list[NamedSharding]]] = {}
 
     def init(self, *state: Any) -> Any:
-        """The step's first arguments, with a copy for each worker: every array gets a leading axis W.
+        """Gives each worker a copy of the step's state arguments, so that every array gets a leading axis W.
 
         Objects of flax.nnx are changed in place. The gossip's own state goes to the argument that holds the optimizer's. To
         resume a run, restore its checkpoint into what this returns. Communicates 8 bytes per parameter array and device.
@@ -96,19 +102,19 @@ class GossipStep:
             raise TypeError(
                 "init must get the step's arguments before the batch, got none. Write step.init(state)."
             )
-        if any(_carried.gossip_of(x) is not None for x in state):
+        if any(state_args.get_gossip_state(x) is not None for x in state):
             raise ValueError(
                 "init must get the state of one worker, got that of all, which it has made before. Go on with it as it is, "
                 "or start again from step.mean of each argument."
             )
-        began = Stepping(state, self._outer, self._wrt)
-        leaves, gossip = began.start(state)
-        self._began, self._programs = began, {}
-        args = began.written(state, began.form, leaves, gossip)
+        manager = StateManager(state, self._outer, self._wrt)
+        leaves, gossip = manager.start(state)
+        self._manager, self._programs = manager, {}
+        args = manager.write_back(state, manager.structure, leaves, gossip)
         return args[0] if len(args) == 1 else tuple(args)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """One step on every worker, and in every `local_steps`-th call the exchange. The state is donated.
+        """Takes one step on every worker, and exchanges in every `local_steps`-th call. The state is donated.
 
         Args:
           args, kwargs: the state as `init` or the last call left it, and then the rest. Of these, arrays are the batch of
@@ -121,62 +127,64 @@ class GossipStep:
           ValueError, TypeError: the state is another one, the batch does not divide, or the step communicates between
             workers or does not return its state. All before anything is compiled.
         """
-        began = self._stepping()
-        program, values, (form, leaves, gossip, count) = self._prepared(args, kwargs)
-        began.wait(gossip.steps)
+        manager = self._require_manager()
+        program, values, (structure, leaves, gossip, count) = self._prepare_call(args, kwargs)
+        manager.wait(gossip.steps)
         leaves, steps, results = program(leaves, gossip.steps, values)
         gossip = gossip._replace(steps=steps)
         if (count + 1) % self._local_steps == 0:
-            leaves, gossip = began.exchange(leaves, gossip)
-        began.remember(leaves, gossip, count + 1)
-        return result_of(results, began.written(args[: began.count], form, leaves, gossip))
+            leaves, gossip = manager.exchange(leaves, gossip)
+        manager.remember(leaves, gossip, count + 1)
+        return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
     def mean(self, part: Any) -> Any:
-        """The mean over the workers of one argument of the state, or of a part of one: the model to evaluate or export.
+        """Averages a state argument, or a part of one, over the workers, which gives the model to evaluate or export.
 
-        It has the type and the shapes that `init` got; an object of flax.nnx is a new one. Of what is no floating-point
-        array it has that of worker 0. Communicates one all-reduce of `part`.
+        It has the type and the shapes that `init` got, and an nnx object is a new one. Leaves that are not floating-point
+        come from worker 0. It communicates one all-reduce of `part`.
 
         Raises:
           ValueError: an array of it has no axis of workers.
         """
-        began, (form, leaves) = self._stepping(), _carried.split([part])
+        manager, (structure, leaves) = self._require_manager(), state_args.split([part])
         for i, x in enumerate(leaves):
-            if np.shape(x)[:1] != (began.spread.num_workers,):
+            if np.shape(x)[:1] != (manager.ops.num_workers,):
                 raise ValueError(
-                    f"mean must get a state of the {began.spread.num_workers} workers, got shape {np.shape(x)} in argument "
-                    f"{form.names()[i]!r}. Pass what init or a step returned."
+                    f"mean must get a state of the {manager.ops.num_workers} workers, got shape {np.shape(x)} in argument "
+                    f"{structure.names()[i]!r}. Pass what init or a step returned."
                 )
-        mean = began.spread.mean(leaves)
-        began.wait(mean)
-        return form.join(mean)[0]
+        mean = manager.ops.mean(leaves)
+        manager.wait(mean)
+        return structure.join(mean)[0]
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
-        """The program of a call without its exchange, before XLA compiles it. Nothing runs; arguments as for a call."""
-        program, values, (_, leaves, gossip, _) = self._prepared(args, kwargs)
+        """Lowers the program of one call, without its exchange and without running it."""
+        program, values, (_, leaves, gossip, _) = self._prepare_call(args, kwargs)
         return program.lower(leaves, gossip.steps, values)
 
-    def _stepping(self) -> Stepping:
-        if self._began is None:
+    def _require_manager(self) -> StateManager:
+        if self._manager is None:
             raise ValueError(
                 "the workers have no state yet. Call state = step.init(state) first, with all arguments before the batch; "
                 "also before a checkpoint is restored."
             )
-        return self._began
+        return self._manager
 
-    def _prepared(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, list[Any], Any]:
-        """(the program for such arguments, those after the state on the devices, `Stepping.read` of the state)"""
-        began = self._stepping()
-        given, values = split_given(args[began.count :], kwargs)
-        form, leaves, *_ = state = began.read(args[: began.count], values)
-        kind = (form, given, *[(np.shape(x), spec_of(x)) for x in values])
-        if kind not in self._programs:
-            step, mesh = OwnStep(self._step, form, given), began.spread.mesh
-            of_jit = step.specs_of_jit(began.like, values)
-            began.check_specs(of_jit[: len(leaves)])
-            own = [spec or spec_of(x) for spec, x in zip(of_jit[len(leaves) :], values, strict=True)]
-            specs = batch_specs(values, names_of(given, began.count), own, mesh, began.axes)
-            program = step_program(step, mesh, began.axes[0], [x.spec for x in began.shardings], specs)
-            self._programs[kind] = program, [NamedSharding(mesh, spec) for spec in specs]
-        program, shardings = self._programs[kind]
-        return program, list(map(put, values, shardings)), state
+    def _prepare_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, list[Any], Any]:
+        """Returns the jitted program for these arguments, the placed batch values, and the validated state."""
+        manager = self._require_manager()
+        given, values = flatten_batch_args(args[manager.count :], kwargs)
+        structure, leaves, *_ = state = manager.read(args[: manager.count], values)
+        key = (structure, given, *[(np.shape(x), array_spec(x)) for x in values])
+        if key not in self._programs:
+            step, mesh = FlatStep(self._step, structure, given), manager.ops.mesh
+            jit_specs = step.jit_specs(manager.like, values)
+            manager.check_specs(jit_specs[: len(leaves)])
+            user_specs = [
+                spec or array_spec(x) for spec, x in zip(jit_specs[len(leaves) :], values, strict=True)
+            ]
+            specs = batch_specs(values, argument_names(given, manager.count), user_specs, mesh, manager.axes)
+            program = jit_local_step(step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs)
+            self._programs[key] = program, [NamedSharding(mesh, spec) for spec in specs]
+        program, shardings = self._programs[key]
+        return program, list(map(place_value, values, shardings)), state

@@ -1,6 +1,6 @@
-"""The swarm: GASLoC between independent runs, which join and leave while training goes on (docs/swarm.md).
+"""Implements the swarm, GASLoC between independent runs that join and leave during training (docs/swarm.md).
 
-_access, _network, _transfers and _shelf carry statuses and bytes by zenoh, and _presence enters and leaves. _roster and
-_arrivals decide whom to meet and how long to wait, _drift and _health whose rounds are sound, and _member follows them
-through a round. None computes with JAX: _codec, _whole and _round put them between the halves of an ordinary round.
+_access, _network, _transfers and _server send statuses and data by zenoh, and _membership joins and leaves. _roster and
+_arrivals choose the peers and their deadlines, _outliers and _health detect faulty members, and _member drives a round. None
+of them uses JAX: _codec, _leader and _round connect them to the two halves of an ordinary round.
 """

@@ -1,4 +1,4 @@
-"""Where a member listens and connects, and what protects it there; as settings of zenoh."""
+"""Parses a swarm member's addresses and credentials, and translates them into zenoh's settings."""
 
 import contextlib
 import dataclasses
@@ -20,7 +20,7 @@ _ADDRESS = re.compile(r"(?:(tcp|tls)/)?(\[[0-9a-fA-F:.]+\]|[\w.-]+):(\d{1,5})", 
 
 
 class Address(NamedTuple):
-    """PROTOCOL/HOST:PORT; an IPv6 host stands in brackets."""
+    """Holds an address PROTOCOL/HOST:PORT, with an IPv6 host in brackets."""
 
     protocol: str
     host: str
@@ -31,19 +31,19 @@ class Address(NamedTuple):
 
     @property
     def endpoint(self) -> str:
-        """As zenoh connects to it. For TLS it takes the host as a server's name, which must have no brackets."""
+        """Returns the address in the form to which zenoh connects, where a TLS server name has no brackets."""
         return f"tls/{self.host.strip('[]')}:{self.port}" if self.protocol == "tls" else str(self)
 
     @property
     def is_loopback(self) -> bool:
-        """Names other than localhost are not looked up: they may lead elsewhere later."""
-        return self.host == "localhost" or bool((ip := self._ip()) and ip.is_loopback)
+        """Returns whether the host is a loopback address. Other names are not resolved, since that may change."""
+        return self.host == "localhost" or bool((ip := self._parse_ip()) and ip.is_loopback)
 
     @property
     def is_every_interface(self) -> bool:
-        return bool((ip := self._ip()) and ip.is_unspecified)
+        return bool((ip := self._parse_ip()) and ip.is_unspecified)
 
-    def _ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    def _parse_ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         try:
             return ipaddress.ip_address(self.host.strip("[]"))
         except ValueError:
@@ -63,14 +63,14 @@ def parse_address(text: Any, name: str = "address", protocol: str = "tcp") -> Ad
 
 
 def free_address(protocol: str = "tcp") -> Address:
-    """An address on loopback that nobody listens on."""
+    """Returns a loopback address with an unused port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return Address(protocol, *server.getsockname())
 
 
 @dataclasses.dataclass(frozen=True)
 class Access:
-    """The secrets of a swarm.
+    """Holds the credentials of a swarm.
 
     Attributes:
       password: proves membership at each connection, and encrypts nothing.
@@ -87,7 +87,7 @@ class Access:
                 f"password must be a text of at least {_SHORTEST_PASSWORD} characters, got a shorter one or no text. Make "
                 'one by python -c "import secrets; print(secrets.token_urlsafe())".'
             )
-        if missing := [path.name for path in self._files() if not path.is_file()]:
+        if missing := [path.name for path in self._certificate_paths() if not path.is_file()]:
             raise ValueError(
                 f"certificates must be a folder with {', '.join(CERTIFICATE_FILES)}, got {self.certificates} without "
                 f"{', '.join(missing)}. docs/swarm.md has the commands that make them."
@@ -117,7 +117,7 @@ class Access:
     def settings(
         self, listen: Address | None, connect: Sequence[Address], is_relay: bool = False
     ) -> Iterator[dict[str, Any]]:
-        """zenoh's settings by their paths. Open the session inside: a file that they name is removed afterwards.
+        """Yields zenoh's settings by path. Open the session inside the context, which deletes the password file on exit.
 
         Whoever does not listen is a client, whose messages the member at the other end passes on.
         """
@@ -138,7 +138,7 @@ class Access:
             "transport/shared_memory/enabled": False,  # a killed member would leave its segments behind
         }
         if self.certificates is not None:
-            authority, certificate, key = map(str, self._files())
+            authority, certificate, key = map(str, self._certificate_paths())
             settings["transport/link/tls"] = {
                 "root_ca_certificate": authority,
                 "enable_mtls": True,
@@ -158,6 +158,6 @@ class Access:
             login = {"user": "member", "password": secret, "dictionary_file": str(users)}
             yield settings | {"transport/auth/usrpwd": login}
 
-    def _files(self) -> list[Path]:
+    def _certificate_paths(self) -> list[Path]:
         folder = self.certificates
         return [] if folder is None else [Path(folder).expanduser() / name for name in CERTIFICATE_FILES]

@@ -1,4 +1,4 @@
-"""Proposals that a member has asked for, and how long it waits for each.
+"""Tracks the proposals that a member has requested from its peers, and the deadline for each.
 
 The deadline for a peer is twice the 90th percentile of the waits for its last proposals, and at most a share of the time of
 the local steps. A proposal that misses it is not lost: it is mixed in a later round.
@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from gasloc_jax.swarm._status import Status
-from gasloc_jax.swarm._transfers import Parcel, Request
+from gasloc_jax.swarm._transfers import Message, Request
 
 _TIMES, _PERCENTILE = 2.0, 90
 _RECENT, _FEWEST = 16, 3
@@ -23,7 +23,7 @@ _REMEMBERED_PEERS = 1024
 
 
 def deadline_secs(waits: Sequence[float], longest_secs: float) -> float:
-    """How long to wait for a peer whose recent proposals came so long after this member's own."""
+    """Returns how long to wait for a peer's proposal, given the recent waits for it."""
     if len(waits) < _FEWEST:
         return longest_secs
     if statistics.median(waits) > longest_secs:  # it would be late all the same
@@ -33,16 +33,16 @@ def deadline_secs(waits: Sequence[float], longest_secs: float) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class Arrival:
-    """A peer's proposal, with its weight in the graph of its round, and the share of that with which it counts."""
+    """Holds a peer's proposal, its weight in the round's graph, and the fraction of that weight which it gets."""
 
     peer: Status
     weight: float
-    parcel: Parcel
+    message: Message
     share: float = 1.0
 
 
 @dataclasses.dataclass(eq=False)
-class _Expected:
+class _PendingProposal:
     request: Request
     weight: float
     ready_at: float | None = None  # of this member's own proposal of that round
@@ -50,7 +50,7 @@ class _Expected:
 
 
 class Arrivals:
-    """The open requests for proposals.
+    """Tracks the open requests for proposals.
 
     Args:
       max_age: rounds by which a proposal may be late.
@@ -59,7 +59,7 @@ class Arrivals:
 
     def __init__(self, max_age: int, settle: Callable[[Request], Any]):
         self._max_age, self._settle = max_age, settle
-        self._expected: list[_Expected] = []
+        self._expected: list[_PendingProposal] = []
         self._waits: dict[str, collections.deque[float]] = {}
         self._newest_round = -1  # of which a proposal has come
         self._link_secs: collections.deque[float] = collections.deque(maxlen=_FEWEST)
@@ -67,19 +67,19 @@ class Arrivals:
 
     @property
     def link_secs(self) -> float:
-        """How long the link lately took for a proposal; 0 until a few have come."""
+        """Returns the recent median transfer time of a proposal, or 0 until a few have arrived."""
         return statistics.median(self._link_secs) if len(self._link_secs) == _FEWEST else 0.0
 
     def rounds(self) -> set[int]:
-        """The rounds of which a proposal may still come."""
+        """Returns the rounds for which a proposal may still arrive."""
         return {x.request.round for x in self._expected if not x.is_given_up}
 
-    def is_clogged(self, peer: Status) -> bool:
-        """Whether the peer is still sending what is too late already; one more question would only lengthen its queue."""
+    def is_backlogged(self, peer: Status) -> bool:
+        """Returns whether the peer is still sending an expired proposal, so that a new request would only queue."""
         return any(x.is_given_up and x.request.peer.id == peer.id for x in self._expected)
 
     def expect(self, request: Request, weight: float) -> None:
-        self._expected.append(_Expected(request, weight))
+        self._expected.append(_PendingProposal(request, weight))
 
     def collect(self, round: int, longest_secs: float, least_secs: float) -> tuple[list[Arrival], list[str]]:
         """Waits within the deadlines. Returns the proposals that are there, and the names of peers that are given up."""
@@ -89,7 +89,9 @@ class Arrivals:
                 x.ready_at = now
                 secs = deadline_secs(self._waits.get(x.request.peer.id, ()), longest_secs)  # type: ignore[arg-type]
                 x.request.done.wait(max(0.0, now + max(secs, least_secs) - time.monotonic()))
-        newest = max([self._newest_round, *(x.request.round for x in self._expected if x.request.is_whole)])
+        newest = max(
+            [self._newest_round, *(x.request.round for x in self._expected if x.request.is_complete)]
+        )
         for x in self._expected:
             # Without this wait a member whose link needs more than max_age rounds would never mix anything.
             if not x.is_given_up and newest <= x.request.round <= round - self._max_age:
@@ -97,7 +99,7 @@ class Arrivals:
                 # The peer may be behind by the wait for its own last transfer. A stopped one had no such waits.
                 secs = _TIMES * max(list(self._waits.get(x.request.peer.id, [0.0]))[-_FEWEST:])
                 x.request.wait(x.ready_at + secs - time.monotonic())
-        return self._sorted_out(round)
+        return self._pop_arrived_and_missed(round)
 
     def wait_for_begin(self, rounds: int) -> None:
         """Waits until the peers that are asked begin to answer, at most for so many of their rounds."""
@@ -105,18 +107,18 @@ class Arrivals:
             request.wait(request.rounds_secs(rounds), stall_secs=0.0)
 
     def forget(self) -> None:
-        """Gives up all requests: they belong to a model that this member no longer has."""
+        """Cancels all requests, because they belong to a model that this member has replaced."""
         for x in self._expected:
             self._settle(x.request)
         self._expected = []
 
-    def _sorted_out(self, round: int) -> tuple[list[Arrival], list[str]]:
+    def _pop_arrived_and_missed(self, round: int) -> tuple[list[Arrival], list[str]]:
         arrivals, missed, expected = [], [], []
         closed = []
         for x in self._expected:
             request = x.request
             is_done = request.done.is_set()
-            parcel = request.parcel() if is_done and not x.is_given_up else None
+            parcel = request.message() if is_done and not x.is_given_up else None
             if parcel is not None:
                 arrivals.append(Arrival(request.peer, x.weight, parcel))
                 self._newest_round = max(self._newest_round, request.round)
@@ -128,18 +130,18 @@ class Arrivals:
             else:
                 expected.append(x)
         for x in sorted(closed, key=lambda x: x.request.last_at):
-            self._close(x)
+            self._close_and_record_timing(x)
         self._expected = expected
         return arrivals, missed
 
-    def _close(self, x: _Expected) -> None:
+    def _close_and_record_timing(self, x: _PendingProposal) -> None:
         request = x.request
         self._settle(request)
-        if request.is_whole and request.begun_at is not None:
+        if request.is_complete and request.begun_at is not None:
             # Time in which two proposals shared the link counts once.
             self._link_secs.append(max(0.0, request.last_at - max(request.begun_at, self._busy_until)))
             self._busy_until = max(self._busy_until, request.last_at)
-        if request.is_whole and x.ready_at is not None:
+        if request.is_complete and x.ready_at is not None:
             waits = self._waits.pop(request.peer.id, collections.deque(maxlen=_RECENT))
             waits.append(max(0.0, request.last_at - x.ready_at))
             self._waits = dict([*self._waits.items(), (request.peer.id, waits)][-_REMEMBERED_PEERS:])

@@ -1,4 +1,4 @@
-"""Proposals as messages, and what messages move: the arithmetic of a swarm, on one device.
+"""Encodes a swarm member's proposals as messages, and computes the correction from its peers' messages.
 
 With q the decoded messages, the pull on member i is
 
@@ -16,21 +16,21 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from gasloc_jax._gossip.buckets import Bucketing
 from gasloc_jax._gossip.payload import Payload
-from gasloc_jax._gossip.pieces import Pieces
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._round.fragments import Fragments
-from gasloc_jax.swarm._transfers import Form
-from gasloc_jax.swarm._whole import length
+from gasloc_jax.swarm._leader import global_norm
+from gasloc_jax.swarm._transfers import MessageSpec
 
 
 class Offer(NamedTuple):
-    """A member's proposal of one round.
+    """Holds a member's encoded proposal of one round.
 
     Attributes:
-      message: what is sent, for each piece.
+      message: what is sent, for each bucket.
       own: what the peers' messages are compared with: the message, or SPICE's z.
-      shift: z - y of SPICE, for each piece; else None.
+      shift: z - y of SPICE, for each bucket; else None.
       residual: for the next round; None if nothing is lost.
     """
 
@@ -41,85 +41,87 @@ class Offer(NamedTuple):
 
 
 class Codec:
-    """The programs for one model, payload and number of fragments.
+    """Holds the jitted encoding and mixing functions for one model, payload and number of fragments.
 
     Attributes:
-      form: of a message.
+      form: the shapes and dtypes of a message.
     """
 
     def __init__(self, params: Any, payload: Payload, fragments: Fragments):
         self._params, self._payload, self._fragments = params, payload, fragments
-        self._pieces = Pieces(None, 1, payload.granularity, flat=not payload.lossless)
+        self._bucketing = Bucketing(None, 1, payload.granularity, flat=not payload.lossless)
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
-        self._parts = jax.eval_shape(self._pieces.cut, self._fragment)
-        # A compiled program would copy the arrays that travel as they are.
+        self._buckets = jax.eval_shape(self._bucketing.cut, self._fragment)
+        # A compiled program would copy the arrays that are sent unchanged.
         is_plain = payload.lossless and fragments.count == 1
-        self._offer = self._offered if is_plain else jax.jit(self._offered, donate_argnames="residual")
-        self._pull, self._distance = jax.jit(self._pulled), jax.jit(self._distance_of)
-        residual = None if payload.lossless else self._parts
-        message = jax.eval_shape(self._offered, params, params, residual, np.int32(0), True).message
+        self._offer = self._encode if is_plain else jax.jit(self._encode, donate_argnames="residual")
+        self._pull, self._distance = jax.jit(self._compute_correction), jax.jit(self._correction_norm)
+        residual = None if payload.lossless else self._buckets
+        message = jax.eval_shape(self._encode, params, params, residual, np.int32(0), True).message
         leaves, self._treedef = jax.tree.flatten(message)
-        self.form = Form.of(leaves, bfloat16=payload.dtype == jnp.bfloat16)
+        self.form = MessageSpec.of(leaves, bfloat16=payload.dtype == jnp.bfloat16)
 
     @property
     def needs_anchor(self) -> bool:
         return isinstance(self._payload, Sparse)
 
     @property
-    def messages_for_all(self) -> int:
-        """How many messages together have as many entries as a fragment."""
+    def messages_per_fragment(self) -> int:
+        """Returns how many sparse messages together have as many entries as a fragment."""
         return -(-CHUNK // self._payload.keep) if isinstance(self._payload, Sparse) else 1
 
-    def first_residual(self) -> Any:
-        return None if self._payload.lossless else [np.zeros(x.shape, x.dtype) for x in self._parts]
+    def init_residual(self) -> Any:
+        return None if self._payload.lossless else [np.zeros(x.shape, x.dtype) for x in self._buckets]
 
     def offer(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
-        """sends: bool (), whether the member has a peer in this round; without one the residual, which is donated, waits."""
+        """Encodes a proposal with error feedback. The residual is donated, and stays unchanged unless `sends`."""
         offer: Offer = self._offer(proposal, anchor, residual, fragment, sends)
         return offer._replace(own=offer.message) if offer.own is None else offer
 
     def pull(
         self, own: Any, shift: Any, messages: Sequence[Sequence[Any]], weights: Sequence[float], fragment: int
     ) -> Any:
-        """What these messages add to the proposal, and the shift if there is one: a whole model, float32."""
+        """Returns the float32 correction that mixing these messages adds to the proposal, shaped like the model."""
         trees = [self._treedef.unflatten(arrays) for arrays in messages]
         return self._pull(own, shift, trees, np.array(weights, np.float32), np.int32(fragment))
 
     def distance(self, own: Any, message: Sequence[Any]) -> float:
-        """The length of what a message would add to the proposal with the weight 1."""
+        """Returns the norm of the correction that a peer's message would cause with weight 1."""
         return float(self._distance(own, self._treedef.unflatten(message)))
 
-    def _offered(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
-        payload, cut = self._payload, lambda tree: self._pieces.cut(self._fragments.take(tree, fragment))
-        parts = cut(proposal)
+    def _encode(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
+        payload, cut = self._payload, lambda tree: self._bucketing.cut(self._fragments.take(tree, fragment))
+        buckets = cut(proposal)
         if isinstance(payload, Sparse):
-            pieces = zip(parts, cut(anchor), residual, strict=True)
-            message, z, left = zip(*(payload.offer(y, x - y, e, sends) for y, x, e in pieces), strict=True)
-            return Offer(list(message), list(z), jax.tree.map(jnp.subtract, list(z), parts), list(left))
+            pieces = zip(buckets, cut(anchor), residual, strict=True)
+            message, z, left = zip(*(payload.sparsify(y, x - y, e, sends) for y, x, e in pieces), strict=True)
+            return Offer(list(message), list(z), jax.tree.map(jnp.subtract, list(z), buckets), list(left))
         if residual is not None:
-            parts = jax.tree.map(jnp.add, parts, residual)
-        message = [payload.encode(x) for x in parts]
+            buckets = jax.tree.map(jnp.add, buckets, residual)
+        message = [payload.encode(x) for x in buckets]
         if residual is not None:
-            lost = [x - payload.decode(m) for x, m in zip(parts, message, strict=True)]
-            residual = jax.tree.map(functools.partial(jnp.where, sends), lost, residual)
+            errors = [x - payload.decode(m) for x, m in zip(buckets, message, strict=True)]
+            residual = jax.tree.map(functools.partial(jnp.where, sends), errors, residual)
         return Offer(message, None, None, residual)  # XLA would copy a message that is returned twice
 
-    def _pulled(self, own: Any, shift: Any, messages: list[Any], weights: jax.Array, fragment: Any) -> Any:
-        parts = self._parts_of_pull(own, messages, weights)
-        parts = parts if shift is None else jax.tree.map(jnp.add, parts, shift)
+    def _compute_correction(
+        self, own: Any, shift: Any, messages: list[Any], weights: jax.Array, fragment: Any
+    ) -> Any:
+        buckets = self._bucket_corrections(own, messages, weights)
+        buckets = buckets if shift is None else jax.tree.map(jnp.add, buckets, shift)
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
-        return self._fragments.put(zeros, self._pieces.join(parts, self._fragment), fragment)
+        return self._fragments.put(zeros, self._bucketing.join(buckets, self._fragment), fragment)
 
-    def _distance_of(self, own: Any, message: Any) -> jax.Array:
-        return length(self._parts_of_pull(own, [message], jnp.ones(1)))
+    def _correction_norm(self, own: Any, message: Any) -> jax.Array:
+        return global_norm(self._bucket_corrections(own, [message], jnp.ones(1)))
 
-    def _parts_of_pull(self, own: Any, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
-        payload, parts = self._payload, []
+    def _bucket_corrections(self, own: Any, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
+        payload, buckets = self._payload, []
         for mine, *theirs in zip(own, *messages, strict=True):
             if isinstance(payload, Sparse):
-                parts.append(payload.mean_of_senders(mine, 1.0 - weights.sum(), theirs, weights) - mine)
+                buckets.append(payload.mean_of_senders(mine, 1.0 - weights.sum(), theirs, weights) - mine)
             else:
                 q = payload.decode(mine)
                 terms = (w * (payload.decode(m) - q) for w, m in zip(weights, theirs, strict=True))
-                parts.append(sum(terms, jnp.zeros_like(q)))
-        return parts
+                buckets.append(sum(terms, jnp.zeros_like(q)))
+        return buckets

@@ -1,26 +1,26 @@
-"""Follows a member's own rounds and its peers' proposals over time, and tells the user of those that are not sound."""
+"""Monitors a member's rounds and its peers' proposals over time, and warns the user about faulty ones."""
 
 import collections
 import statistics
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gasloc_jax.swarm import _drift
-from gasloc_jax.swarm._drift import Drift
+from gasloc_jax.swarm import _outliers
+from gasloc_jax.swarm._outliers import Drift
 from gasloc_jax.swarm._status import Objection, Status
 
-_RECENT = 8  # rounds that count as usual, and in which a failure is remembered
+_RECENT = 8  # rounds that serve as the reference, and in which a failure is remembered
 _IN_A_ROW = 3  # failures after which a member leaves, and stalled rounds after which it only follows
-_TOLD_SHARE = 0.5  # a proposal that counts more is not worth a message
+_WARN_BELOW_SHARE = 0.5  # a proposal that counts more is not worth a message
 _ROUNDING = 1e-7  # of float32
-_TELL_AGAIN = 100  # rounds
+_WARN_AGAIN_AFTER = 100  # rounds
 _ADVICE = (
     "Compare its learning rates, weight decay and other settings of the inner optimizer with the others'."
 )
 
 
 class Health:
-    """One member's record.
+    """Holds one member's history of rounds, failures and objections.
 
     Args:
       lead: rounds for which an objection holds.
@@ -34,22 +34,22 @@ class Health:
         self._rounds: collections.deque[Drift] = collections.deque(maxlen=_RECENT)
         self._failures: list[tuple[int, str]] = []  # with their rounds
         self._stalls, self._fresh_from = 0, 0
-        self._told: dict[tuple[str, str], int] = {}
+        self._warned_at: dict[tuple[str, str], int] = {}
         self._best: float | None = None  # loss since it was last in company
         self.objections: tuple[Objection, ...] = ()
 
     # Its own rounds -----------------------------------------------------------------------------------------------
 
     def record(self, round: int, drift: Drift, others: Sequence[Drift]) -> bool:
-        """Returns whether the round was harmful, so that the member needs another's model."""
+        """Records a round, and returns whether it was harmful, so that the member needs another member's model."""
         self.objections = tuple(x for x in self.objections if x.round >= round - self._lead)
-        if harm := _drift.harm(drift, others):
-            return self._failed(round, f"its round {harm}")
+        if harm := _outliers.describe_harm(drift, others):
+            return self._record_failure(round, f"its round {harm}")
         self._rounds.append(drift)
         was_stalled = self.is_stalled
-        self._stalls = self._stalls + 1 if _drift.is_stalled(drift, others) else 0
+        self._stalls = self._stalls + 1 if _outliers.is_stalled(drift, others) else 0
         if self.is_stalled and not was_stalled:
-            self._tell(
+            self._warn_rate_limited(
                 round,
                 ("", "stalled"),
                 "this member's steps hardly change its model, so it only follows the others until they do. "
@@ -62,34 +62,34 @@ class Health:
         return self._stalls >= _IN_A_ROW
 
     def has_worsened(self, is_alone: bool) -> bool:
-        """Whether it has lost its way while it was cut off, when nobody's rounds could be compared with its own."""
+        """Returns whether this member's loss has degraded while it was cut off from all peers."""
         losses = [x.loss for x in self._rounds if x.loss is not None][-_IN_A_ROW:]
         if not losses or (is_alone and self._best is None):
             return False
         loss = statistics.median(losses)
         self._best = min(self._best, loss) if is_alone and self._best is not None else loss
-        return _drift.is_worse(min(losses), self._best)
+        return _outliers.is_worse(min(losses), self._best)
 
-    def heed(self, me: Status, fellows: Sequence[Status]) -> bool:
-        """Tells the user what others object to; returns whether one refuses this member's present model."""
+    def handle_objections(self, me: Status, fellows: Sequence[Status]) -> bool:
+        """Warns about the peers' objections to this member, and returns whether one rejects its current model."""
         for other in fellows:
             for x in other.objections:
                 if x.id != me.id or x.round < self._fresh_from:
                     continue
                 if not x.share:
-                    return self._failed(me.round, f"{other.name} refuses its proposal: {x.reason}")
+                    return self._record_failure(me.round, f"{other.name} refuses its proposal: {x.reason}")
                 text = f"{other.name} gives this member's proposal {x.share:.1%} of its weight: {x.reason}. {_ADVICE}"
-                self._tell(me.round, (other.id, "limits"), text)
+                self._warn_rate_limited(me.round, (other.id, "limits"), text)
         return False
 
-    def begin_anew(self, round: int, donor: Status) -> None:
-        """After another's model was taken. Its rounds count as usual: this member's first ones may be warming up."""
+    def reset_from_donor(self, round: int, donor: Status) -> None:
+        """Resets the history after copying a donor's model, whose round becomes the reference during warm-up."""
         self._fresh_from, self._best = round, None
         self._rounds.clear()
         self._rounds.extend(filter(None, [donor.drift]))
 
     def check(self) -> None:
-        """Raises ValueError if other members' models do not help this one."""
+        """Raises ValueError if this member has failed repeatedly, although it restarted from healthy models."""
         if len(self._failures) >= _IN_A_ROW:
             raise ValueError(
                 f"a member's local steps must improve the swarm's model, but this one failed {_IN_A_ROW} times, each time "
@@ -97,7 +97,7 @@ class Health:
                 "join as a new member."
             )
 
-    def _failed(self, round: int, reason: str) -> bool:
+    def _record_failure(self, round: int, reason: str) -> bool:
         if round >= self._fresh_from:  # else it is known already
             is_recent = self._failures and round - self._failures[-1][0] <= _RECENT + self._lead
             self._failures = [*(self._failures if is_recent else ()), (round, reason)]
@@ -107,43 +107,47 @@ class Health:
 
     # Its peers' proposals -----------------------------------------------------------------------------------------
 
-    def share_of(self, peer: Status, round: int, drift: Drift | None, distance: float) -> float:
-        """With which share of its weight a proposal counts; see `_drift.judge`."""
+    def proposal_share(self, peer: Status, round: int, drift: Drift | None, distance: float) -> float:
+        """Returns the fraction of its weight that a peer's proposal gets, and records an objection if that is low."""
         own = self._rounds[-1]
         if drift is not None:
             loss = drift.loss
         else:  # an earlier version, whose status may have no loss yet
             loss = own.loss if peer.loss is None else peer.loss
-        share, reason = _drift.judge(drift, loss, distance, self._rounds)
+        share, reason = _outliers.weigh_proposal(drift, loss, distance, self._rounds)
         self.objections = tuple(x for x in self.objections if x.id != peer.id)
-        # Beside a round that stood still, every sound one looks wild.
-        if share < _TOLD_SHARE and not self._stalls and own.moved > _ROUNDING * own.size:
+        # Compared with a stalled round, every healthy one looks like an outlier.
+        if share < _WARN_BELOW_SHARE and not self._stalls and own.moved > _ROUNDING * own.size:
             self.objections += (Objection(peer.id, round, share, reason),)
             fate = f"gets {share:.1%} of its weight" if share else "is refused"
             text = f"the proposal of {peer.name} {fate}: {reason}"
-            self._tell(round, (peer.id, "limited" if share else "refused"), text)
+            self._warn_rate_limited(round, (peer.id, "limited" if share else "refused"), text)
         return share
 
-    def watch(self, round: int, fellows: Sequence[Status]) -> None:
-        """Names the fellows that have left themselves out."""
+    def warn_of_excluded_peers(self, round: int, fellows: Sequence[Status]) -> None:
+        """Warns about the peers that have excluded themselves from mixing."""
         for other in fellows:
             if other.trouble:
-                self._tell(round, (other.id, "left out"), f"{other.name} is left out: {other.trouble}")
+                self._warn_rate_limited(
+                    round, (other.id, "left out"), f"{other.name} is left out: {other.trouble}"
+                )
 
     @property
     def trouble(self) -> str:
-        """Why this member was left out lately, for its status."""
+        """Returns why this member was recently excluded, for its status."""
         if self.is_stalled:
             return "its steps hardly change its model"
         return self._failures[-1][1] if self._failures and len(self._rounds) < _RECENT else ""
 
-    def _tell(self, round: int, topic: tuple[str, str], text: str) -> None:
-        self._told = {key: last for key, last in self._told.items() if round - last < _TELL_AGAIN}
-        if topic not in self._told:
-            self._told[topic] = round
+    def _warn_rate_limited(self, round: int, topic: tuple[str, str], text: str) -> None:
+        self._warned_at = {
+            key: last for key, last in self._warned_at.items() if round - last < _WARN_AGAIN_AFTER
+        }
+        if topic not in self._warned_at:
+            self._warned_at[topic] = round
             self._note(text)
 
 
-def refused(members: Sequence[Status]) -> set[str]:
-    """The ids of those whose last proposal one of these members has refused."""
+def rejected_ids(members: Sequence[Status]) -> set[str]:
+    """Returns the ids of the members whose last proposal one of these members has rejected."""
     return {x.id for member in members for x in member.objections if not x.share}

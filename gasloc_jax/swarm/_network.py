@@ -1,6 +1,6 @@
-"""The connection to a swarm, by zenoh: who is alive, their statuses, and questions to them.
+"""Connects to a swarm by zenoh, tracks which members are alive and their statuses, and sends requests.
 
-Nothing here lets the thread that trains wait for the network. A member that is stopped would hold it for seconds.
+Nothing here blocks the training thread, which a suspended member would otherwise hold up for seconds.
 """
 
 import collections
@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from gasloc_jax.swarm._access import LEASE_SECS, Access, Address
-from gasloc_jax.swarm._reach import obstacles
+from gasloc_jax.swarm._reachability import probe_addresses
 from gasloc_jax.swarm._status import Status
 
 _ALIVE, _STATUS, _ASK = "gasloc/alive", "gasloc/status", "gasloc/ask"
@@ -22,11 +22,11 @@ _ALONE_SECS = 3.0  # after which a member looks for the others wherever it has k
 _SETTLE_SECS = 0.3  # in which members that were found through the first one connect
 _UNSEEN_SECS = 1.5 * LEASE_SECS  # for which others may still hear of a member that is gone
 _KNOWN_ADDRESSES = 16
-_TOLD_NAMES = 32
+_MAX_LISTED_NAMES = 32
 _QUESTION_SECS = 86400.0  # zenoh's own timeout; whoever asks has a shorter one
 
 
-def _zenoh() -> Any:
+def _import_zenoh() -> Any:
     try:
         import zenoh
     except ImportError as error:
@@ -39,12 +39,12 @@ def _zenoh() -> Any:
 def open_session(
     access: Access, listen: Address | None, connect: Sequence[Address], is_relay: bool = False
 ) -> Any:
-    """A zenoh.Session; None for a client that nobody lets in.
+    """Opens a zenoh.Session, or returns None for a client whose connection nobody accepts.
 
     Raises:
       OSError: the address cannot be listened on.
     """
-    zenoh = _zenoh()
+    zenoh = _import_zenoh()
     config = zenoh.Config()
     with access.settings(listen, connect, is_relay) as settings:
         for path, value in settings.items():
@@ -59,10 +59,10 @@ def open_session(
             raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
 
 
-def waited(is_so: Callable[[], bool], secs: float) -> bool:
-    """Waits at most so long until it is so, and returns whether it is."""
+def wait_until(condition: Callable[[], bool], secs: float) -> bool:
+    """Polls `condition` for up to `secs` seconds, and returns whether it became true."""
     until = time.monotonic() + secs
-    while not is_so():
+    while not condition():
         if time.monotonic() >= until:
             return False
         time.sleep(0.02)
@@ -70,10 +70,10 @@ def waited(is_so: Callable[[], bool], secs: float) -> bool:
 
 
 class Network:
-    """A session that is opened anew when it has lost everybody.
+    """Manages a zenoh session, and reopens it when it has lost all peers.
 
-    zenoh passes messages on to clients, but not from one member that listens to another. So one that listens in vain, and
-    misses a member that others hear, is a client for as long as it has company.
+    zenoh forwards messages to clients, but not between listening members. So a listener that nobody reaches, and that misses
+    a member which others see, becomes a client for as long as it has peers.
 
     Args:
       listen: None for a client.
@@ -97,7 +97,7 @@ class Network:
         status: Callable[[], Status] | None = None,
         on_question: Callable[[Any], Any] | None = None,
     ):
-        self._zenoh, self._access, self._note = _zenoh(), access, note
+        self._zenoh, self._access, self._note = _import_zenoh(), access, note
         self._listen, self.join, self._connect = listen, list(join), list(join)
         self._own_address = listen
         self._obstacles: dict[Address, str] = {}  # as of a client's last try
@@ -111,25 +111,25 @@ class Network:
         self._declared: list[Any] = []
         self._unsent: queue.SimpleQueue[bool] = queue.SimpleQueue()  # False ends the thread
         self._open()
-        self._keeper = threading.Thread(target=self._keep, daemon=True, name="swarm")
+        self._keeper = threading.Thread(target=self._heartbeat_loop, daemon=True, name="swarm")
         self._keeper.start()
 
     def others(self) -> list[Status]:
-        """The other members that are alive."""
+        """Returns the statuses of the other members that are alive."""
         return [status for id, status in dict(self._statuses).items() if id in self._alive]
 
-    def wait_for_company(self, secs: float) -> bool:
-        """Waits at most so long for a member, and then for the statuses of all; returns whether there is one.
+    def wait_for_peers(self, secs: float) -> bool:
+        """Waits up to `secs` for a member and then for all statuses, and returns whether there is a member.
 
         Raises:
           ValueError: no status can be read.
         """
-        if not waited(lambda: bool(self._alive) or self.has_relay(), secs):
+        if not wait_until(lambda: bool(self._alive) or self.has_relay(), secs):
             return False
-        if not waited(lambda: bool(self._alive), _ALONE_SECS):  # the first at its relay
+        if not wait_until(lambda: bool(self._alive), _ALONE_SECS):  # the first at its relay
             return False
         time.sleep(_SETTLE_SECS)
-        waited(lambda: set(self._alive) <= self._statuses.keys(), 2 * _HEARTBEAT_SECS)
+        wait_until(lambda: set(self._alive) <= self._statuses.keys(), 2 * _HEARTBEAT_SECS)
         if self._refusal and not self.others():
             raise ValueError(
                 f"a member answers, but its status is refused: {self._refusal}. Install the same version on all machines."
@@ -140,12 +140,14 @@ class Network:
         session = self._session
         return session is not None and bool(session.info.routers_zid())
 
-    def why_nobody(self, secs: float) -> str:
+    def explain_no_peers(self, secs: float) -> str:
         """Says why nobody was found at the addresses of `join`, and what to change."""
         if self.has_relay():
             reasons = ["The relay there has no members yet. Start one."]
         else:
-            known = self._obstacles if set(self.join) <= self._obstacles.keys() else obstacles(self.join)
+            known = (
+                self._obstacles if set(self.join) <= self._obstacles.keys() else probe_addresses(self.join)
+            )
             reasons = [
                 known[x]
                 or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
@@ -155,17 +157,17 @@ class Network:
         return f"no member answered at {', '.join(map(str, self.join))} in {secs:g} s. {' '.join(reasons)}"
 
     def names(self) -> tuple[str, ...]:
-        """`Status.sees`."""
-        return tuple(x.name for x in sorted(self.others(), key=lambda x: x.seniority)[:_TOLD_NAMES])
+        """Returns the names of the members that this one sees, for its status."""
+        return tuple(x.name for x in sorted(self.others(), key=lambda x: x.seniority)[:_MAX_LISTED_NAMES])
 
     def publish(self) -> None:
-        """Has the status sent now."""
+        """Makes the background thread send the status now."""
         self._unsent.put(True)
 
     def ask(
         self, id: str, question: dict[str, Any], on_reply: Callable[[Any], Any], on_end: Callable[[], Any]
     ) -> Callable[[], Any]:
-        """Sends a question, and returns the function that gives up on it. The callbacks must not wait."""
+        """Sends a request, and returns a function that cancels it. The callbacks must not block."""
         zenoh, session, token = self._zenoh, self._session, self._zenoh.CancellationToken()
 
         def send() -> None:
@@ -189,7 +191,7 @@ class Network:
         return token.cancel
 
     def addresses(self) -> tuple[str, ...]:
-        """Where the others can reach this member."""
+        """Returns the addresses at which the others can reach this member."""
         listen, session = self._listen, self._session
         if listen is None or not listen.is_every_interface:
             return () if listen is None else (str(listen),)
@@ -204,17 +206,19 @@ class Network:
     def _open(self) -> None:
         zenoh, connect = self._zenoh, self._connect
         if self._listen is None:  # zenoh would wait for each silent address in turn
-            self._obstacles = obstacles(connect)
+            self._obstacles = probe_addresses(connect)
             if not (connect := [address for address in connect if not self._obstacles[address]]):
                 return
         if (session := open_session(self._access, self._listen, connect)) is None:
             return
         direct = lambda handler: zenoh.handlers.Callback(handler, indirect=False)  # noqa: E731
-        declared = [session.declare_subscriber(f"{_STATUS}/*", direct(self._hear))]
+        declared = [session.declare_subscriber(f"{_STATUS}/*", direct(self._on_status))]
         if self._on_question is not None:
             declared.append(session.declare_queryable(f"{_ASK}/{self._id}", direct(self._on_question)))
         liveliness = session.liveliness()
-        declared.append(liveliness.declare_subscriber(f"{_ALIVE}/*", direct(self._see), history=True))
+        declared.append(
+            liveliness.declare_subscriber(f"{_ALIVE}/*", direct(self._on_liveliness), history=True)
+        )
         if self._id is not None:
             declared.append(liveliness.declare_token(f"{_ALIVE}/{self._id}"))
         self._session, self._declared = session, declared
@@ -227,7 +231,7 @@ class Network:
         self._declared = []
         self._alive.clear()
 
-    def _see(self, sample: Any) -> None:
+    def _on_liveliness(self, sample: Any) -> None:
         id = str(sample.key_expr).rpartition("/")[2]
         if sample.kind != self._zenoh.SampleKind.PUT:
             self._alive.discard(id)
@@ -236,7 +240,7 @@ class Network:
             self._alive.add(id)
             self.publish()
 
-    def _hear(self, sample: Any) -> None:
+    def _on_status(self, sample: Any) -> None:
         id = str(sample.key_expr).rpartition("/")[2]
         if id == self._id:
             return
@@ -249,8 +253,8 @@ class Network:
         if status.id == id:
             self._statuses[id] = status
 
-    def _keep(self) -> None:
-        """Sends statuses, and connects anew where zenoh does not: it forgets the members that it has found by itself."""
+    def _heartbeat_loop(self) -> None:
+        """Sends statuses periodically, and reconnects to discovered members, which zenoh itself forgets."""
         in_company = time.monotonic()
         while True:
             wishes = []
@@ -266,7 +270,7 @@ class Network:
                 in_company = time.monotonic()
             wanted = list(dict.fromkeys([*self.join, *self._known]))
             has_more = not set(wanted) <= set(self._connect) or self._listen != self._own_address
-            if self._listens_in_vain():
+            if self._is_unreachable_listener():
                 self._reopen(None, wanted)
                 in_company = time.monotonic()
             elif self._session is None or (has_more and time.monotonic() - in_company > _ALONE_SECS):
@@ -280,8 +284,8 @@ class Network:
         except OSError as error:
             self._note(str(error))
 
-    def _listens_in_vain(self) -> bool:
-        """Whether it has long missed a member that others hear, and nobody has connected to it. Tells the user."""
+    def _is_unreachable_listener(self) -> bool:
+        """Returns, with a warning, whether nobody connects to this member while it misses a peer that others see."""
         if self._status is None or (session := self._session) is None:
             return False
         others, now, listen = self.others(), time.monotonic(), self._listen
@@ -291,14 +295,14 @@ class Network:
         name = next((name for name, since in self._unseen_since.items() if now - since > _UNSEEN_SECS), None)
         if name is None:
             return False
-        told = f"{heard_by[name]} hears {name}, whom this member cannot reach"
+        problem = f"{heard_by[name]} hears {name}, whom this member cannot reach"
         if listen is None or any(link.src.endswith(f":{listen.port}") for link in session.info.links()):
             self._note(
-                f"{told}: the two may read the same text. Let both join the same members, or one relay"
+                f"{problem}: the two may read the same text. Let both join the same members, or one relay"
             )
             return False
         self._note(
-            f"{told}, and nobody reaches this one at {listen}. It stops listening, so that {heard_by[name]} passes its "
+            f"{problem}, and nobody reaches this one at {listen}. It stops listening, so that {heard_by[name]} passes its "
             "messages on. For a direct connection, forward that port on the router"
         )
         return True

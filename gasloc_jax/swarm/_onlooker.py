@@ -1,4 +1,4 @@
-"""Looks at a running swarm without being a member: who is there, and their mean model."""
+"""Observes a running swarm without joining it, to list its members and fetch their mean model."""
 
 import logging
 import os
@@ -10,18 +10,18 @@ from typing import Any
 import jax
 import numpy as np
 
-from gasloc_jax.swarm._about import About
 from gasloc_jax.swarm._access import Access
-from gasloc_jax.swarm._health import refused
+from gasloc_jax.swarm._compatibility import tree_fingerprint
+from gasloc_jax.swarm._health import rejected_ids
+from gasloc_jax.swarm._metadata import Metadata
 from gasloc_jax.swarm._network import Network
-from gasloc_jax.swarm._roster import in_step
+from gasloc_jax.swarm._roster import in_sync_peers
 from gasloc_jax.swarm._status import Status
-from gasloc_jax.swarm._terms import described
-from gasloc_jax.swarm._transfers import Form, Kind, Request
+from gasloc_jax.swarm._transfers import Kind, MessageSpec, Request
 
 
 class Onlooker:
-    """A connection to a swarm that reads its statuses and its model, and changes nothing. Close it, or use `with`.
+    """Connects to a swarm to read its statuses and its model. Close it, or use it in a `with` statement.
 
     Args:
       join, password, certificates: as for `Swarm`.
@@ -57,24 +57,24 @@ class Onlooker:
             )
         self._network = Network(access, None, addresses, logging.getLogger("gasloc_jax.swarm").debug)
         try:
-            if not self._network.wait_for_company(join_secs):
-                raise ConnectionError(self._network.why_nobody(join_secs))
+            if not self._network.wait_for_peers(join_secs):
+                raise ConnectionError(self._network.explain_no_peers(join_secs))
         except BaseException:
             self.close()
             raise
 
     def members(self) -> list[Status]:
-        """Those that are alive, by their slots. Where terms differ, only those with the most common ones."""
+        """Returns the live members by slot. If their settings differ, only those with the most common ones count."""
         alive = sorted(self._network.others(), key=lambda x: x.seniority)
         terms = statistics.mode(x.terms for x in alive) if alive else None
         return sorted((x for x in alive if x.terms == terms), key=lambda x: x.slot)
 
     def about(self) -> Any:
-        """The `about` of the member that is furthest."""
-        return self._about(self._sound()[0]).user
+        """Returns the `about` metadata of the member that is furthest ahead."""
+        return self._fetch_metadata(self._healthy_members()[0]).user
 
     def mean_params(self, like: Any) -> tuple[Any, list[Status]]:
-        """The mean of the members' parameters at the ends of their rounds, in float32, and who is in it.
+        """Returns the float32 mean of the members' parameters at the ends of their rounds, and those members.
 
         Members that are joining, refused or lag behind are left out. Each of the others sends 4 bytes a parameter.
 
@@ -85,14 +85,14 @@ class Onlooker:
           ValueError: the swarm has another model.
           ConnectionError: no member hands its model over.
         """
-        sound, (leaves, treedef) = self._sound(), jax.tree.flatten(like)
-        terms = self._about(sound[0]).terms
-        if described(like) != terms.get("model"):
+        healthy, (leaves, treedef) = self._healthy_members(), jax.tree.flatten(like)
+        terms = self._fetch_metadata(healthy[0]).terms
+        if tree_fingerprint(like) != terms.get("model"):
             raise ValueError(
-                f"like must be the swarm's model of {terms.get('model')}, got {described(like)}. Build the same."
+                f"like must be the swarm's model of {terms.get('model')}, got {tree_fingerprint(like)}. Build the same."
             )
-        members = in_step(sound[0], sound, int(terms["max_age"]) + 1)
-        form = Form(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
+        members = in_sync_peers(healthy[0], healthy, int(terms["max_age"]) + 1)
+        form = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
         sums, senders = [np.zeros(x.shape, np.float32) for x in leaves], []
         for request in [self._ask(member, "params", form) for member in members]:
             if (parcel := request.after_rounds(2)) is not None:
@@ -113,19 +113,19 @@ class Onlooker:
     def __exit__(self, *unused: object) -> None:
         self.close()
 
-    def _sound(self) -> list[Status]:
-        """The members that have a model, the furthest first."""
+    def _healthy_members(self) -> list[Status]:
+        """Returns the members that have a valid model, the furthest ahead first."""
         members = self.members()
-        sound = [x for x in members if x.phase != "joining" and x.id not in refused(members)]
-        sound.sort(key=lambda x: -x.round)
-        if not sound:
+        healthy = [x for x in members if x.phase != "joining" and x.id not in rejected_ids(members)]
+        healthy.sort(key=lambda x: -x.round)
+        if not healthy:
             raise ConnectionError("no member is training. Try again once one is.")
-        return sound
+        return healthy
 
-    def _about(self, member: Status) -> About:
-        if (about := About.read(self._ask(member, "about", None).after_rounds(0))) is None:
+    def _fetch_metadata(self, member: Status) -> Metadata:
+        if (about := Metadata.read(self._ask(member, "about", None).after_rounds(0))) is None:
             raise ConnectionError(f"{member.name} did not tell what it trains. Try again.")
         return about
 
-    def _ask(self, member: Status, kind: Kind, form: Form | None) -> Request:
+    def _ask(self, member: Status, kind: Kind, form: MessageSpec | None) -> Request:
         return Request(self._network, member, kind, 0, form, self._id, member.terms)

@@ -1,4 +1,4 @@
-"""How many local steps a member takes in a round, and how long it lets them last."""
+"""Paces a swarm member, by choosing its number of local steps and the minimum duration of a round."""
 
 import collections
 import math
@@ -10,11 +10,11 @@ from gasloc_jax.swarm import _roster
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Swarm
 
-_WORTH_TELLING = 1.3  # times as long as the steps take, or as was told last
+_WARNING_RATIO = 1.3  # of a round's duration to that of its steps, or to the last one reported
 
 
 class Pace:
-    """Each round is `begin` and `stepped`.
+    """Chooses a round's local steps in `begin`, and pads its duration in `record_steps`.
 
     Attributes:
       steps: those of the last round.
@@ -26,21 +26,21 @@ class Pace:
         self._step_secs: collections.deque[float] = collections.deque(maxlen=5)
         self.steps, self.local_secs = 0, 0.0
         self._most, self._relay_secs, self._due_at = 1, 0.0, 0.0
-        self._told_secs, self._told_load = 0.0, 1
+        self._reported_secs, self._reported_load = 0.0, 1
 
     def begin(self, me: Status, level: Sequence[Status], most: int, now: float) -> tuple[int, float]:
-        """Returns how many of the steps to take, and `Status.full_secs`."""
+        """Returns how many local steps to take, and how long a full round takes this member."""
         swarm, self._most = self._swarm, most
         if not self._step_secs:
             return most, 0.0
         own_secs = max(most * statistics.median(self._step_secs), swarm.round_secs)
-        self._tell_load(me, level, own_secs)
+        self._warn_of_relay_load(me, level, own_secs)
         if not swarm.adapt:
             return most, own_secs
         self._relay_secs = _roster.relay_secs([me, *level])
         self._due_at = now + min(self._relay_secs, _roster.secs_until_first(me, level, now))
-        if self._relay_secs > _WORTH_TELLING * max(own_secs, self._told_secs, 1.0):
-            self._told_secs = self._relay_secs
+        if self._relay_secs > _WARNING_RATIO * max(own_secs, self._reported_secs, 1.0):
+            self._reported_secs = self._relay_secs
             swarm.note(
                 f"rounds now last {self._relay_secs:.0f} s, of which the steps take {own_secs:.2g} s: the link that passes "
                 f"the proposals on needs that long. Let more members listen, send smaller proposals, or take "
@@ -48,19 +48,19 @@ class Pace:
             )
         return _roster.steps_in_time(me, level, most, own_secs / most, now), max(own_secs, self._relay_secs)
 
-    def stepped(self, steps: int, secs: float, was_compiled: bool) -> None:
-        """Sleeps for what the steps lack of `round_secs`, or of the time that the shared link needs."""
+    def record_steps(self, steps: int, secs: float, was_compiled: bool) -> None:
+        """Records the steps' time, and sleeps until `round_secs` or the time that a shared link needs has passed."""
         if not was_compiled:
             self._step_secs.append(secs / steps)
         least_secs = self._swarm.round_secs
         time.sleep(max(0.0, least_secs * steps / self._most - secs, self._due_at - time.monotonic()))
         self.steps, self.local_secs = steps, max(secs / steps * self._most, least_secs, self._relay_secs)
 
-    def _tell_load(self, me: Status, level: Sequence[Status], secs: float) -> None:
-        """Tells a member that listens when more depend on its link than ever before."""
-        load = len(_roster.relayed(level))
-        if me.addresses and load > self._told_load:
-            self._told_load = load
+    def _warn_of_relay_load(self, me: Status, level: Sequence[Status], secs: float) -> None:
+        """Warns a listening member when more peers depend on its link than ever before."""
+        load = len(_roster.relayed_members(level))
+        if me.addresses and load > self._reported_load:
+            self._reported_load = load
             self._swarm.note(
                 f"{load} members do not listen. If all of them joined here, this member uploads {load} times its own "
                 f"proposals: with one peer each, {8e-6 * load * self._proposal_bytes / secs:.3g} Mbit/s"

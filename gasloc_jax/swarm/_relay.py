@@ -1,4 +1,4 @@
-"""A relay: zenoh's router on a machine that all members can reach, for a swarm in which none of them can listen."""
+"""Runs a zenoh router that relays messages for a swarm in which no member can accept connections."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -9,7 +9,7 @@ from gasloc_jax.swarm._network import open_session
 
 @contextlib.contextmanager
 def relay(access: Access, listen: str) -> Iterator[Callable[[], int]]:
-    """Passes messages on meanwhile. Yields a function that counts the connections.
+    """Runs a relay for the duration of the context, and yields a function that counts its connections.
 
     Raises:
       ValueError: the address is malformed or not protected.

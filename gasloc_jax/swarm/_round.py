@@ -1,4 +1,4 @@
-"""Rounds of a member of a swarm: the two halves of an ordinary round, with the swarm's exchange between them.
+"""Runs a swarm member's rounds, which put the exchange with other members between an ordinary round's two halves.
 
     local steps    y_i for each of the member's workers
     the swarm      their mean is offered, and the peers' pull is added to every y_i
@@ -24,27 +24,27 @@ from _scape_common.mesh.replica import Replica
 from _scape_common.mesh.shared_mesh import Workers
 from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax._outer.base import OuterOptimizer
-from gasloc_jax._round.inputs import check_batches, steps_of_workers
+from gasloc_jax._round.inputs import check_batches, resolve_local_steps
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
 from gasloc_jax.swarm._codec import Codec, Offer
-from gasloc_jax.swarm._drift import Drift, rise_of
+from gasloc_jax.swarm._compatibility import check_round_supported, shared_settings
+from gasloc_jax.swarm._leader import Leader, mean_structs
 from gasloc_jax.swarm._member import Member
-from gasloc_jax.swarm._presence import Presence
+from gasloc_jax.swarm._membership import Membership
+from gasloc_jax.swarm._outliers import Drift, relative_increase
 from gasloc_jax.swarm._swarm import Swarm
-from gasloc_jax.swarm._terms import check_fits, terms_of
-from gasloc_jax.swarm._transfers import Form, Parcel
-from gasloc_jax.swarm._whole import Whole, like_mean
+from gasloc_jax.swarm._transfers import Message, MessageSpec
 
 _LARGE = 64  # members
 
 
 class SwarmRound(Round):
-    """A `Round` whose workers are one member of a swarm; `make_round` makes it of a `Swarm`.
+    """Runs rounds whose workers form one member of a swarm. `make_round` creates it from a `Swarm`.
 
-    Its state is that of an ordinary round, so a checkpoint passes both ways. What narrow or sparse messages still owe is
-    not part of it. `mean_params` and its like read this member alone.
+    Its state is that of an ordinary round, so checkpoints are interchangeable. The error feedback residuals of quantized or
+    sparse messages are not part of it. `mean_params` and similar methods read only this member.
 
     Attributes:
       swarm: its membership.
@@ -54,9 +54,9 @@ class SwarmRound(Round):
     def __init__(
         self, worker: WorkerRound, mesh: Workers, axis_name: str, replica: Replica | None, swarm: Swarm
     ):
-        check_fits(worker)
+        check_round_supported(worker)
         super().__init__(worker, mesh, axis_name, replica)
-        self.swarm, self._whole, self._fragments = swarm, Whole(self.mesh), worker.fragments.count
+        self.swarm, self._leader, self._fragments = swarm, Leader(self.mesh), worker.fragments.count
         self._outer: OuterOptimizer = worker.outer
         self._pool = functools.cache(self._outer.pool)
         self.steps_allowed, self._has_met = 0, False
@@ -68,7 +68,7 @@ class SwarmRound(Round):
     # Coming and going ---------------------------------------------------------------------------------------------
 
     def init(self, params: Any) -> RoundState:
-        """`Round.init`, and then `join`."""
+        """Initializes the state like `Round.init`, and then joins the swarm."""
         return self.join(super().init(params))
 
     def join(self, state: RoundState) -> RoundState:
@@ -80,25 +80,30 @@ class SwarmRound(Round):
           ValueError: the swarm trains something else; the message names what differs.
           OSError: the member cannot listen, or has not trained yet and finds nobody.
         """
-        self._own_state.check(state)
-        # The program of `_hand_over`, which then need not be compiled between two rounds.
-        swarm, ((params, _, _), round) = self.swarm, self._whole.mean((_learned(state), state.round))
+        self._state_checker.check(state)
+        # The program of `_publish_model`, which then need not be compiled between two rounds.
+        swarm, ((params, _, _), round) = (
+            self.swarm,
+            self._leader.mean((_transferable_state(state), state.round)),
+        )
         swarm.close()
         swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
-        self._codec = Codec(like_mean(state.params), self._outer.mixer.payload, self.worker.fragments)
+        self._codec = Codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
 
         def enter() -> int:
             origin = hashlib.blake2b(digest_size=8)
             for leaf in jax.tree.leaves(params):
                 origin.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
-            terms = swarm.terms | terms_of(self.worker, like_mean(_learned(state)), swarm.max_age)
-            needs = [self._codec.messages_for_all] * self._fragments
+            terms = swarm.terms | shared_settings(
+                self.worker, mean_structs(_transferable_state(state)), swarm.max_age
+            )
+            needs = [self._codec.messages_per_fragment] * self._fragments
             lineage = (swarm.round and swarm.lineage) or {"origin": origin.hexdigest(), "work": 0}
-            swarm._presence = Presence(swarm, terms, lineage["origin"], lineage["work"])
+            swarm._presence = Membership(swarm, terms, lineage["origin"], lineage["work"])
             self._joined = Member(swarm, swarm._presence, self._codec.form, needs)
             return swarm._presence.me.slot
 
-        swarm.slot = self._whole.decided(enter)
+        swarm.slot = self._leader.broadcast_result(enter)
         return state
 
     def catch_up(self, state: RoundState) -> RoundState:
@@ -110,26 +115,26 @@ class SwarmRound(Round):
           ValueError: this member's rounds have done harm three times within a short while.
         """
         self._check_half(state, after_first=False)
-        leaves, treedef = jax.tree.flatten(like_mean(_learned(state)))
+        leaves, treedef = jax.tree.flatten(mean_structs(_transferable_state(state)))
         taken: list[Any] = []
 
         def fetch() -> tuple[int, bool] | None:
-            if (found := self._member.catch_up(Form.of(leaves))) is None:
+            if (found := self._member.catch_up(MessageSpec.of(leaves))) is None:
                 return None
-            parcel, round = found
-            if parcel is not None:
-                taken.extend(parcel.arrays)
+            message, round = found
+            if message is not None:
+                taken.extend(message.arrays)
                 self._residuals = {}
-            return round, parcel is not None
+            return round, message is not None
 
-        if (jump := self._whole.decided(fetch)) is None:
+        if (jump := self._leader.broadcast_result(fetch)) is None:
             return state
         self.swarm.round, has_model = jump
-        state = state._replace(round=self._whole.replaced(state.round, np.int32(self.swarm.round)))
+        state = state._replace(round=self._leader.set_on_workers(state.round, np.int32(self.swarm.round)))
         if not has_model:
             return state
-        new = treedef.unflatten(taken) if self._whole.is_first else None
-        params, anchor, chain = self._whole.replaced(_learned(state), new)
+        new = treedef.unflatten(taken) if self._leader.is_first else None
+        params, anchor, chain = self._leader.set_on_workers(_transferable_state(state), new)
         return state._replace(params=params, anchor=anchor, outer=state.outer._replace(outer=chain))
 
     def finish(self, state: RoundState) -> RoundState:
@@ -138,21 +143,23 @@ class SwarmRound(Round):
         Communicates the parameters in float32 with each of them.
         """
         self._check_half(state, after_first=False)
-        leaves, treedef = jax.tree.flatten(self._hand_over(state, keep=True))
+        leaves, treedef = jax.tree.flatten(self._publish_model(state, keep=True))
         mean = None
-        if self._whole.is_first:
-            found = self._member.finish(self.swarm.round, Parcel(leaves, self.swarm.round), Form.of(leaves))
-            same = zip(*(parcel.arrays for parcel in found), strict=True)
+        if self._leader.is_first:
+            found = self._member.finish(
+                self.swarm.round, Message(leaves, self.swarm.round), MessageSpec.of(leaves)
+            )
+            same = zip(*(message.arrays for message in found), strict=True)
             mean = treedef.unflatten([sum(arrays) / np.float32(len(arrays)) for arrays in same])
             del found, same
-        return state._replace(params=self._whole.replaced(state.params, mean))
+        return state._replace(params=self._leader.set_on_workers(state.params, mean))
 
     # Rounds -------------------------------------------------------------------------------------------------------
 
     def __call__(
         self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
-        """`local`, `exchange` and `catch_up`. The metric local_steps tells how many of these steps were taken."""
+        """Runs `local`, `exchange` and `catch_up`. The metric local_steps reports how many steps were taken."""
         state, metrics = self.local(state, batches, local_steps)
         return self.catch_up(self.exchange(state)), metrics
 
@@ -162,61 +169,65 @@ class SwarmRound(Round):
         """Asks the peers for their proposals, and takes as many of the local steps as there is time for."""
         self._check_half(state, after_first=False)
         held = check_batches(batches, self.num_workers, self.island_size)
-        wanted = steps_of_workers(local_steps, num_workers=self.num_workers, held=held, delay=0, wanted=None)
+        wanted = resolve_local_steps(
+            local_steps, num_workers=self.num_workers, held=held, delay=0, wanted=None
+        )
         swarm, most = self.swarm, max(wanted)
 
         def begin() -> tuple[int, int]:
-            return self._member.begin(swarm.round, most, self._graph), self._member.here.me.slot
+            return self._member.begin(swarm.round, most, self._current_graph), self._member.membership.me.slot
 
-        steps, swarm.slot = self._whole.decided(begin)
+        steps, swarm.slot = self._leader.broadcast_result(begin)
         self.steps_allowed, began = steps, time.perf_counter()
         state, metrics = jax.block_until_ready(super().local(state, batches, [min(n, steps) for n in wanted]))
         secs = time.perf_counter() - began
         loss = float(np.mean(metrics["loss"].addressable_data(0))) if "loss" in metrics else math.nan
-        moved, size, shrunk = self._whole.drift(state.anchor, state.params)
+        moved, size, shrunk = self._leader.drift(state.anchor, state.params)
         drift = Drift(moved, size, shrunk, steps, loss if math.isfinite(loss) else None)
-        if "loss" in metrics and self._whole.decided(lambda: self._member.needs_test(drift)):
-            drift = drift._replace(rise=self._rise(state, batches))
-        if self._whole.is_first:
-            self._member.stepped(drift, secs)
+        if "loss" in metrics and self._leader.broadcast_result(lambda: self._member.needs_test(drift)):
+            drift = drift._replace(rise=self._measure_loss_increase(state, batches))
+        if self._leader.is_first:
+            self._member.record_steps(drift, secs)
         return state, metrics
 
-    def _rise(self, state: RoundState, batches: Any) -> float:
-        """`Drift.rise`, by two forward passes. Few members ever need their program."""
+    def _measure_loss_increase(self, state: RoundState, batches: Any) -> float:
+        """Measures by two forward passes how much this round's steps raised the loss of its first batch."""
         if "first loss" not in self._programs:
             self._programs["first loss"] = self._build.first_loss(state)
-        batches, _ = self._checked(batches, 1)
+        batches, _ = self._prepare_inputs(batches, 1)
         losses = (self._programs["first loss"](x, state.inner, batches) for x in (state.anchor, state.params))
-        return rise_of(*(float(self._whole.mean(loss)) for loss in losses))
+        return relative_increase(*(float(self._leader.mean(loss)) for loss in losses))
 
     def exchange(self, state: RoundState) -> RoundState:
         """Offers the proposal, waits for the peers within their deadlines, and takes the outer step."""
         self._check_half(state, after_first=True)
-        whole, pulls = self._whole, {}
+        leader, pulls = self._leader, {}
         # Whatever is as large as the model is popped where it is used, which frees it for what comes next.
-        means = [whole.mean((state.params, state.anchor if self._codec.needs_anchor else None))]
+        means = [leader.mean((state.params, state.anchor if self._codec.needs_anchor else None))]
 
         def meet() -> tuple[list[str], bool]:
-            pulls.update(self._pulls(self._offer(*means.pop())))
-            return list(pulls), self._member.here.shelf.is_asked_for("state", "params")
+            pulls.update(self._exchange_with_peers(self._encode_proposal(*means.pop())))
+            return list(pulls), self._member.membership.server.is_asked_for("state", "params")
 
-        kinds, is_asked = whole.decided(meet)
+        kinds, is_asked = leader.broadcast_result(meet)
         if "now" in kinds:
-            state = state._replace(params=whole.added(state.params, pulls.pop("now", None)))
+            state = state._replace(params=leader.add_to_workers(state.params, pulls.pop("now", None)))
         state = jax.block_until_ready(super().exchange(state))
         if "late" in kinds:
-            anchor = None if state.anchor is None else whole.added(state.anchor, pulls.get("late"))
-            state = state._replace(params=whole.added(state.params, pulls.get("late")), anchor=anchor)
+            anchor = None if state.anchor is None else leader.add_to_workers(state.anchor, pulls.get("late"))
+            state = state._replace(
+                params=leader.add_to_workers(state.params, pulls.get("late")), anchor=anchor
+            )
         self.swarm.round += 1
         if is_asked:
-            self._hand_over(state)
+            self._publish_model(state)
         return state
 
-    def _bytes_of(self, params: Any) -> int:
-        """Of a round in a swarm that is large enough for all neighbours; with the complete graph, to each member."""
+    def _bytes_per_round(self, params: Any) -> int:
+        """Returns the bytes per round in a swarm with enough neighbours, or per member on the complete graph."""
         pool, like = self._pool(_LARGE), jax.eval_shape(lambda tree: tree, params)
-        form = Codec(like, self._outer.mixer.payload, self.worker.fragments).form
-        return form.size * (1 if pool.all_reduce else int(pool.graphs[0].sends().max()))
+        spec = Codec(like, self._outer.mixer.payload, self.worker.fragments).form
+        return spec.size * (1 if pool.all_reduce else int(pool.graphs[0].sends().max()))
 
     # The first process --------------------------------------------------------------------------------------------
 
@@ -229,60 +240,62 @@ class SwarmRound(Round):
             )
         return self._joined
 
-    def _graph(self, members: int) -> Graph:
+    def _current_graph(self, members: int) -> Graph:
         pool, round = self._pool(members), self.swarm.round
         return pool.graph(round // self._fragments if pool.in_turn else round)
 
-    def _offer(self, proposal: Any, anchor: Any) -> Offer:
+    def _encode_proposal(self, proposal: Any, anchor: Any) -> Offer:
         codec, round = self._codec, self.swarm.round
         fragment = round % self._fragments
-        residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.first_residual()
-        offer = codec.offer(proposal, anchor, residual, np.int32(fragment), self._member.is_listened_to)
+        residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.init_residual()
+        offer = codec.offer(proposal, anchor, residual, np.int32(fragment), self._member.has_receivers)
         self._residuals[fragment], self._offers[round] = offer.residual, offer.own
         return jax.block_until_ready(offer)
 
-    def _pulls(self, offer: Offer) -> dict[str, Any]:
-        """What is added before the outer step, "now", and after it, "late"; an entry is missing if nothing is."""
+    def _exchange_with_peers(self, offer: Offer) -> dict[str, Any]:
+        """Exchanges proposals, and returns any corrections to add before ("now") and after ("late") the outer step."""
         codec, member, round = self._codec, self._member, self.swarm.round
         fragment, is_first, self._has_met = round % self._fragments, not self._has_met, True
         message = jax.device_get(jax.tree.leaves(offer.message))
         arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
-        on_time = [x for x in arrivals if x.parcel.round == round and member.offers]
+        on_time = [x for x in arrivals if x.message.round == round and member.offers]
         pulls = {}
         if on_time or offer.shift is not None:
-            # Who has not come is left out of the mean.
+            # Peers that are late are left out of the mean.
             present = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
-            messages = [x.parcel.arrays for x in on_time]
+            messages = [x.message.arrays for x in on_time]
             weights = [x.share * x.weight / present for x in on_time]
             pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, fragment)
         elif is_first:  # a pull of nothing, which compiles before anybody waits for this member
             codec.distance(offer.own, message)
             pulls["now"] = codec.pull(offer.own, None, [message], [0.0], fragment)
-        if late := [self._late_pull(x) for x in arrivals if x.parcel.round < round or not member.offers]:
+        if late := [
+            self._late_correction(x) for x in arrivals if x.message.round < round or not member.offers
+        ]:
             pulls["late"] = jax.tree.map(lambda *same: functools.reduce(jnp.add, same), *late)
         self._offers = {number: self._offers[number] for number in member.rounds_expected()}
         return jax.block_until_ready(pulls)
 
-    def _late_pull(self, arrival: Arrival) -> Any:
-        round = arrival.parcel.round
+    def _late_correction(self, arrival: Arrival) -> Any:
+        round = arrival.message.round
         # A guest takes the proposal over.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)
-        message, weight = arrival.parcel.arrays, gain * arrival.share * arrival.weight
+        message, weight = arrival.message.arrays, gain * arrival.share * arrival.weight
         return self._codec.pull(self._offers[round], None, [message], [weight], round % self._fragments)
 
-    def _hand_over(self, state: RoundState, keep: bool = False) -> Any:
-        """Answers those who ask for the model: members that join, and onlookers. Returns the parameters."""
-        learned, round = jax.device_get(self._whole.mean((_learned(state), state.round)))
-        if self._whole.is_first:
-            parcels = {"state": learned, "params": learned[0]}
-            self._member.here.shelf.put(
-                keep, **{k: Parcel(jax.tree.leaves(x), int(round)) for k, x in parcels.items()}
+    def _publish_model(self, state: RoundState, keep: bool = False) -> Any:
+        """Sends the model to the joining members and onlookers that have requested it, and returns the parameters."""
+        learned, round = jax.device_get(self._leader.mean((_transferable_state(state), state.round)))
+        if self._leader.is_first:
+            messages = {"state": learned, "params": learned[0]}
+            self._member.membership.server.put(
+                keep, **{k: Message(jax.tree.leaves(x), int(round)) for k, x in messages.items()}
             )
         return learned[0]
 
 
 def late_gain(age: int, peers_weight: float) -> float:
-    """The share of its weight with which a proposal counts `age` rounds late.
+    """Returns the factor by which a proposal's weight is damped when it is `age` rounds late.
 
     Disagreement follows d(t + 1) = d(t) - g l d(t - age), with l <= 2 peers_weight of the graph. That is stable
     for g l < 2 sin(pi / (4 age + 2)). The gain stays a tenth below that.
@@ -290,6 +303,6 @@ def late_gain(age: int, peers_weight: float) -> float:
     return 0.9 * 2 * math.sin(math.pi / (4 * age + 2)) / max(1.0, 2 * peers_weight)
 
 
-def _learned(state: RoundState) -> tuple[Any, Any, Any]:
-    """What a member that joins takes over."""
+def _transferable_state(state: RoundState) -> tuple[Any, Any, Any]:
+    """Returns the parameters, anchor and outer state, which a joining member copies from another."""
     return state.params, state.anchor, state.outer.outer

@@ -1,4 +1,4 @@
-"""What a member tells the others about itself, and how that travels."""
+"""Defines the status that a swarm member broadcasts, and its JSON encoding."""
 
 import dataclasses
 import json
@@ -7,18 +7,18 @@ import re
 import time
 from typing import Any, Literal, NamedTuple
 
-from gasloc_jax.swarm._drift import Drift
+from gasloc_jax.swarm._outliers import Drift
 
 Phase = Literal["joining", "training", "finished", "leaving"]
 _PHASES = ("joining", "training", "finished", "leaving")
 NAME = re.compile(r"[\w.-]{1,40}")
 ID = re.compile(r"[0-9a-f]{16}")
 _LARGEST_BYTES = 1 << 16
-_MOMENTS = ("began_at", "met_at", "heard_at")
+_TIMESTAMPS = ("began_at", "met_at", "heard_at")
 
 
 class Objection(NamedTuple):
-    """The proposal that the member of this id made in a round got only a share of its weight, or none."""
+    """Records that a member's proposal in some round was down-weighted or rejected."""
 
     id: str
     round: int
@@ -28,7 +28,7 @@ class Objection(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Status:
-    """A member of a swarm, as it was last heard of.
+    """Holds the last known status of a swarm member.
 
     Attributes:
       id: random, and new at each start.
@@ -47,7 +47,7 @@ class Status:
       bytes_sent, bytes_received: of proposals and models, since it started.
       peers: names of those whose proposals it mixed last.
       began_at, met_at, heard_at: `time.monotonic` here, when its round began, it last mixed, and this status arrived.
-      drift: figures of its last local steps, with which the others compare theirs.
+      drift: statistics of its last local steps, with which the others compare theirs.
       trouble: why its own rounds were left out lately; empty if they were not.
       objections: to the latest proposals of others.
       sees: names of the members that it hears from.
@@ -84,77 +84,77 @@ class Status:
 
     @property
     def seniority(self) -> tuple[float, str]:
-        """Of two members the one with the smaller value has its way."""
+        """Returns the key that breaks ties between members, in favour of the smaller one."""
         return self.since, self.id
 
     def encode(self) -> bytes:
-        """Moments travel as ages, since the members' clocks differ."""
+        """Serializes the status as JSON, with timestamps as ages since the members' clocks differ."""
         fields = vars(self) | {"heard_at": time.monotonic()}
-        return json.dumps(_from_now(fields), separators=(",", ":")).encode()
+        return json.dumps(_relative_to_now(fields), separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> "Status":
-        """Fields of later versions are left out, and those that earlier versions lack have their defaults.
+        """Parses a status, ignoring the fields of newer versions and using defaults for those that older ones lack.
 
         Raises:
-          ValueError: it is no status.
+          ValueError: the data is not a valid status.
         """
         fields = json.loads(data) if len(data) <= _LARGEST_BYTES else None
         if not isinstance(fields, dict):
             raise ValueError(f"a status must be a JSON object of at most {_LARGEST_BYTES} bytes")
-        wanted = _FITS | {name: fits for name, fits in _MAY_LACK.items() if name in fields}
+        wanted = _REQUIRED_FIELDS | {name: fits for name, fits in _OPTIONAL_FIELDS.items() if name in fields}
         for name, fits in wanted.items():
             if name not in fields or not fits(fields[name]):
                 raise ValueError(f"its {name} is missing or malformed")
         known: dict[str, Any] = {
             name: tuple(x) if isinstance(x := fields[name], list) else x for name in wanted
         }
-        known["drift"] = as_drift(fields.get("drift"))
+        known["drift"] = parse_drift(fields.get("drift"))
         known["objections"] = tuple(Objection(*x[:4]) for x in known.get("objections", ()))
-        return cls(**_from_now(known))
+        return cls(**_relative_to_now(known))
 
 
-def _from_now(fields: dict[str, Any]) -> dict[str, Any]:
-    """Turns moments into ages, and ages into moments."""
+def _relative_to_now(fields: dict[str, Any]) -> dict[str, Any]:
+    """Converts a status's timestamps to ages, or ages back to timestamps."""
     now = time.monotonic()
-    return fields | {name: round(now - fields[name], 4) for name in _MOMENTS if fields[name] is not None}
+    return fields | {name: round(now - fields[name], 4) for name in _TIMESTAMPS if fields[name] is not None}
 
 
 def is_count(x: Any) -> bool:
     return type(x) is int and 0 <= x < 2**63
 
 
-def _is_number(x: Any) -> bool:
+def _is_finite_number(x: Any) -> bool:
     return is_count(x) or (type(x) is float and math.isfinite(x))
 
 
 def is_text(x: Any) -> bool:
-    """Control characters would reach a terminal."""
+    """Returns whether `x` is a string without control characters, which could reach a terminal."""
     return isinstance(x, str) and x.isprintable()
 
 
-def as_drift(x: Any) -> Drift | None:
-    """A `Drift` from its JSON; None if that is none."""
+def parse_drift(x: Any) -> Drift | None:
+    """Parses a round's statistics from JSON, or returns None if they are malformed."""
     if not isinstance(x, list) or len(x) < len(Drift._fields):
         return None
     drift = Drift(*x[: len(Drift._fields)])
-    lengths = all(_is_number(n) and n >= 0 for n in drift[:3])
-    losses = all(n is None or _is_number(n) for n in (drift.loss, drift.rise))
+    lengths = all(_is_finite_number(n) and n >= 0 for n in drift[:3])
+    losses = all(n is None or _is_finite_number(n) for n in (drift.loss, drift.rise))
     return drift if lengths and losses and is_count(drift.steps) and drift.steps else None
 
 
 def _is_objection(x: Any) -> bool:
-    kinds = (is_text, is_count, _is_number, is_text)
+    kinds = (is_text, is_count, _is_finite_number, is_text)
     return isinstance(x, list) and len(x) >= 4 and all(fits(y) for fits, y in zip(kinds, x, strict=False))
 
 
-_MAY_LACK = {
+_OPTIONAL_FIELDS = {
     "trouble": is_text,
     "objections": lambda x: isinstance(x, list) and all(map(_is_objection, x)),
     "sees": lambda x: isinstance(x, list) and all(map(is_text, x)),
-    "link_secs": _is_number,
+    "link_secs": _is_finite_number,
 }
-_FITS = {
+_REQUIRED_FIELDS = {
     "id": lambda x: is_text(x) and ID.fullmatch(x),
     "name": lambda x: is_text(x) and NAME.fullmatch(x),
     **dict.fromkeys(("terms", "origin"), is_text),
@@ -162,6 +162,6 @@ _FITS = {
     **dict.fromkeys(("addresses", "peers"), lambda x: isinstance(x, list) and all(map(is_text, x))),
     **dict.fromkeys(("slot", "round"), lambda x: is_count(x) and x < 2**31),
     **dict.fromkeys(("work", "steps", "tokens", "bytes_sent", "bytes_received"), is_count),
-    **dict.fromkeys(("since", "full_secs", "steps_per_sec", "tokens_per_sec"), _is_number),
-    **dict.fromkeys(("loss", *_MOMENTS), lambda x: x is None or _is_number(x)),
+    **dict.fromkeys(("since", "full_secs", "steps_per_sec", "tokens_per_sec"), _is_finite_number),
+    **dict.fromkeys(("loss", *_TIMESTAMPS), lambda x: x is None or _is_finite_number(x)),
 }

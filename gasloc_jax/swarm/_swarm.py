@@ -1,4 +1,4 @@
-"""`Swarm`: the settings of a member, and what its user can ask of it."""
+"""Defines `Swarm`, which holds a member's settings and exposes its status to the user."""
 
 import dataclasses
 import logging
@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from gasloc_jax._checks import check_number, check_whole_number
+from gasloc_jax._checks import check_integer, check_number
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._status import NAME, Status, is_count, is_text
 
@@ -16,7 +16,7 @@ _MAX_AGE = 8
 
 @dataclasses.dataclass(frozen=True)
 class Meeting:
-    """What the last exchange did, by the names of the peers.
+    """Reports the outcome of the last exchange, by the names of the peers.
 
     Attributes:
       on_time, late: whose proposals of this round, and of earlier ones, were mixed.
@@ -33,7 +33,7 @@ class Meeting:
 
 
 class Swarm:
-    """Membership in a swarm of independent runs, which `make_round` takes in place of a mesh.
+    """Configures membership in a swarm of independent runs. `make_round` takes it in place of a mesh.
 
     Nothing is opened before the round's `init` or `join`. Close it, or use it in a `with` statement.
 
@@ -114,11 +114,11 @@ class Swarm:
             raise ValueError(
                 f"name must be 1 to 40 letters, digits, dots or dashes, got {name!r}. Use one such as ada."
             )
-        check_whole_number("wait_for", wait_for, 1, "1 starts at once.")
-        check_whole_number("max_age", max_age, 0, "0 mixes no late proposal.")
+        check_integer("wait_for", wait_for, 1, "1 starts at once.")
+        check_integer("max_age", max_age, 0, "0 mixes no late proposal.")
         check_number("max_age", max_age, f"at most {_MAX_AGE}", lambda x: x <= _MAX_AGE, "Typical: 2.")
-        check_whole_number("slot", slot, 0, "0 takes the first free one.")
-        check_whole_number("tokens_per_step", tokens_per_step, 0, "0 tells none.")
+        check_integer("slot", slot, 0, "0 takes the first free one.")
+        check_integer("tokens_per_step", tokens_per_step, 0, "0 tells none.")
         times = {
             "patience": patience,
             "wait_secs": wait_secs,
@@ -135,11 +135,11 @@ class Swarm:
         self.note = note or _log.info
         self.round, self.slot, self.last = 0, slot, Meeting()
         self._lineage: dict[str, Any] | None = None
-        self._presence: Any = None  # a `Presence`, from the round's `join` on
+        self._presence: Any = None  # a `Membership`, from the round's `join` on
 
     @property
     def status(self) -> Status | None:
-        """What this member tells the others; None if it has not joined, and in all its processes but the first."""
+        """Returns this member's status, or None before it has joined and in all its processes but the first."""
         return None if self._presence is None else self._presence.status()
 
     @property
@@ -156,8 +156,10 @@ class Swarm:
         self._lineage = None if saved is None else dict(saved)
 
     def members(self) -> list[Status]:
-        """This member and those that train with it, by their slots."""
-        found = [] if self._presence is None else [self._presence.status(), *self._presence.fellows()]
+        """Returns the statuses of this member and of those that train with it, ordered by slot."""
+        found = (
+            [] if self._presence is None else [self._presence.status(), *self._presence.compatible_peers()]
+        )
         return sorted(found, key=lambda x: (x.slot, x.seniority))
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
-"""Proposals and models travel as answers to questions: a header, and then bytes whose number the asker knows beforehand.
+"""Requests proposals and models from peers, which reply with a header and a known number of bytes.
 
-A question may come before its answer exists, and is then held. So bytes flow as soon as they are there, and yet nobody is
-sent what it did not ask for.
+A request may precede its reply's data, and is then held. So bytes flow as soon as they exist, but nobody receives what it
+has not requested.
 """
 
 import dataclasses
@@ -14,9 +14,9 @@ from typing import Any, Literal
 import numpy as np
 
 from gasloc_jax.swarm._access import LARGEST_MESSAGE_BYTES, LEASE_SECS
-from gasloc_jax.swarm._drift import Drift
 from gasloc_jax.swarm._network import Network
-from gasloc_jax.swarm._status import Status, as_drift, is_count
+from gasloc_jax.swarm._outliers import Drift
+from gasloc_jax.swarm._status import Status, is_count, parse_drift
 
 Kind = Literal["proposal", "state", "params", "final", "about"]
 CHUNK_BYTES = 60_000  # fits a batch of zenoh, and shows progress on a slow link
@@ -30,14 +30,14 @@ HEADER = ("round", "steps", "tokens", "size")
 
 
 @dataclasses.dataclass(frozen=True)
-class Form:
-    """Shapes and dtypes of the arrays in a message."""
+class MessageSpec:
+    """Holds the shapes and dtypes of the arrays in a message."""
 
     arrays: tuple[tuple[tuple[int, ...], np.dtype], ...]
     bfloat16: bool = False  # whether uint16 holds its bits
 
     @classmethod
-    def of(cls, leaves: Sequence[Any], bfloat16: bool = False) -> "Form":
+    def of(cls, leaves: Sequence[Any], bfloat16: bool = False) -> "MessageSpec":
         return cls(tuple((tuple(x.shape), np.dtype(x.dtype)) for x in leaves), bfloat16)
 
     @property
@@ -45,7 +45,7 @@ class Form:
         return sum(int(np.prod(shape, dtype=np.int64)) * dtype.itemsize for shape, dtype in self.arrays)
 
     def read(self, data: np.ndarray) -> list[np.ndarray]:
-        """The arrays in these bytes.
+        """Parses a message's bytes into arrays.
 
         Raises:
           ValueError: a number is not finite, or so large that its square is not.
@@ -72,8 +72,8 @@ class Form:
 
 
 @dataclasses.dataclass(frozen=True)
-class Parcel:
-    """What a member hands out: arrays, and the round, local steps, tokens and drift that they stand for."""
+class Message:
+    """Holds the arrays that a member sends, with their round, local steps, tokens and round statistics."""
 
     arrays: Sequence[np.ndarray]
     round: int = 0
@@ -87,14 +87,14 @@ class Parcel:
 
 
 class Request:
-    """A question to a member, and its answer as it arrives.
+    """Sends a request to a member, and collects its reply as it arrives.
 
     Args:
       asker, terms: id of who asks, and a digest of its terms, which the answer must repeat.
       form: of the answer; None for "about", whose size is only bounded.
 
     Attributes:
-      done: set when the answer is whole, or will not be.
+      done: set when the answer is complete, or will not be.
       begun_at, last_at: `time.monotonic` of the header, and of the latest bytes.
       problem: why the answer is refused; empty if it is not, or if there was none.
     """
@@ -105,7 +105,7 @@ class Request:
         peer: Status,
         kind: Kind,
         round: int,
-        form: Form | None,
+        form: MessageSpec | None,
         asker: str,
         terms: str,
     ):
@@ -116,15 +116,15 @@ class Request:
         self._header: dict[str, Any] = {}
         self._data: np.ndarray | None = None
         question = {"kind": kind, "round": round, "asker": asker, "terms": terms}
-        self._cancel = network.ask(peer.id, question, self._take, self.done.set)
+        self._cancel = network.ask(peer.id, question, self._on_reply, self.done.set)
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self._data is not None and self.received == self._data.size and not self.problem
 
-    def parcel(self) -> Parcel | None:
-        """The answer; None if it is not whole or is refused."""
-        if not self.is_whole:
+    def message(self) -> Message | None:
+        """Returns the reply, or None if it is incomplete or invalid."""
+        if not self.is_complete:
             return None
         assert self._data is not None
         try:
@@ -133,10 +133,10 @@ class Request:
             self.problem = str(error)
             return None
         round, steps, tokens = (self._header[name] for name in HEADER[:3])
-        return Parcel(arrays, round, steps, tokens, as_drift(self._header.get("drift")))
+        return Message(arrays, round, steps, tokens, parse_drift(self._header.get("drift")))
 
     def wait(self, begin_secs: float, stall_secs: float = STALL_SECS) -> None:
-        """Waits so long for the answer to begin, and then for as long as it keeps coming."""
+        """Waits up to `begin_secs` for the reply to start, and then for as long as it makes progress."""
         until = time.monotonic() + begin_secs
         while (
             left := (until if self.begun_at is None else self.last_at + stall_secs) - time.monotonic()
@@ -145,21 +145,21 @@ class Request:
                 return
 
     def rounds_secs(self, rounds: int) -> float:
-        """How long so many rounds of the member may take."""
+        """Returns a timeout that covers this many of the peer's rounds."""
         return LEASE_SECS + rounds * (self.peer.full_secs or _COMPILE_SECS)
 
-    def after_rounds(self, rounds: int) -> Parcel | None:
+    def after_rounds(self, rounds: int) -> Message | None:
         """Waits for the answer of a member that may have to end so many rounds first."""
         self.wait(self.rounds_secs(rounds), stall_secs=LEASE_SECS)
         self.cancel()
-        return self.parcel()
+        return self.message()
 
     def cancel(self) -> None:
-        """Must not be called from a callback, for which zenoh would wait."""
+        """Cancels the request. It must not be called from a callback, for which zenoh would wait."""
         self._cancel()
         self.done.set()
 
-    def _take(self, reply: Any) -> None:
+    def _on_reply(self, reply: Any) -> None:
         if self.done.is_set():
             return
         self.last_at = time.monotonic()
@@ -167,7 +167,7 @@ class Request:
             if reply.ok is None:  # the member has no such thing
                 self.done.set()
             elif self._data is None:
-                self._begin(reply.ok.payload.to_bytes())
+                self._read_header(reply.ok.payload.to_bytes())
             elif self.received + len(reply.ok.payload) > self._data.size:
                 raise ValueError(f"it is longer than the {self._data.size:,} bytes that it must have")
             else:
@@ -176,11 +176,11 @@ class Request:
                 self.received += chunk.size
         except ValueError as error:
             self.problem = str(error)
-        if self.problem or self.is_whole:
+        if self.problem or self.is_complete:
             self.done.set()
 
-    def _begin(self, text: bytes) -> None:
-        header = json_object(text)
+    def _read_header(self, text: bytes) -> None:
+        header = parse_json_object(text)
         if not all(is_count(header.get(name)) for name in HEADER) or header["round"] >= 2**31:
             raise ValueError("its header is malformed")
         if self._form is not None and header.get("terms") != self._terms:
@@ -190,24 +190,24 @@ class Request:
             raise ValueError(f"its length is {header['size']:,} bytes in place of {size:,}")
         if self.kind == "proposal" and header["round"] != self.round:
             raise ValueError(f"it is of round {header['round']} in place of {self.round}")
-        self._header, self._data, self.begun_at = header, _aligned(size), time.monotonic()
+        self._header, self._data, self.begun_at = header, _aligned_buffer(size), time.monotonic()
 
 
 def chunk_bytes(sent: int, secs: float) -> int:
-    """Of the next chunk of an answer. On a link that has proved fast they grow, since each costs time of its own."""
+    """Returns the size of a reply's next chunk, which grows on a fast link to amortize each chunk's overhead."""
     in_time = int((sent - _BUFFERED_BYTES) * _CHUNK_SECS / max(secs, _CHUNK_SECS))
     return min(max(in_time, CHUNK_BYTES), LARGEST_MESSAGE_BYTES // 2)
 
 
-def _aligned(size: int) -> np.ndarray:
-    """Room for so many bytes, which XLA on a CPU can read where they are."""
+def _aligned_buffer(size: int) -> np.ndarray:
+    """Allocates `size` aligned bytes, which XLA on a CPU can read without a copy."""
     room = np.empty(size + _ALIGNMENT, np.uint8)
     start = -room.ctypes.data % _ALIGNMENT
     return room[start : start + size]
 
 
-def json_object(text: bytes) -> dict[str, Any]:
-    """The JSON object in a short text; an empty one if there is none."""
+def parse_json_object(text: bytes) -> dict[str, Any]:
+    """Parses a short JSON object, or returns {} if the text is too long or malformed."""
     try:
         found = json.loads(text) if len(text) <= 1024 else None
     except (ValueError, RecursionError):

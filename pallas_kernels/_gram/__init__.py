@@ -1,11 +1,11 @@
-"""Whitening's statistics of a gradient: by the kernel of native.c on CPUs with AVX2, and else by `reference`."""
+"""Computes the Gram matrices for whitening, by a C kernel on CPUs with AVX2 and otherwise in plain JAX."""
 
 from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels._either import run_on_own_device
+from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._gram import reference
 from pallas_kernels._native import Library
 
@@ -14,13 +14,13 @@ _BLOCK = 192  # rows, as in native.c
 
 
 def gram(stack: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """`reference.gram`. The kernel computes half of each product, and takes the squares on its way."""
+    """Returns G G^T and the diagonal of G^T G for stacked matrices. The kernel computes only half of each product."""
     if stack.dtype != jnp.float32 or not LIBRARY.takes(stack):
         return reference.gram(stack)
-    return run_on_own_device(_by_kernel, reference.gram, stack)
+    return run_on_own_device(_gram_by_kernel, reference.gram, stack)
 
 
-def _by_kernel(stack: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _gram_by_kernel(stack: jax.Array) -> tuple[jax.Array, jax.Array]:
     short, long = sorted(stack.shape[1:])
     shapes = (short, short), (-(-short // _BLOCK), long)
     results = [jax.ShapeDtypeStruct((len(stack), *shape), jnp.float32) for shape in shapes]

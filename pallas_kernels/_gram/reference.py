@@ -1,4 +1,4 @@
-"""The product of matrices with their own transposes. It is symmetric, so a CPU leaves out most of its upper half."""
+"""Computes Gram matrices in plain JAX. They are symmetric, so a CPU skips most of the upper triangle."""
 
 import functools
 
@@ -11,21 +11,21 @@ _WIDE = 512  # below it, the smaller products lose what they save
 
 
 def gram(stack: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """G G^T, (K, n, n), and the diagonal of G^T G, (K, m), of K matrices G of n <= m. A tall one is read as G^T."""
+    """Returns G G^T (K, n, n) and the diagonal of G^T G (K, m) for K matrices with n <= m, transposing tall ones."""
     axis = 2 if stack.shape[1] > stack.shape[2] else 1
-    return _products(stack, axis), jnp.sum(stack * stack, axis)
+    return _gram_matrices(stack, axis), jnp.sum(stack * stack, axis)
 
 
-def _products(stack: jax.Array, axis: int) -> jax.Array:
-    whole = functools.partial(_by_blocks, axis=axis, parts=1)
+def _gram_matrices(stack: jax.Array, axis: int) -> jax.Array:
+    whole = functools.partial(_blockwise_gram, axis=axis, parts=1)
     if stack.shape[axis] < _WIDE:
         return whole(stack)
     return lax.platform_dependent(
-        stack, cpu=functools.partial(_by_blocks, axis=axis, parts=_PARTS), default=whole
+        stack, cpu=functools.partial(_blockwise_gram, axis=axis, parts=_PARTS), default=whole
     )
 
 
-def _by_blocks(stack: jax.Array, axis: int, parts: int) -> jax.Array:
+def _blockwise_gram(stack: jax.Array, axis: int, parts: int) -> jax.Array:
     product = functools.partial(jnp.einsum, "kim,kjm->kij" if axis == 1 else "kmi,kmj->kij")
     if parts == 1:
         return product(stack, stack)

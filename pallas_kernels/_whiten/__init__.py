@@ -1,6 +1,6 @@
-"""A whole step of whitening in one CPU kernel, for small matrices. Its plain form is in scape_jax/_whiten.
+"""Runs an entire whitening step of a small matrix in one CPU kernel. The plain version is in scape_jax/_whiten.
 
-For the plain form XLA compiles a dozen kernels for each shape, which delays the first step of a small model by seconds.
+For that, XLA compiles a dozen kernels for each shape, which delays the first step of a small model by seconds.
 """
 
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ _MOST_ENTRIES = 2**18  # of a matrix, which one thread takes and keeps in its ca
 
 
 class Settings(NamedTuple):
-    """As in native.c. The last three are those of the inverse root."""
+    """Holds the kernel's scalars in the order of native.c. The last three configure the inverse root."""
 
     renews: Any
     decay: Any
@@ -28,13 +28,13 @@ class Settings(NamedTuple):
     stretches: Sequence[float]
 
 
-def takes(stack: jax.Array) -> bool:
+def is_supported(stack: jax.Array) -> bool:
     return LIBRARY.takes(stack) and stack.shape[1] * stack.shape[2] <= _MOST_ENTRIES
 
 
 def step(
     stack: jax.Array, factor: jax.Array, root: jax.Array, columns: jax.Array, settings: Settings
 ) -> tuple[jax.Array, ...]:
-    """The four arrays after the step: (K, n, m) or (K, m, n), twice (K, n, n), and (K, m); float32, but bfloat16 roots."""
+    """Whitens a stack of matrices, and returns it with the new factor, bfloat16 inverse root and column statistics."""
     arrays = stack, factor, root, columns
     return LIBRARY.kernel("step", arrays, {0: 0})(*arrays, numbers(*settings[:-1], *settings.stretches))

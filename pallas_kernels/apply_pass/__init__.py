@@ -1,4 +1,4 @@
-"""The part of a SCAPE step after its exchange: h, the parameters, the mask and the ages of one leaf, each in one pass.
+"""Updates one leaf's moment, residual, parameters, mask and ages in a single pass after SCAPE's exchange.
 
 Source: arXiv 2607.01678, Algorithm 1, from ghat on. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
@@ -39,7 +39,7 @@ DTYPES = ("float32", "bfloat16")
 
 
 class Applied(NamedTuple):
-    """One leaf after a step: parameters (or their update), h, the packed mask (with `next_k` the next one), ages or None."""
+    """Holds a leaf's new parameters or update, h, packed mask (the next one with `next_k`) and ages, if any."""
 
     out: jax.Array
     h: jax.Array
@@ -71,7 +71,7 @@ def apply_pass(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> Applied:
-    r"""The second half of a SCAPE step of one leaf, from the sum over workers of what `moment_pass` made.
+    r"""Applies the second half of a SCAPE step to one leaf, given the all-reduced payload of `moment_pass`.
 
     .. math::
       \hat g = \mathrm{clip} \cdot \mathrm{scale} \cdot \mathrm{total}, \quad
@@ -90,7 +90,7 @@ def apply_pass(
       words: uint32 (ceil(N / 32),), packed mask of this step.
       total: float32 or bfloat16 (M,), sums over workers; this leaf's `kept` ones start at `first`.
       k: entries kept in each row.
-      scalars: the numbers of the step, see `Scalars`.
+      scalars: the scalars of the step, see `Scalars`.
       k_last: entries kept in the last row, min(k, its length) by default.
       block: B, a power of two.
       first: see `total`.
@@ -170,7 +170,7 @@ def apply_pass(
         "apply_pass",
         *arrays,
         *after,
-        **_dispatch.forms(reference.update, pallas.update, "apply_pass", **options),
+        **_dispatch.bind_implementations(reference.update, pallas.update, "apply_pass", **options),
         implementation=implementation,
         unsupported=no_kernel(rows, theta.dtype, g.dtype, total.dtype, dtype, allowed=DTYPES)
         or (None if rows.kept else "no entries are kept"),

@@ -1,4 +1,4 @@
-"""The part of a SCAPE step after its exchange: one Pallas kernel that reads and writes each buffer of a leaf once.
+"""Implements SCAPE's update after the exchange as one Pallas kernel, which reads and writes each buffer once.
 
 Source: arXiv 2607.01678, Algorithm 1, from ghat on; the equations are in reference.py and rule.py.
 """
@@ -21,7 +21,7 @@ PART = 1024
 
 
 def cut(rows: Rows, settings: Settings) -> tuple[int, int]:
-    """Entries and warps of a program. To select it needs a whole row; with the warps of `select`, two such programs fit."""
+    """Returns a program's number of entries and warps. Selection needs an entire row in one program."""
     if settings.select:
         return rows.block, _pallas.warps(rows.block, select.ENTRIES_A_THREAD)
     return min(rows.block, PART), _pallas.warps(min(rows.block, PART), ENTRIES_A_THREAD)

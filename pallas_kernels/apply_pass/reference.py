@@ -1,4 +1,4 @@
-"""The part of a SCAPE step after its exchange, in plain JAX. Source: arXiv 2607.01678, Algorithm 1, from ghat on."""
+"""Implements SCAPE's update after the exchange in plain JAX (arXiv 2607.01678, Algorithm 1, from ghat on)."""
 
 import dataclasses
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ NUM_SCALARS = 12
 
 
 class Scalars(NamedTuple):
-    """The numbers of one step, equal for all entries: Python numbers or float32 ().
+    """Holds the scalars of one step, as Python numbers or float32 arrays.
 
     Attributes:
       ok: 1, or 0 to leave everything as it is.
@@ -40,7 +40,7 @@ class Scalars(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """The static settings of a step.
+    """Holds the static settings of a step.
 
     Attributes:
       bias_correction: see `adams`.
@@ -69,7 +69,7 @@ def new_entries(
     settings: Settings,
     dtype: jnp.dtype,
 ) -> tuple[jax.Array, jax.Array]:
-    """(parameters or update in `dtype`, h) of entries after the step; also the body of the kernel.
+    """Computes the new parameters or update and the new h elementwise. It is also the body of the kernel.
 
     Args:
       theta: parameters, in `dtype` if they are written; None for zeros, with an update only.
@@ -79,7 +79,7 @@ def new_entries(
       kept: bool, this mask.
       total: float32, sum over workers of the payload, where kept.
       tau_power: float32, by which the gradient in v is divided, or None.
-      s: the numbers of the step; `ok` is a bool.
+      s: the scalars of the step; `ok` is a bool.
       settings: the static ones.
       dtype: of the first result.
     """
@@ -102,7 +102,7 @@ def new_entries(
 
 
 def older(age: jax.Array, kept: jax.Array, ok: jax.Array) -> jax.Array:
-    """Steps since an entry was sent, int32, after this step."""
+    """Returns the number of steps since each entry was sent, after this step."""
     return jnp.where(ok, jnp.where(kept, 0, jnp.minimum(age + 1, MAX_AGE)), age)
 
 
@@ -113,7 +113,7 @@ def scalars_of(packed: Iterable[jax.Array]) -> Scalars:
 
 
 def pack_scalars(s: Scalars, next_k: Iterable[Any] | None = None) -> jax.Array:
-    """All numbers of a step in one array, float32 (12,); with the two of `next_k` behind them, if given."""
+    """Packs a step's scalars into one float32 vector (12,), followed by the two of `next_k` if given."""
     numbers = (*s[:-1], *s.rule, *(() if next_k is None else next_k))
     return jnp.stack([jnp.asarray(x, jnp.float32) for x in numbers])
 
@@ -133,7 +133,7 @@ def update(
     dtype: jnp.dtype,
     after: int,
 ) -> tuple[jax.Array, ...]:
-    """(parameters or update, h, mask[, age]); arguments as those of the kernel."""
+    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age])."""
     s = scalars_of(packed[:NUM_SCALARS])
     aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)

@@ -1,4 +1,4 @@
-"""AdamS on single entries, shared by plain JAX and the kernels. Source: arXiv 2505.16363; SCAPE, Algorithm 1.
+"""Implements the elementwise AdamS rule (arXiv 2505.16363), which plain JAX and the kernels share.
 
 m_t = b1 m_{t-1} + (1 - b1) g_t
 v_t = b2 m_{t-1}^2 + (1 - b2) g_t^2
@@ -16,7 +16,7 @@ MIN_EPS = 1.1e-19
 
 
 class Coefficients(NamedTuple):
-    """Coefficients of the rule in one step, Python numbers or float32 (): powers are taken once, not for each entry."""
+    """Holds the rule's scalar coefficients for one step, so that powers are not computed for each entry."""
 
     b1: Any
     rest1: Any  # 1 - b1
@@ -28,19 +28,19 @@ class Coefficients(NamedTuple):
 
 
 def usable_eps(eps: Any) -> Any:
-    """The larger of `eps` and MIN_EPS, so that an entry whose gradients are all zero gets a zero update, not NaN."""
+    """Returns max(eps, MIN_EPS), so that an entry whose gradients are all zero gets a zero update instead of NaN."""
     return jnp.maximum(eps, MIN_EPS) if isinstance(eps, jax.Array) else max(eps, MIN_EPS)
 
 
 def coefficients(step: Any, *, b1: Any, b2: Any, eps: Any) -> Coefficients:
-    """The coefficients of step t, from 1."""
+    """Returns the AdamS coefficients of step t, counted from 1."""
     return Coefficients(b1, 1 - b1, b2, 1 - b2, usable_eps(eps), 1 - b1**step, 1 / (1 - b2**step))
 
 
 def adams(
     g: jax.Array, m_prev: jax.Array, g_in_v: jax.Array, c: Coefficients, bias_correction: str
 ) -> tuple[jax.Array, jax.Array]:
-    """(m_t, u_t) from the gradient that enters m, m_{t-1} and the gradient that enters v; float32, of one shape.
+    """Computes AdamS's (m_t, u_t) from the gradient for m, the old moment and the gradient for v, in float32.
 
     bias_correction: "none" (the formula above), "both" (m_t by 1 - b1^t and v_t by 1 - b2^t) or "momentum"
     (m_{t-1} and m_t, both by 1 - b1^t).
@@ -52,7 +52,7 @@ def adams(
 def direction(
     m: jax.Array, m_prev: jax.Array, g_in_v: jax.Array, c: Coefficients, bias_correction: str
 ) -> jax.Array:
-    """u_t from m_t, m_{t-1} and the gradient that enters v."""
+    """Computes the update u_t from m_t, m_{t-1} and the gradient that enters v."""
     m_hat, m_prev_hat = m, m_prev
     if bias_correction != "none":
         m_hat = m / c.m_part

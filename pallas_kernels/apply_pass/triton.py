@@ -1,6 +1,6 @@
-"""The part of a SCAPE step after its exchange: one Triton kernel that reads and writes each buffer of a leaf once.
+"""Implements SCAPE's update after the exchange as one Triton kernel, which reads and writes each buffer once.
 
-Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. The twin of `pallas.py`; the equations are
+Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. It mirrors `pallas.py`; the equations are
 those of reference.py and rule.py.
 """
 
@@ -24,7 +24,7 @@ num_scalars = tl.constexpr(NUM_SCALARS)
 
 @triton.jit
 def adams(g, m_prev, g_in_v, rule_ptr, bias_correction: tl.constexpr):
-    """(m_t, u_t), as `rule.adams`; rule_ptr points to its coefficients."""
+    """Computes AdamS's (m_t, u_t) like `rule.adams`, with the coefficients at `rule_ptr`."""
     m = tl.load(rule_ptr) * m_prev + tl.load(rule_ptr + 1) * g
     m_hat, m_prev_hat = m, m_prev
     if bias_correction != "none":
@@ -141,7 +141,7 @@ def update(
     after: int,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """`pallas.update` by the Triton kernel."""
+    """Updates one leaf like `pallas.update`, by the Triton kernel."""
     ages, waits = aging[: len(aging) - after], aging[len(aging) - after :]
     part, num_warps = cut(rows, settings)
     constants: dict[str, Any] = {

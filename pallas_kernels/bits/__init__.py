@@ -1,4 +1,4 @@
-"""Packed bit masks: 32 entries to a uint32 word, lowest bit first, pad bits zero.
+"""Packs and unpacks bit masks, with 32 entries per uint32 word, lowest bit first and zero padding.
 
 `pack` and `unpack` are plain JAX and fuse with the code around them; `pack_rows` and `unpack_rows` are the same
 operations, on a GPU by their own kernels.
@@ -64,7 +64,7 @@ def unpack_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Inverse of `pack_rows`: uint32 (..., ceil(size / 32)) -> bool (..., size), whatever the pad bits hold.
+    """Unpacks each row from uint32 (..., ceil(size / 32)) to bool (..., size), ignoring the padding bits.
 
     Arguments and errors as for `pack_rows`; also ValueError where the number of words is not that of `size`.
     """

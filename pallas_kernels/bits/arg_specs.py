@@ -1,4 +1,4 @@
-"""Calls of `pack_rows` and `unpack_rows` on real shapes."""
+"""Defines calls of `pack_rows` and `unpack_rows` on realistic shapes, for tests and benchmarks."""
 
 import jax
 import jax.numpy as jnp

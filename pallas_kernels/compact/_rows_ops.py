@@ -1,4 +1,4 @@
-"""The four operations between a packed mask, the list of its entries, and their columns, on the rows of a flat leaf."""
+"""Converts between a packed mask, its kept values and their column indices, on the rows of a flat leaf."""
 
 import functools
 from typing import Any
@@ -13,11 +13,11 @@ from pallas_kernels.compact import mosaic, pallas, reference
 DTYPES = ("float32", "bfloat16", "float16", "int32", "uint32", "uint8")
 
 
-def _no_kernel(rows: Rows, *dtypes: jnp.dtype, allowed: tuple[str, ...] = DTYPES) -> str | None:
+def _unsupported_reason(rows: Rows, *dtypes: jnp.dtype, allowed: tuple[str, ...] = DTYPES) -> str | None:
     return no_kernel(rows, *dtypes, allowed=allowed) or (None if rows.kept else "no entries are kept")
 
 
-def _forms(name: str, rows: Rows) -> dict[str, Any]:
+def _bind_implementations(name: str, rows: Rows) -> dict[str, Any]:
     plain, kernel, newer = (
         functools.partial(getattr(x, name), rows=rows) for x in (reference, pallas, mosaic)
     )
@@ -34,12 +34,12 @@ def compact_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """The entries of x that a packed mask keeps, in index order; row r's begin at r * k.
+    """Gathers the entries of `x` that a packed mask keeps, in index order, with those of row r from r * k on.
 
     Args:
       x: any shape, N entries in R rows of `block` consecutive ones; the last row may be short.
       words: uint32 (ceil(N / 32),), the packed mask; pad bits are ignored.
-      k: entries kept in each row. If more bits are set, the first k count; fewer are filled up with zeros.
+      k: entries kept in each row. If more bits are set, the first k count; fewer are padded with zeros.
       k_last: entries kept in the last row, min(k, its length) by default.
       block: B, a power of two.
       implementation: None, "xla" or "pallas", see `pallas_kernels`.
@@ -63,9 +63,9 @@ def compact_rows(
         "compact_rows",
         x.reshape(-1),
         words,
-        **_forms("compact", rows),
+        **_bind_implementations("compact", rows),
         implementation=implementation,
-        unsupported=_no_kernel(rows, x.dtype),
+        unsupported=_unsupported_reason(rows, x.dtype),
         interpret=interpret,
     )
 
@@ -81,7 +81,7 @@ def scatter_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Inverse of `compact_rows`: `buffer` with the entries that the mask keeps replaced by `values`.
+    """Scatters `values` into the entries of `buffer` that the mask keeps, which inverts `compact_rows`.
 
     The kernel writes in place where the buffer is donated or not used afterwards, and touches kept entries only.
 
@@ -114,9 +114,9 @@ def scatter_rows(
         buffer.reshape(-1),
         values,
         words,
-        **_forms("scatter", rows) | ({"mosaic": None} if varies else {}),
+        **_bind_implementations("scatter", rows) | ({"mosaic": None} if varies else {}),
         implementation=implementation,
-        unsupported=_no_kernel(rows, buffer.dtype),
+        unsupported=_unsupported_reason(rows, buffer.dtype),
         interpret=interpret,
     )
     return out.reshape(buffer.shape)
@@ -131,7 +131,7 @@ def index_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """The columns of the first k set bits of each row in 16 bits, ascending.
+    """Returns the uint16 column indices of the first k set bits of each row, in ascending order.
 
     Args:
       words: uint32 (ceil(size / 32),), the packed mask; pad bits are ignored.
@@ -154,9 +154,9 @@ def index_rows(
     out = _dispatch.run(
         "index_rows",
         words,
-        **_forms("indices", rows),
+        **_bind_implementations("indices", rows),
         implementation=implementation,
-        unsupported=_no_kernel(rows),
+        unsupported=_unsupported_reason(rows),
         interpret=interpret,
     )
     return out.reshape(rows.count, k)
@@ -170,7 +170,7 @@ def mask_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Inverse of `index_rows`: the packed mask with the given columns of each row set.
+    """Builds the packed mask in which the given columns of each row are set, which inverts `index_rows`.
 
     Args:
       columns: uint16 or int32 (R, k), in each row ascending and distinct; those not below the row's length are ignored.
@@ -198,8 +198,8 @@ def mask_rows(
     return _dispatch.run(
         "mask_rows",
         columns.reshape(-1),
-        **_forms("mask", rows),
+        **_bind_implementations("mask", rows),
         implementation=implementation,
-        unsupported=_no_kernel(rows, columns.dtype, allowed=("uint16", "int32")),
+        unsupported=_unsupported_reason(rows, columns.dtype, allowed=("uint16", "int32")),
         interpret=interpret,
     )

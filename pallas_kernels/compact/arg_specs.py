@@ -1,4 +1,4 @@
-"""Calls of `compact_rows`, `scatter_rows`, `index_rows` and `mask_rows` on real shapes."""
+"""Defines calls of the four compaction operations on realistic shapes, for tests and benchmarks."""
 
 import jax
 import jax.numpy as jnp

@@ -1,4 +1,4 @@
-"""Pallas kernels that move the kept entries of a row to a short list and back, by a prefix sum inside the row.
+"""Implements stream compaction of each row and its inverse as Pallas kernels, by a prefix sum inside the row.
 
 Row r's list starts at r * k whatever the other rows hold, because every row but the last keeps k. One program for each row.
 """
@@ -19,7 +19,7 @@ ENTRIES_A_THREAD = 16
 def compact(
     x: jax.Array, words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
-    """(size,), packed mask -> (rows.kept,) kept entries; `into` as in `_pallas.call`."""
+    """Gathers the `rows.kept` entries of a flat array that a packed mask keeps, optionally into `into`."""
 
     def kernel(x_ref, words_ref, out_ref):
         row = pl.program_id(0)
@@ -35,13 +35,15 @@ def compact(
         _pallas.fill_rest(out_ref, words, row, rows, 0)
 
     out, warps = (rows.kept, x.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_for_one(kernel, "compact_rows", rows.count, [x, words], out, into, warps, interpret)
+    return _pallas.call_single_output(
+        kernel, "compact_rows", rows.count, [x, words], out, into, warps, interpret
+    )
 
 
 def scatter(
     buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Rows, interpret: bool = False
 ) -> jax.Array:
-    """(>= size,) buffer with its kept entries replaced by `values` (rows.kept,), in place where it is donated."""
+    """Replaces the kept entries of a flat buffer by `values`, in place if it is donated."""
 
     def kernel(values_ref, words_ref, out_ref):
         row = pl.program_id(0)
@@ -50,7 +52,7 @@ def scatter(
         plt.store(out_ref.at[_pallas.tile(row, rows)], new, mask=kept)
 
     out, warps = (rows.size, buffer.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_for_one(
+    return _pallas.call_single_output(
         kernel, "scatter_rows", rows.count, [values, words], out, buffer, warps, interpret
     )
 
@@ -58,7 +60,7 @@ def scatter(
 def indices(
     words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
-    """Packed mask -> uint16 (rows.kept,) columns, NO_COLUMN where a row has fewer; `into` as in `_pallas.call`."""
+    """Converts a packed mask to uint16 column indices, padded with NO_COLUMN, optionally into `into`."""
 
     def kernel(words_ref, out_ref):
         row = pl.program_id(0)
@@ -69,13 +71,13 @@ def indices(
         _pallas.fill_rest(out_ref, words, row, rows, NO_COLUMN)
 
     out, warps = (rows.kept, jnp.uint16), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_for_one(kernel, "index_rows", rows.count, [words], out, into, warps, interpret)
+    return _pallas.call_single_output(kernel, "index_rows", rows.count, [words], out, into, warps, interpret)
 
 
 def mask(
     columns: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
-    """(R * k,) ascending columns -> packed mask; columns behind the row's end are ignored; `into` as in `_pallas.call`.
+    """Converts ascending column indices (R * k,) to a packed mask, ignoring those beyond a row's end.
 
     Each word finds its first column by bisection of the row's list, then takes columns while they belong to it. That
     needs no atomics, so nothing has to be zeroed first.
@@ -98,7 +100,7 @@ def mask(
 
         first = lax.fori_loop(0, rows.k.bit_length(), halve, jnp.zeros((rows.row_words,), jnp.int32))
 
-        def mine(j):
+        def next_column(j):
             column = column_at(j)
             return column, (column < length) & (column < word * 32 + 32)
 
@@ -106,12 +108,12 @@ def mask(
             j, packed, column, more = state
             bit = lax.shift_left(jnp.uint32(1), (column & 31).astype(jnp.uint32))
             packed = jnp.where(more, packed | bit, packed)
-            return j + 1, packed, *mine(j + 1)
+            return j + 1, packed, *next_column(j + 1)
 
-        start = first, jnp.zeros((rows.row_words,), jnp.uint32), *mine(first)
+        start = first, jnp.zeros((rows.row_words,), jnp.uint32), *next_column(first)
         _, packed, _, _ = lax.while_loop(lambda s: jnp.max(s[3].astype(jnp.int32)) > 0, take, start)
         at = row * rows.row_words + word
         plt.store(words_ref.at[at], packed, mask=at < rows.words)
 
     out, warps = (rows.words, jnp.uint32), 1
-    return _pallas.call_for_one(kernel, "mask_rows", rows.count, [columns], out, into, warps, interpret)
+    return _pallas.call_single_output(kernel, "mask_rows", rows.count, [columns], out, into, warps, interpret)

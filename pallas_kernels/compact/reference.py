@@ -1,4 +1,4 @@
-"""Static-size compaction in plain JAX: the columns of the set bits of each row, in order.
+"""Implements fixed-size stream compaction in plain JAX, which lists the columns of each row's set bits in order.
 
 No sort, and no scan over the entries: a popcount prefix over the row's words finds the word of the j-th set bit, five
 halvings find the bit inside the word. Arrays that are gathered from, or used more than once, are stored first
@@ -18,7 +18,7 @@ from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
 
-# Fills a row's list of columns behind its last kept entry; no row is so long.
+# Pads a row's list of columns after its last kept entry; no row is so long.
 NO_COLUMN = 0xFFFF
 
 _BLOCK = 32
@@ -27,7 +27,7 @@ _MAX_EXACT = 1 << 24
 
 
 def cumsum_rows(x: jax.Array) -> jax.Array:
-    """Inclusive sum along each row of (R, n), n a multiple of 32 or below it; float32 totals must stay below 2^24.
+    """Computes prefix sums along the rows of (R, n), for n below or a multiple of 32 and float32 totals below 2^24.
 
     A scan is slow on every backend. Blocks against a triangle of ones are exact in float32 and cost one small product.
     """
@@ -46,12 +46,12 @@ def cumsum_rows(x: jax.Array) -> jax.Array:
     return inside.reshape(num_rows, n)
 
 
-def _round_up(n: int) -> int:
+def _round_up_to_block(n: int) -> int:
     return n if n < _BLOCK else -(-n // _BLOCK) * _BLOCK
 
 
 def word_starts(words: jax.Array, k: int) -> jax.Array:
-    """Rank of the first entry of each word among all kept entries, when every row but the last keeps k.
+    """Returns the number of kept entries before each mask word, when every row but the last keeps k.
 
     Args:
       words: uint32 (R, n_words), the packed rows.
@@ -61,18 +61,18 @@ def word_starts(words: jax.Array, k: int) -> jax.Array:
       int32 (R, n_words).
     """
     num_rows, num_words = words.shape
-    padded = jnp.pad(words, ((0, 0), (0, _round_up(num_words) - num_words)))
+    padded = jnp.pad(words, ((0, 0), (0, _round_up_to_block(num_words) - num_words)))
     counts = lax.population_count(padded).astype(jnp.float32 if num_words * 32 < _MAX_EXACT else jnp.int32)
     before = (cumsum_rows(counts) - counts)[:, :num_words].astype(jnp.int32)
     return materialize(before + jnp.arange(num_rows, dtype=jnp.int32)[:, None] * k)
 
 
 def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> jax.Array:
-    """Columns of the first k set bits of each row, ascending.
+    """Returns the column indices of the first k set bits of each row, in ascending order.
 
     Args:
       words: uint32 (R, n_words), the packed rows.
-      k: entries per row. A row with fewer set bits is filled up with arbitrary columns inside the row.
+      k: entries per row. A row with fewer set bits is padded with arbitrary columns inside the row.
       starts: word_starts(words, k), if the caller has it.
 
     Returns:
@@ -86,7 +86,7 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
     ends = starts + lax.population_count(words).astype(jnp.int32)
 
     # The word of output j is the number of words that end at or before it.
-    width = _round_up(k + 1)
+    width = _round_up_to_block(k + 1)
     ended = jnp.zeros((num_rows * width,), jnp.float32 if k < _MAX_EXACT else jnp.int32)
     slot = (row * width + jnp.minimum(ends, k)).reshape(-1)
     ended = ended.at[slot].add(1, mode="promise_in_bounds", indices_are_sorted=True)
@@ -108,7 +108,7 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
 
 
 def materialize(tree: Any) -> Any:
-    """The same arrays, computed once.
+    """Forces XLA to compute the arrays once, instead of fusing them into each consumer.
 
     XLA's CPU backend fuses a producer into a gather of its result, and then computes it for every gathered element; it
     drops optimization_barrier before that. It keeps a branch that is always taken, since it cannot know that.
@@ -117,7 +117,7 @@ def materialize(tree: Any) -> Any:
 
 
 def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
-    """fn(*args), computed once, not before `turn` is known, and without keeping anything from inside.
+    """Computes fn(*args) once and only after `turn`, so that its temporaries are freed before later work.
 
     Args:
       turn: bool (), unknown to XLA: from `is_computed`, perhaps and-ed with others. False makes the result meaningless.
@@ -135,7 +135,7 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
         return jax.tree.map(zeros, like)
 
     return lax.platform_dependent(
-        _on_any_worker(turn) if is_shared() else turn,
+        _any_over_vmap(turn) if is_shared() else turn,
         *args,
         cpu=lambda turn, *args: lax.cond(turn, fn, never, *args),
         # Leaf by leaf: under check_vma one barrier makes all its results varying where one operand is.
@@ -144,12 +144,12 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
 
 
 @jax.custom_batching.custom_vmap
-def _on_any_worker(turn: jax.Array) -> jax.Array:
-    """One turn for all workers of a vmap, which would turn a branch of each worker's own into a selection."""
+def _any_over_vmap(turn: jax.Array) -> jax.Array:
+    """Reduces a flag by logical or under `vmap`, which would otherwise turn a branch on it into a select."""
     return turn
 
 
-_on_any_worker.def_vmap(lambda size, batched, turn: (_on_any_worker(jnp.any(turn)), False))
+_any_over_vmap.def_vmap(lambda size, batched, turn: (_any_over_vmap(jnp.any(turn)), False))
 
 
 def put_kept(
@@ -162,7 +162,7 @@ def put_kept(
     add: bool = False,
     where: jax.Array | bool = True,
 ) -> jax.Array:
-    """`otherwise` with its kept entries replaced by `values`, or with `values` added to them; unchanged unless `where`.
+    """Writes or adds `values` to the kept entries of `otherwise`, if `where` is true.
 
     Two ways lead to one result. Few entries are scattered into the buffer. If more than one in 32 is kept, each entry
     fetches its value instead, by its rank starts[i / 32] + popcount of the bits below it in its word: an elementwise pass
@@ -200,19 +200,19 @@ def put_kept(
 
 
 def is_scattered(kept: int, size: int) -> bool:
-    """Whether `put_kept` needs positions (few entries are kept) or the packed mask and its ranks."""
+    """Returns whether so few entries are kept that `put_kept` scatters by indices, rather than using the packed mask."""
     return kept * 32 <= size
 
 
 def mask_from_indices(index: jax.Array, num_words: int) -> jax.Array:
-    """Packed mask with the given entries set, distinct and ascending: int32 (k,) -> uint32 (num_words,)."""
+    """Builds a packed mask of `num_words` words from distinct, ascending indices."""
     bit = jnp.uint32(1) << (index % 32).astype(jnp.uint32)
     words = jnp.zeros((num_words,), jnp.uint32)
     return words.at[index // 32].add(bit, mode="promise_in_bounds", indices_are_sorted=True)
 
 
-def _listed(words: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
-    """int32 (R, k) columns of the first k set bits of each row, bool (R, k) which of them exist."""
+def _kept_columns(words: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
+    """Returns the columns (R, k) of the first k set bits of each row, and which of these slots are valid."""
     if rows.size % 32 and rows.size:
         words = words & ones_mask(rows.size)
     words = jnp.pad(words, (0, rows.count * rows.row_words - rows.words)).reshape(rows.count, rows.row_words)
@@ -224,31 +224,31 @@ def _listed(words: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     return row_indices(words, rows.k), there
 
 
-def _positions(words: jax.Array, rows: Rows) -> jax.Array:
-    """int32 (rows.kept,) flat positions of the kept entries; `rows.size` if there are fewer."""
-    columns, there = _listed(words, rows)
+def _kept_indices(words: jax.Array, rows: Rows) -> jax.Array:
+    """Returns the flat indices of the kept entries, padded with the out-of-bounds index `rows.size`."""
+    columns, there = _kept_columns(words, rows)
     start = jnp.arange(rows.count, dtype=jnp.int32)[:, None] * rows.block
     return jnp.where(there, start + columns, rows.size).reshape(-1)[: rows.kept]
 
 
 def compact(x: jax.Array, words: jax.Array, *, rows: Rows) -> jax.Array:
-    """(size,), packed mask -> (rows.kept,) kept entries, filled up with 0 if a row has fewer."""
-    return x.at[materialize(_positions(words, rows))].get(mode="fill", fill_value=0)
+    """Gathers the entries of a flat array that a packed mask keeps, padding short rows with 0."""
+    return x.at[materialize(_kept_indices(words, rows))].get(mode="fill", fill_value=0)
 
 
 def scatter(buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Rows) -> jax.Array:
-    """(size,) buffer with its kept entries replaced by `values` (rows.kept,)."""
-    return buffer.at[_positions(words, rows)].set(values, mode="drop")
+    """Replaces the kept entries of a flat buffer by `values`."""
+    return buffer.at[_kept_indices(words, rows)].set(values, mode="drop")
 
 
 def indices(words: jax.Array, *, rows: Rows) -> jax.Array:
-    """Packed mask -> uint16 (rows.kept,) columns, filled up with NO_COLUMN if a row has fewer."""
-    columns, there = _listed(words, rows)
+    """Converts a packed mask to uint16 column indices, padding short rows with NO_COLUMN."""
+    columns, there = _kept_columns(words, rows)
     return jnp.where(there, columns, NO_COLUMN).astype(jnp.uint16).reshape(-1)[: rows.kept]
 
 
 def mask(columns: jax.Array, *, rows: Rows) -> jax.Array:
-    """(R * k,) distinct columns -> packed mask; columns behind the row's end are ignored."""
+    """Converts distinct column indices (R * k,) to a packed mask, ignoring those beyond a row's end."""
     columns = columns.reshape(rows.count, rows.k).astype(jnp.int32)
     row = jnp.arange(rows.count, dtype=jnp.int32)[:, None]
     at = row * rows.block + columns

@@ -1,4 +1,4 @@
-"""The parts of a decoder: by the kernels of native.c in float32 on CPUs with AVX2, and else by `reference`."""
+"""Implements a transformer decoder's operations, by C kernels for float32 on CPUs with AVX2 and else in plain JAX."""
 
 import functools
 from pathlib import Path
@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from pallas_kernels._either import run, run_with_gradient, with_gradient
+from pallas_kernels._cpu_dispatch import run, run_with_gradient, with_gradient
 from pallas_kernels._native import Library
 from pallas_kernels.decoder import reference
 
@@ -17,14 +17,14 @@ _STRIP = 64  # rows, as in native.c
 
 
 def has_kernels_for(*arrays: Array) -> bool:
-    """Whether the functions here take their kernels for these floating-point arguments."""
+    """Returns whether the functions here use their kernels for these floating-point arguments."""
     return all(x.dtype == jnp.float32 and 0 not in x.shape for x in arrays) and LIBRARY.takes(*arrays)
 
 
 def attention(
     q: Array, k: Array, v: Array, documents_BxL: Array | None = None, *, window: int | None = None
 ) -> Array:
-    """`reference.attention`. The kernels write no scores to memory, and compute only the causal half of them."""
+    """Computes causal attention within documents. The kernels never store the scores, and skip their masked half."""
     (batch, length, heads, size), plain = q.shape, functools.partial(reference.attention, window=window)
     documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length))
     documents = documents.astype(jnp.int32)
@@ -39,37 +39,37 @@ def attention(
 
 
 def cross_entropy(logits: Array, targets: Array) -> Array:
-    """`reference.cross_entropy`. The kernels read the logits twice, and write their gradient over them."""
+    """Computes the softmax cross-entropy. The kernels read the logits twice, and overwrite them with their gradient."""
     if not has_kernels_for(logits) or targets.shape != logits.shape[:-1] or targets.dtype != jnp.int32:
         return reference.cross_entropy(logits, targets)
-    rows = _rows(logits)
-    forward = LIBRARY.kernel("cross_entropy", _floats(len(rows)))
+    rows = _flatten_to_rows(logits)
+    forward = LIBRARY.kernel("cross_entropy", _float32_struct(len(rows)))
     back = LIBRARY.kernel("cross_entropy_back", rows, {0: 0})
     losses = run_with_gradient(forward, back, reference.cross_entropy, rows, targets.reshape(-1), after=True)
     return losses.reshape(targets.shape)
 
 
 def gelu(x: Array) -> Array:
-    """`reference.gelu`."""
-    return _activation("gelu", x)
+    """Applies GELU in its tanh approximation."""
+    return _apply_activation("gelu", x)
 
 
 def swiglu(gate: Array, up: Array) -> Array:
-    """`reference.swiglu`."""
-    return _activation("swiglu", gate, up)
+    """Computes silu(gate) * up."""
+    return _apply_activation("swiglu", gate, up)
 
 
-def _activation(name: str, *args: Array) -> Array:
+def _apply_activation(name: str, *args: Array) -> Array:
     plain = getattr(reference, name)
     if not has_kernels_for(*args) or args[0].shape != args[-1].shape:
         return plain(*args)
-    rows = tuple(map(_rows, args))
+    rows = tuple(map(_flatten_to_rows, args))
     kernels = LIBRARY.kernel(name, rows[0]), LIBRARY.kernel(f"{name}_back", rows, {len(rows): 0})
     return run_with_gradient(*kernels, plain, *rows).reshape(args[0].shape)
 
 
 def norm(x: Array, *weights: Array, eps: float) -> Array:
-    """`reference.norm`, whose weights are a scale, and for LayerNorm a bias."""
+    """Applies RMSNorm if `weights` is a scale, or LayerNorm if it is a scale and a bias."""
     plain = functools.partial(reference.norm, eps=eps)
     if not has_kernels_for(x, *weights) or any(w.shape != x.shape[-1:] for w in weights):
         return plain(x, *weights)
@@ -78,15 +78,15 @@ def norm(x: Array, *weights: Array, eps: float) -> Array:
         return LIBRARY.kernel("norm", x)(x, np.float32(eps), *weights)
 
     def back(x: Array, *others: Array) -> list[Array]:
-        of_strips = _floats(-(-len(x) // _STRIP), 2, x.shape[1])
-        dx, parts = LIBRARY.kernel("norm_back", (x, of_strips))(x, np.float32(eps), *others)
+        partial_sums = _float32_struct(-(-len(x) // _STRIP), 2, x.shape[1])
+        dx, parts = LIBRARY.kernel("norm_back", (x, partial_sums))(x, np.float32(eps), *others)
         return [dx, *parts.sum(0)][: len(others)]
 
-    return run_with_gradient(kernel, back, plain, _rows(x), *weights).reshape(x.shape)
+    return run_with_gradient(kernel, back, plain, _flatten_to_rows(x), *weights).reshape(x.shape)
 
 
 def rotate(x: Array, cos: Array, sin: Array) -> Array:
-    """`reference.rotate`; the kernel takes angles of shape (B or 1, L, 1, E/2)."""
+    """Applies rotary position embeddings. The kernel takes angles of shape (B or 1, L, 1, E/2)."""
     (batch, length, _, size), plain = x.shape, reference.rotate
     shapes = [(n, length, 1, size / 2) for n in (1, batch)]
     if not (has_kernels_for(x, cos, sin) and cos.shape == sin.shape in shapes):
@@ -100,33 +100,33 @@ def rotate(x: Array, cos: Array, sin: Array) -> Array:
 
 
 def product(x_NxD: Array, weights: Array, *, transposed: bool = False) -> Array:
-    """x @ weights, or x @ weights.T. XLA computes all products; a kernel prepares that for the gradient of the weights."""
+    """Computes x @ weights or x @ weights.T, with a transpose kernel that speeds up the weights' gradient."""
 
     def plain(x: Array, w: Array) -> Array:
         return x @ (w.T if transposed else w)
 
     def back(x: Array, w: Array, dy: Array) -> tuple[Array, Array]:
-        return (dy @ w, _over_rows(dy, x)) if transposed else (dy @ w.T, _over_rows(x, dy))
+        return (dy @ w, _transposed_matmul(dy, x)) if transposed else (dy @ w.T, _transposed_matmul(x, dy))
 
     if not has_kernels_for(x_NxD, weights):
         return plain(x_NxD, weights)
     return with_gradient(plain, back, plain, x_NxD, weights)
 
 
-def _over_rows(a: Array, b: Array) -> Array:
-    """a.T @ b. XLA's fast products take no transposed left side, so the fewest entries are transposed beforehand."""
+def _transposed_matmul(a: Array, b: Array) -> Array:
+    """Computes a.T @ b by transposing the smaller side first, since XLA's fast matmul needs an untransposed left operand."""
     if a.size <= b.size + a.shape[1] * b.shape[1]:
-        return _transposed(a) @ b
-    return _transposed(_transposed(b) @ a)
+        return _transpose(a) @ b
+    return _transpose(_transpose(b) @ a)
 
 
-def _transposed(x: Array) -> Array:
-    return run(LIBRARY.kernel("transpose", _floats(*x.shape[::-1])), jnp.transpose, x)
+def _transpose(x: Array) -> Array:
+    return run(LIBRARY.kernel("transpose", _float32_struct(*x.shape[::-1])), jnp.transpose, x)
 
 
-def _rows(x: Array) -> Array:
+def _flatten_to_rows(x: Array) -> Array:
     return x.reshape(-1, x.shape[-1])
 
 
-def _floats(*shape: int) -> jax.ShapeDtypeStruct:
+def _float32_struct(*shape: int) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(shape, jnp.float32)

@@ -1,4 +1,4 @@
-"""The parts of a decoder that have CPU kernels, in plain JAX. Axes are named as in scape_gasloc/models/_layers.py."""
+"""Implements the decoder's kernel operations in plain JAX. Axes are named as in scape_gasloc/models/_layers.py."""
 
 import jax
 import jax.numpy as jnp
@@ -8,7 +8,7 @@ from jax import Array
 def attention(
     q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, documents_BxL: Array, *, window: int | None = None
 ) -> Array:
-    """Causal attention among the tokens that have the same document number.
+    """Computes causal attention among the tokens that have the same document number.
 
     window: a token sees only this many, itself included.
     """
@@ -20,7 +20,7 @@ def attention(
 
 
 def cross_entropy(logits: Array, targets: Array) -> Array:
-    """logsumexp(logits) - logits[target] along the last axis; the logit of an id outside the vocabulary counts as 0."""
+    """Computes logsumexp(logits) - logits[target] along the last axis. An out-of-range target has the logit 0."""
     # A masked sum instead of a gather: it fuses into the reduction, and its gradient is elementwise instead of a scatter.
     ids = jax.lax.broadcasted_iota(targets.dtype, logits.shape, logits.ndim - 1)
     picked = jnp.sum(jnp.where(ids == targets[..., None], logits, 0.0), axis=-1)
@@ -28,7 +28,7 @@ def cross_entropy(logits: Array, targets: Array) -> Array:
 
 
 def gelu(x: Array) -> Array:
-    """The tanh form, which GPT-2 was trained with."""
+    """Applies GELU in the tanh approximation, with which GPT-2 was trained."""
     return jax.nn.gelu(x, approximate=True)
 
 
@@ -37,7 +37,7 @@ def swiglu(gate: Array, up: Array) -> Array:
 
 
 def norm(x: Array, scale: Array, bias: Array | None = None, *, eps: float) -> Array:
-    """RMSNorm along the last axis, or with a bias LayerNorm; computed in float32, returned in the dtype of x."""
+    """Applies RMSNorm along the last axis, or LayerNorm if there is a bias, computing in float32."""
     y, along = x.astype(jnp.float32), (None,) * (x.ndim - 1)
     if bias is not None:
         y = y - jnp.mean(y, axis=-1, keepdims=True)
@@ -46,6 +46,6 @@ def norm(x: Array, scale: Array, bias: Array | None = None, *, eps: float) -> Ar
 
 
 def rotate(x_BxLxHxE: Array, cos: Array, sin: Array) -> Array:
-    """Turns entry i with entry i + E/2 (the pairing of published Llama weights), in float32."""
+    """Applies rotary embeddings in float32, pairing entry i with i + E/2 as published Llama weights do."""
     a, b = jnp.split(x_BxLxHxE.astype(jnp.float32), 2, axis=-1)
     return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], axis=-1).astype(x_BxLxHxE.dtype)

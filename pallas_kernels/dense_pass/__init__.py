@@ -1,11 +1,11 @@
-"""AdamW and AdamS on one leaf, by the kernel of native.c on CPUs."""
+"""Applies AdamW or AdamS to one leaf, by a fused C kernel on CPUs."""
 
 from pathlib import Path
 
 import jax.numpy as jnp
 from jax import Array
 
-from pallas_kernels._either import run_on_own_device
+from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._native import Library, numbers
 from pallas_kernels.dense_pass import reference
 
@@ -13,7 +13,7 @@ LIBRARY = Library(Path(__file__).with_name("native.c"))
 
 
 def adam(scalars: reference.Numbers, g: Array, theta: Array, m: Array, *v: Array) -> tuple[Array, ...]:
-    """`reference.adam`; the kernel writes in place, and moves 28 bytes an entry for AdamW, 20 for AdamS."""
+    """Takes an AdamW or AdamS step in place, moving 28 or 20 bytes per entry. See `reference.adam`."""
     args = numbers(*scalars), g, theta, m, *v
     are_alike = all((x.shape, x.dtype) == (g.shape, jnp.float32) for x in args[1:])
     if not LIBRARY.is_available() or not g.size or not are_alike:

@@ -1,4 +1,4 @@
-"""AdamW and AdamS on one leaf, in plain JAX. Sources: Loshchilov & Hutter 2019; arXiv 2505.16363."""
+"""Applies AdamW (Loshchilov & Hutter 2019) or AdamS (arXiv 2505.16363) to one leaf in plain JAX."""
 
 from typing import Any, NamedTuple
 
@@ -7,7 +7,7 @@ from jax import Array
 
 
 class Numbers(NamedTuple):
-    """The scalars of a step, in the order of native.c."""
+    """Holds the scalars of a step, in the order of native.c."""
 
     ok: Any  # false leaves everything as it is
     factor: Any  # of the gradient
@@ -24,7 +24,7 @@ class Numbers(NamedTuple):
 
 
 def adam(numbers: Array, g: Array, theta: Array, m: Array, *v: Array) -> tuple[Array, ...]:
-    """(theta or its update, m, v) after a step of AdamW; without v, (theta or its update, m) after one of AdamS."""
+    """Takes an AdamW step, or an AdamS step without `v`, and returns theta or its update and the new moments."""
     s = Numbers(*numbers)
     g = s.factor * g
     first, second = s.b1 * m + s.rest1 * g, s.b2 * (v[0] if v else m * m) + s.rest2 * (g * g)

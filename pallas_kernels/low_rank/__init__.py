@@ -1,6 +1,6 @@
-"""The passes of `compress` over whole matrices: to a rotated rest beside a product of low rank, and back.
+"""Implements the full-matrix passes of `compress`, which split off a low-rank product and add it back.
 
-For K matrices, `left` is float32 (K, long, r), `right` (K, short, r), and `sizes` (K, 1, short), of the rest's columns.
+For K matrices, `left` is float32 (K, long, r), `right` (K, short, r), and `sizes` (K, 1, short), the column scales.
 The kernels are in Triton only. `implementation` and `interpret` are as in `pallas_kernels`.
 """
 
@@ -19,24 +19,26 @@ __all__ = ["Coded", "join_tiles", "split_tiles"]
 def split_tiles(
     x: jax.Array, left: jax.Array, right: jax.Array, sizes: jax.Array, **choice: Any
 ) -> tuple[jax.Array, ...]:
-    """((x - left right^T) / sizes with its rows filled and rotated; bool, the rows and the columns of x that are not 0)."""
-    return _run("split", (x, left, right, sizes), {}, **choice)
+    """Returns the padded, rotated remainder (x - left right^T) / sizes, and flags of x's nonzero rows and columns."""
+    return _dispatch_pass("split", (x, left, right, sizes), {}, **choice)
 
 
 def join_tiles(
     left: jax.Array, right: jax.Array, sizes: jax.Array, *arrays: Any, bits: int, **choice: Any
 ) -> tuple[jax.Array, ...]:
-    """Undoes `split_tiles`. arrays: the rows and the columns outside of which all is 0, and the fields of a `Coded` rest.
+    """Dequantizes a remainder and adds the low-rank product, which inverts `split_tiles`.
 
-    Returns:
-      The matrices; (K,), the sum of the squares of each; (K, short), those of the rest alone in each column.
+    `arrays` are the row and column flags, and the fields of the `Coded` remainder. It returns the matrices, the squared norm
+    of each (K,), and the squared norm of each column of the remainder (K, short).
     """
-    return _run("join", (left, right, sizes, *arrays), {"bits": bits}, **choice)
+    return _dispatch_pass("join", (left, right, sizes, *arrays), {"bits": bits}, **choice)
 
 
-def _run(name: str, arrays: tuple[Any, ...], static: dict[str, int], **choice: Any) -> tuple[jax.Array, ...]:
+def _dispatch_pass(
+    name: str, arrays: tuple[Any, ...], static: dict[str, int], **choice: Any
+) -> tuple[jax.Array, ...]:
     def kernel(*arrays: Any, **options: Any) -> Any:
-        twin = functools.partial(_triton.twin("low_rank", name), **static, **options)
+        twin = functools.partial(_triton.lazy_kernel("low_rank", name), **static, **options)
         # jax-triton has no rule for vmap.
         return jax.custom_batching.sequential_vmap(lambda *x: twin(*x))(*arrays)
 

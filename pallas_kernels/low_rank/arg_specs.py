@@ -1,11 +1,11 @@
-"""Calls of `split_tiles` and `join_tiles`: on matrices of llama500m, and on some that no tile divides."""
+"""Defines calls of `split_tiles` and `join_tiles` on llama500m's matrices, and on some that no tile divides."""
 
 from jax import ShapeDtypeStruct as Like
 
 from pallas_kernels._arg_specs import Call
 from pallas_kernels.low_rank.reference import width_of
 
-# Name -> matrices, their sides, strong directions, bits, and whether exact numbers are added to the codes.
+# Name -> matrices, their sides, rank, bits, and whether exact values are added to the codes.
 _CASES = {
     "mlp": (5, 4096, 1536, 80, 2, True),
     "embedding": (1, 32000, 1536, 80, 1, False),

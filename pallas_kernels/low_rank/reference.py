@@ -1,4 +1,4 @@
-"""The two passes in plain JAX. Arrays are (K, long, short) or the like, for K matrices of one shape."""
+"""Implements the low-rank split and join in plain JAX, for stacks (K, long, short) of K matrices."""
 
 import functools
 import math
@@ -19,14 +19,14 @@ dot = functools.partial(jnp.matmul, precision="highest")
 
 
 class Coded(NamedTuple):
-    """Rows of n numbers: uint8 (..., n bits / 8) codes times float32 (..., 1) steps, plus float32 (..., n) if given."""
+    """Holds quantized rows as uint8 codes (..., n bits / 8) times float32 steps (..., 1), plus optional exact values."""
 
     codes: jax.Array
     steps: jax.Array
     plus: jax.Array | None = None
 
     def numbers(self, bits: int) -> jax.Array:
-        """A code stands for the middle of its step. The numbers of a byte lie far apart in the row."""
+        """Dequantizes the rows, mapping each code to the middle of its bin."""
         axis = self.codes.ndim - 1
         shifts = lax.broadcasted_iota(jnp.uint8, (*self.codes.shape[:-1], 8 // bits, 1), axis) * np.uint8(
             bits
@@ -37,24 +37,24 @@ class Coded(NamedTuple):
 
 
 def width_of(short: int) -> int:
-    """Of a row with its filling, so that it has whole bytes."""
+    """Returns a row's length, padded so that its codes fill entire bytes."""
     return -(-short // 8) * 8
 
 
 def turn(width: int) -> np.ndarray:
-    """The rotation of neighbours in a row, which is its own inverse."""
+    """Returns the self-inverse Hadamard matrix that rotates blocks of adjacent entries in a row."""
     block = math.gcd(width, BLOCK)
     return hadamard(block) / np.float32(math.sqrt(block))
 
 
 def rotated(x: jax.Array) -> jax.Array:
-    """Mixes neighbours in a row, so that they lie on a bell curve."""
+    """Applies a blockwise Hadamard rotation to each row, which makes its entries nearly Gaussian."""
     matrix = turn(x.shape[-1])
     return dot(x.reshape(-1, len(matrix)), matrix).reshape(x.shape)
 
 
 def split(x: jax.Array, left: jax.Array, right: jax.Array, sizes: jax.Array) -> tuple[jax.Array, ...]:
-    """See `split_tiles`."""
+    """Computes the rotated remainder and the nonzero flags, as `split_tiles` describes."""
     rest, short = (x - dot(left, right.mT)) * (1 / sizes), x.shape[2]
     return rotated(jnp.pad(rest, ((0, 0), (0, 0), (0, width_of(short) - short)))), x.any(2), x.any(1)
 
@@ -62,7 +62,7 @@ def split(x: jax.Array, left: jax.Array, right: jax.Array, sizes: jax.Array) -> 
 def join(
     left: jax.Array, right: jax.Array, sizes: jax.Array, *arrays: Any, bits: int
 ) -> tuple[jax.Array, ...]:
-    """See `join_tiles`."""
+    """Reconstructs matrices from their low-rank factors and quantized remainder, as `join_tiles` describes."""
     rows, columns = materialize([x.astype(jnp.float32) for x in arrays[:2]])
     natural = rotated(Coded(*arrays[2:]).numbers(bits))[..., : sizes.shape[2]] * sizes
     x = jnp.where(rows[:, :, None] * columns[:, None, :] > 0, dot(left, right.mT) + natural, 0.0)

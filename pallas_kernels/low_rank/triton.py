@@ -1,4 +1,4 @@
-"""The passes of `compress` in Triton: one program for each square tile, which it reads and writes once.
+"""Implements the passes of `compress` in Triton, with one program that reads and writes each square tile once.
 
 Products run on tensor cores as three of TF32, which is nearly as exact as float32. Sums over tiles are left to XLA: atomics
 would add them in any order, and all workers must get the same bits.
@@ -21,7 +21,7 @@ side, block = tl.constexpr(SIDE), tl.constexpr(BLOCK)
 
 @triton.jit
 def place(long: tl.constexpr, short: tl.constexpr):
-    """This program's matrix, its rows (side, 1), its columns (1, side), and where its numbers for each of these go."""
+    """Returns this program's matrix index, its rows (side, 1) and columns (1, side), and its slots for partial sums."""
     down, across = (long + side - 1) // side, (short + side - 1) // side
     program, i = tl.program_id(0), tl.arange(0, side)
     row, column = program // across % down * side + i[:, None], program % across * side + i[None, :]
@@ -57,14 +57,14 @@ def split_tiles(
     turn_ptr, left_ptr, right_ptr, inverse_ptr, x_ptr, rest_ptr, rows_ptr, columns_ptr,
     long: tl.constexpr, short: tl.constexpr, width: tl.constexpr, rank: tl.constexpr,
 ):  # fmt: skip
-    matrix, row, column, own = place(long, short)
-    strong = product(left_ptr, right_ptr, matrix, row, column, long, short, rank)
+    matrix, row, column, slots = place(long, short)
+    low_rank = product(left_ptr, right_ptr, matrix, row, column, long, short, rank)
     line = matrix * long + row
     x = tl.load(x_ptr + line * short + column, mask=(row < long) & (column < short), other=0.0)
     is_set = tl.where(x == 0, 0, 1)
-    tl.store(rows_ptr + own, tl.max(is_set, axis=1).to(tl.int8))
-    tl.store(columns_ptr + own, tl.max(is_set, axis=0).to(tl.int8))
-    rest = (x - strong) * tl.load(inverse_ptr + matrix * short + column, mask=column < short, other=0.0)
+    tl.store(rows_ptr + slots, tl.max(is_set, axis=1).to(tl.int8))
+    tl.store(columns_ptr + slots, tl.max(is_set, axis=0).to(tl.int8))
+    rest = (x - low_rank) * tl.load(inverse_ptr + matrix * short + column, mask=column < short, other=0.0)
     tl.store(rest_ptr + line * width + column, rotated(rest, turn_ptr), mask=(row < long) & (column < width))
 
 
@@ -75,7 +75,7 @@ def join_tiles(
     long: tl.constexpr, short: tl.constexpr, width: tl.constexpr, rank: tl.constexpr,
     bits: tl.constexpr, has_plus: tl.constexpr,
 ):  # fmt: skip
-    matrix, row, column, own = place(long, short)
+    matrix, row, column, slots = place(long, short)
     line, inside = matrix * long + row, (row < long) & (column < width)
     row_bytes: tl.constexpr = width * bits // 8
     codes = tl.load(codes_ptr + line * row_bytes + column % row_bytes, mask=inside, other=0).to(tl.int32)
@@ -86,23 +86,23 @@ def join_tiles(
     rest = rotated(rest, turn_ptr) * tl.load(
         sizes_ptr + matrix * short + column, mask=column < short, other=0.0
     )
-    tl.store(power_ptr + own, tl.sum(rest * rest, axis=0))
+    tl.store(power_ptr + slots, tl.sum(rest * rest, axis=0))
     x = rest + product(left_ptr, right_ptr, matrix, row, column, long, short, rank)
     is_used = tl.load(rows_ptr + line, mask=row < long, other=0) != 0
     is_used &= tl.load(columns_ptr + matrix * short + column, mask=column < short, other=0) != 0
     x = tl.where(is_used, x, 0.0)
-    tl.store(squares_ptr + own, tl.sum(x * x, axis=0))
+    tl.store(squares_ptr + slots, tl.sum(x * x, axis=0))
     tl.store(x_ptr + line * short + column, x, mask=(row < long) & (column < short))
 
 
-def _call(
+def _launch_tiled(
     kernel: Any, operands: list[Any], columns: int, dtype: Any, interpret: bool, **constants: Any
 ) -> list[jax.Array]:
-    """(float32 (K, long, columns), and twice `dtype` (K, tiles down, tiles across, SIDE)); operands: left, right, ..."""
+    """Launches a kernel on all tiles, and returns its matrices (K, long, columns) and two arrays of per-tile results."""
     (count, long, rank), short = operands[0].shape, operands[1].shape[1]
     tiles, matrix = (count, triton.cdiv(long, SIDE), triton.cdiv(short, SIDE)), turn(width_of(short))
     programs = int(np.prod(tiles))
-    whole, *sums = _triton.call(
+    matrices, *sums = _triton.call(
         kernel,
         kernel.__name__,
         programs,
@@ -113,15 +113,15 @@ def _call(
         registers=168,
         interpret=interpret,
     )
-    return [whole.reshape(count, long, columns), *(x.reshape(*tiles, SIDE) for x in sums)]
+    return [matrices.reshape(count, long, columns), *(x.reshape(*tiles, SIDE) for x in sums)]
 
 
 def split(
     x: jax.Array, left: jax.Array, right: jax.Array, sizes: jax.Array, interpret: bool = False
 ) -> tuple[jax.Array, ...]:
-    """`reference.split` by the kernel."""
+    """Computes the rotated remainder like `reference.split`, by the Triton kernel."""
     count, long, short = x.shape
-    rest, rows, columns = _call(
+    rest, rows, columns = _launch_tiled(
         split_tiles, [left, right, 1 / sizes, x], width_of(short), jnp.int8, interpret
     )
     return rest, rows.any(2).reshape(count, -1)[:, :long], columns.any(1).reshape(count, -1)[:, :short]
@@ -130,10 +130,10 @@ def split(
 def join(
     left: jax.Array, right: jax.Array, sizes: jax.Array, *arrays: Any, bits: int, interpret: bool = False
 ) -> tuple[jax.Array, ...]:
-    """`reference.join` by the kernel."""
+    """Reconstructs the matrices like `reference.join`, by the Triton kernel."""
     rest, short = Coded(*arrays[2:]), sizes.shape[2]
     operands = [left, right, sizes, *rest, *(x.astype(jnp.int8) for x in arrays[:2])]
-    x, squares, power = _call(
+    x, squares, power = _launch_tiled(
         join_tiles, operands, short, jnp.float32, interpret, bits=bits, has_plus=rest.plus is not None
     )
     return x, squares.sum((1, 2, 3)), power.sum(1).reshape(len(x), -1)[:, :short]

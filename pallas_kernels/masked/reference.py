@@ -1,4 +1,4 @@
-"""SCAPE's passes for CPUs, in plain JAX. Source: arXiv 2607.01678, Algorithm 1.
+"""Implements SCAPE's CPU passes in plain JAX (arXiv 2607.01678, Algorithm 1).
 
 h, g and theta have `rows.size` entries in any shape. `words` is the packed mask of this step, and `last` that of the step
 before: h holds m_{t-1} on it and the residual e off it. Scalars come as one float32 vector, truth values as 0 or 1.
@@ -19,7 +19,7 @@ to_columns, from_columns = compact.indices, compact.mask
 def take(
     h: Array, g: Array, last: Array, words: Array, numbers: Array, *, rows: Rows
 ) -> tuple[Array, Array, Array]:
-    """On the mask m_{t-1} and g + e / (1-b1); and the sum of g^2 in each row, or 0 unless `checks`."""
+    """Returns m_{t-1} and g + e / (1-b1) on the mask, and each row's sum of g^2, or 0 unless `checks`."""
     (rest, checks), h, g, had_m = numbers, h.reshape(-1), g.reshape(-1), unpack(last, rows.size)
     m, sent = (
         compact.compact(x, words, rows=rows)
@@ -30,49 +30,49 @@ def take(
 
 
 def take_bytes(x: Array, words: Array, *, rows: Rows) -> Array:
-    """The entries of x, uint8, on the mask."""
+    """Gathers the entries of a uint8 array on the mask."""
     return compact.compact(x.reshape(-1), words, rows=rows)
 
 
 def select(
     h: Array, g: Array, last: Array, numbers: Array, k: Array, first_row: Array, *, rows: Rows
 ) -> Array:
-    """The packed mask of the k[i] largest |mt| in row first_row + i."""
+    """Returns the packed mask of the k[i] largest |mt| in row first_row + i."""
     return select_words(
-        _semi_updated(h, g, last, *numbers), first_row, k, rows=rows, num_rows=len(k), given_k=True
+        _semi_updated_moment(h, g, last, *numbers), first_row, k, rows=rows, num_rows=len(k), given_k=True
     )
 
 
 def put(h: Array, g: Array, last: Array, words: Array, m: Array, numbers: Array, *, rows: Rows) -> Array:
-    """The new h: m on the mask, mt off it; the old one unless `ok`."""
+    """Returns the new h, with m on the mask and mt off it, or the old one unless `ok`."""
     *rule, ok = numbers
     return jnp.where(
-        ok, compact.scatter(_semi_updated(h, g, last, *rule), m, words, rows=rows).reshape(h.shape), h
+        ok, compact.scatter(_semi_updated_moment(h, g, last, *rule), m, words, rows=rows).reshape(h.shape), h
     )
 
 
 def move(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) -> Array:
-    """theta - eta (u + lam theta), for u on the mask; theta unless `ok`."""
+    """Returns theta - eta (u + lam theta) for u on the mask, or theta unless `ok`."""
     eta, lam, ok = numbers
-    return jnp.where(ok, theta - eta * lam * theta - eta * _spread(u, words, rows, theta), theta)
+    return jnp.where(ok, theta - eta * lam * theta - eta * _densify(u, words, rows, theta), theta)
 
 
 def change(theta: Array, words: Array, u: Array, numbers: Array, *, rows: Rows) -> Array:
-    """What `move` adds; unless `ok` -0.0, which leaves every parameter bit-equal."""
+    """Returns the update that `move` adds, or -0.0 unless `ok`, which leaves every parameter bitwise unchanged."""
     eta, lam, ok = numbers
-    return jnp.where(ok, -eta * (lam * theta + _spread(u, words, rows, theta)), -0.0)
+    return jnp.where(ok, -eta * (lam * theta + _densify(u, words, rows, theta)), -0.0)
 
 
 def replace(x: Array, words: Array, new: Array, numbers: Array, *, rows: Rows) -> Array:
-    """x with `new` on the mask; x unless `ok`."""
+    """Returns `x` with `new` on the mask, or unchanged unless `ok`."""
     _, ok = numbers
     return jnp.where(ok, compact.scatter(x.reshape(-1), new, words, rows=rows).reshape(x.shape), x)
 
 
-def _semi_updated(h: Array, g: Array, last: Array, b1: Array, rest: Array, finite: Array) -> Array:
+def _semi_updated_moment(h: Array, g: Array, last: Array, b1: Array, rest: Array, finite: Array) -> Array:
     g = jnp.where((jnp.abs(g) < LARGEST) | (finite == 0), g, 0)
     return semi_updated(h.reshape(-1), g.reshape(-1), unpack(last, h.size), b1, rest)
 
 
-def _spread(kept: Array, words: Array, rows: Rows, like: Array) -> Array:
+def _densify(kept: Array, words: Array, rows: Rows, like: Array) -> Array:
     return compact.scatter(jnp.zeros_like(like).reshape(-1), kept, words, rows=rows).reshape(like.shape)

@@ -1,4 +1,4 @@
-"""The part of a SCAPE step before its exchange: the payload of the kept entries, and the mask of the next step.
+"""Computes the all-reduce payload and the next mask of one leaf before SCAPE's exchange.
 
 Source: arXiv 2607.01678, Algorithm 1. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
@@ -18,11 +18,11 @@ __all__ = ["moment_pass", "select_moment", "semi_updated"]
 GRADIENT_DTYPES = ("float32", "bfloat16")
 
 
-def _no_kernel(rows: Rows, g: jax.Array) -> str | None:
+def _unsupported_reason(rows: Rows, g: jax.Array) -> str | None:
     return no_kernel(rows, g.dtype, allowed=GRADIENT_DTYPES)
 
 
-def _checked(h: jax.Array, g: jax.Array, last: jax.Array, rows: Rows) -> tuple[jax.Array, ...]:
+def _check_and_flatten(h: jax.Array, g: jax.Array, last: jax.Array, rows: Rows) -> tuple[jax.Array, ...]:
     check_entries("h", h, rows, ("float32",))
     check_entries("g", g, rows)
     check_words(last, rows)
@@ -46,7 +46,7 @@ def moment_pass(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> tuple[jax.Array, jax.Array | None]:
-    r"""The payload of one leaf: g + e / (1-b1) on the mask, in index order; row r's entries begin at r * k.
+    r"""Gathers one leaf's payload g + e / (1-b1) on the mask, in index order, with row r from r * k on.
 
     With m_{t-1}, equal on all workers, this is (mt - b1 m_{t-1}) / (1-b1); its mean over workers is the gradient from
     which m_t and v_t are rebuilt. h stays as it is: only after the exchange is it known whether the step is taken.
@@ -57,7 +57,7 @@ def moment_pass(
       g: float32 or bfloat16, N entries.
       last: uint32 (ceil(N / 32),), packed mask of the last step: where h holds m. Pad bits are ignored.
       words: uint32 (ceil(N / 32),), packed mask of this step.
-      k: entries kept in each row. If more bits are set, the first k count; fewer are filled up with zeros.
+      k: entries kept in each row. If more bits are set, the first k count; fewer are padded with zeros.
       b1: decay of the first moment, a number or float32 ().
       k_last: entries kept in the last row, min(k, its length) by default.
       block: B, a power of two.
@@ -88,7 +88,7 @@ def moment_pass(
     """
     h, g, last, words = (jnp.asarray(x) for x in (h, g, last, words))
     rows = Rows(h.size, block, k, k_last)
-    arrays = (*_checked(h, g, last, rows), words, jnp.asarray(1 - b1, jnp.float32).reshape(1))
+    arrays = (*_check_and_flatten(h, g, last, rows), words, jnp.asarray(1 - b1, jnp.float32).reshape(1))
     check_words(words, rows)
     buffer = rows.kept if into is None else into
     size, fits = buffer, True
@@ -104,9 +104,9 @@ def moment_pass(
     out = _dispatch.run(
         "moment_pass",
         *arrays,
-        **_dispatch.forms(reference.payload, pallas.payload, "moment_pass", **options),
+        **_dispatch.bind_implementations(reference.payload, pallas.payload, "moment_pass", **options),
         implementation=implementation,
-        unsupported=_no_kernel(rows, g) or (None if rows.kept else "no entries are kept"),
+        unsupported=_unsupported_reason(rows, g) or (None if rows.kept else "no entries are kept"),
         interpret=interpret,
     )
     return out[0], out[1] if squares else None
@@ -126,7 +126,7 @@ def select_moment(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """The mask of the next step in a window of rows: the k largest |mt| of each, mt = b1 m_{t-1} + (1-b1) g + e.
+    """Selects the next mask in a window of rows, as the k largest |mt| of each, where mt = b1 m_{t-1} + (1-b1) g + e.
 
     Ties go to the lower index, and NaN is never taken. Exactly k entries are taken if a row has as many numbers.
     Read once: h and g of the window. Nothing is communicated; the window holds the rows that this worker owns.
@@ -155,7 +155,7 @@ def select_moment(
     """
     h, g, last, k = (jnp.asarray(x) for x in (h, g, last, k))
     rows = Rows(h.size, block)
-    arrays = _checked(h, g, last, rows)
+    arrays = _check_and_flatten(h, g, last, rows)
     if k.shape != (num_rows,):
         raise ValueError(
             f"k must be int32 ({num_rows},), one for each row of the window, got {k.dtype} {k.shape}."
@@ -168,8 +168,8 @@ def select_moment(
         rates,
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
-        **_dispatch.forms(reference.select, pallas.select, "moment_pass", **options),
+        **_dispatch.bind_implementations(reference.select, pallas.select, "moment_pass", **options),
         implementation=implementation,
-        unsupported=_no_kernel(rows, g) or (None if num_rows else "there are no rows"),
+        unsupported=_unsupported_reason(rows, g) or (None if num_rows else "there are no rows"),
         interpret=interpret,
     )

@@ -1,4 +1,4 @@
-"""Calls of `moment_pass` and `select_moment` on real shapes; the arrays are h, g, the last mask and this one (or k)."""
+"""Defines calls of `moment_pass` and `select_moment` on realistic shapes, for tests and benchmarks."""
 
 import jax
 import jax.numpy as jnp
@@ -6,23 +6,23 @@ import jax.numpy as jnp
 from pallas_kernels._arg_specs import LEAVES, Call, Leaf
 
 
-def _buffer(leaf: Leaf) -> jax.ShapeDtypeStruct:
+def _float32_struct(leaf: Leaf) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(leaf.shape, jnp.float32)
 
 
-def _payload(leaf: Leaf, **options: object) -> Call:
-    arrays = _buffer(leaf), leaf.entries(), leaf.words(), leaf.words()
+def _payload_call(leaf: Leaf, **options: object) -> Call:
+    arrays = _float32_struct(leaf), leaf.entries(), leaf.words(), leaf.words()
     return Call(arrays, leaf.cut("k", "k_last", "block") | {"b1": 0.9} | options)
 
 
-def _window(leaf: Leaf, workers: int = 8) -> Call:
+def _select_call(leaf: Leaf, workers: int = 8) -> Call:
     owned = -(-leaf.rows.count // workers)
-    arrays = _buffer(leaf), leaf.entries(), leaf.words(), jax.ShapeDtypeStruct((owned,), jnp.int32)
+    arrays = _float32_struct(leaf), leaf.entries(), leaf.words(), jax.ShapeDtypeStruct((owned,), jnp.int32)
     return Call(arrays, leaf.cut("block") | {"b1": 0.9, "first_row": 0, "num_rows": owned})
 
 
-MOMENT_PASS = {name: _payload(leaf) for name, leaf in LEAVES.items()} | {
-    "kept_only": _payload(LEAVES["mlp_1"], squares=False),
-    "bfloat16_payload": _payload(LEAVES["mlp_10"], dtype=jnp.bfloat16),
+MOMENT_PASS = {name: _payload_call(leaf) for name, leaf in LEAVES.items()} | {
+    "kept_only": _payload_call(LEAVES["mlp_1"], squares=False),
+    "bfloat16_payload": _payload_call(LEAVES["mlp_10"], dtype=jnp.bfloat16),
 }
-SELECT_MOMENT = {name: _window(leaf) for name, leaf in LEAVES.items()}
+SELECT_MOMENT = {name: _select_call(leaf) for name, leaf in LEAVES.items()}

@@ -1,4 +1,4 @@
-"""The part of a SCAPE step before its exchange, in two Pallas kernels: one for the payload, one for the next mask.
+"""Implements two Pallas kernels that run before SCAPE's exchange, for the payload and for the next mask.
 
 Source: arXiv 2607.01678, Algorithm 1. Neither writes into h: only after the exchange is it known whether the step is taken.
 """
@@ -31,7 +31,7 @@ def payload(
     squares: bool,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """g + e / (1-b1) of the kept entries, and the sum of g^2 of each row.
+    """Gathers g + e / (1-b1) on the kept entries, and sums g^2 in each row.
 
     Reads h where a kept entry was not kept last time, and g of the kept entries, or all of g for its squares.
 
@@ -96,7 +96,7 @@ def select(
     into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Packed mask of the k largest |mt| of each row in a window of rows; mt itself is never stored.
+    """Returns the packed mask of the k largest |mt| of each row in a window, without materializing mt.
 
     Args:
       h: float32 (size,).
@@ -129,4 +129,6 @@ def select(
 
     operands, out = [h, g, last, rates, k, first_row], (num_rows * rows.row_words, jnp.uint32)
     warps = _pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD)
-    return _pallas.call_for_one(kernel, "select_moment", num_rows, operands, out, into, warps, interpret)
+    return _pallas.call_single_output(
+        kernel, "select_moment", num_rows, operands, out, into, warps, interpret
+    )

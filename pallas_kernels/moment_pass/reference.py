@@ -1,4 +1,4 @@
-"""The part of a SCAPE step before its exchange, in plain JAX. Source: arXiv 2607.01678, Algorithm 1, mt and refresh.
+"""Computes SCAPE's payload and next mask in plain JAX (arXiv 2607.01678, Algorithm 1, mt and refresh).
 
 One buffer h holds m_{t-1} on the last mask and the residual e off it, because the two never overlap.
 """
@@ -21,7 +21,7 @@ LARGEST = 2.0**40
 def semi_updated(
     h: jax.Array, g: jax.Array, had_m: jax.Array, b1: Any, rest: Any, finite: bool = False
 ) -> jax.Array:
-    """mt = b1 m_{t-1} + (1-b1) g + e, where h holds m_{t-1} on `had_m` and e off it; rest is 1 - b1.
+    """Computes mt = b1 m_{t-1} + (1-b1) g + e, where `h` holds m_{t-1} on `had_m` and e off it. `rest` is 1 - b1.
 
     finite: a gradient that is not finite, or is beyond LARGEST, counts as zero.
     """
@@ -43,7 +43,7 @@ def payload(
     dtype: jnp.dtype,
     squares: bool,
 ) -> tuple[jax.Array, ...]:
-    """(payload, squares of each row if asked for); the arguments are those of the kernel."""
+    """Gathers the payload, and optionally each row's sum of squares, like `pallas.payload`."""
     g32 = g.astype(jnp.float32)
     taken = g32 + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
     kept = compact.compact(taken, words, rows=rows).astype(dtype)
@@ -68,6 +68,6 @@ def select(
     num_rows: int,
     finite: bool,
 ) -> jax.Array:
-    """Packed mask of the largest |mt| in a window of rows; the arguments are those of the kernel."""
+    """Returns the packed mask of the largest |mt| in a window of rows, like `pallas.select`."""
     score = semi_updated(h, g.astype(jnp.float32), unpack(last, rows.size), rates[0], rates[1], finite)
     return select_words(score, first_row, k, rows=rows, num_rows=num_rows, given_k=True)

@@ -1,6 +1,6 @@
-"""The part of a SCAPE step before its exchange, in two Triton kernels: one for the payload, one for the next mask.
+"""Implements two Triton kernels that run before SCAPE's exchange, for the payload and for the next mask.
 
-Source: arXiv 2607.01678, Algorithm 1. The twins of `pallas.py`: they use the same buffers and read each entry as often.
+Source: arXiv 2607.01678, Algorithm 1. They mirror `pallas.py`: they use the same buffers and read each entry as often.
 """
 
 from typing import Any
@@ -22,7 +22,7 @@ largest_gradient = tl.constexpr(LARGEST)
 
 @triton.jit
 def semi_updated(h, g, had_m, b1, rest, finite: tl.constexpr):
-    """mt = b1 m_{t-1} + (1-b1) g + e, as `reference.semi_updated`."""
+    """Computes mt = b1 m_{t-1} + (1-b1) g + e, like `reference.semi_updated`."""
     if finite:
         g = tl.where(tl.abs(g) < largest_gradient, g, 0.0)
     return tl.where(had_m, b1 * h, h) + rest * g
@@ -79,7 +79,7 @@ def payload(
     squares: bool,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """`pallas.payload` by the Triton kernel."""
+    """Gathers the payload like `pallas.payload`, by the Triton kernel."""
     constants: dict[str, Any] = {
         "squares": squares,
         "first": first,
@@ -144,7 +144,7 @@ def select(
     into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """`pallas.select` by the Triton kernel."""
+    """Selects the next mask like `pallas.select`, by the Triton kernel."""
     (out,) = _triton.call(
         select_moment,
         "select_moment",

@@ -1,4 +1,4 @@
-"""The passes of `onebit`, by the kernels of native.c on CPUs and else by `reference`, which describes their arguments."""
+"""Implements the passes of `onebit` by C kernels on CPUs, and otherwise by `reference`, which has the details."""
 
 import functools
 from collections.abc import Callable
@@ -11,8 +11,8 @@ from jax import ShapeDtypeStruct as Like
 
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import touched
+from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._dispatch import divided_by_xla
-from pallas_kernels._either import run_on_own_device
 from pallas_kernels._native import Library
 from pallas_kernels.one_bit import reference
 
@@ -22,7 +22,7 @@ LIBRARY = Library(SOURCE)
 
 
 def has_kernels() -> bool:
-    """Whether JAX runs on CPUs and has the kernels for them, which the first call compiles."""
+    """Returns whether JAX runs on CPUs and has the kernels, which the first call compiles."""
     return LIBRARY.is_available()
 
 
@@ -37,13 +37,19 @@ def encode(
     k: int,
     with_first: bool = True,
 ) -> tuple[jax.Array, jax.Array]:
-    """`reference.encode`; the kernel reads g, and reads and writes the residual in place: 12 bytes an entry."""
+    """Adds the rotated gradient to the residual in place and quantizes it to signs, moving 12 bytes per entry."""
     rows, row = residual.shape
     if not rows or rows != -(-g.size // row):
         raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
     plain = functools.partial(reference.encode, k=k, with_first=with_first)
-    kernel = _in_place("encode", (rows * row,), rows, k) if with_first and _fits(row, k) else None
-    return _run(plain, kernel, *_floats(residual, g), *_scalars(factor, decay, count, ok))
+    kernel = (
+        _make_in_place_kernel("encode", (rows * row,), rows, k)
+        if with_first and _is_supported(row, k)
+        else None
+    )
+    return _run_kernel_or_reference(
+        plain, kernel, *_as_float32(residual, g), *_cast_scalars(factor, decay, count, ok)
+    )
 
 
 def combine(
@@ -56,51 +62,59 @@ def combine(
     *,
     with_first: bool = True,
 ) -> tuple[jax.Array, jax.Array]:
-    """`reference.combine`; the kernel reads and writes the entries of m that are sent, in place."""
+    """Averages the workers' messages into the momentum in place, and quantizes the resulting direction."""
     (rows, row), (_, received, words) = m.shape, messages.shape
     if received != rows:
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
     plain, k = functools.partial(reference.combine, with_first=with_first), 32 * (words - 1)
-    kernel = _in_place("combine", m.shape, rows, k) if with_first and _fits(row, k) else None
-    return _run(
-        plain, kernel, *_floats(m), messages.astype(jnp.uint32), *_scalars(decay, momentum, count, ok)
+    kernel = (
+        _make_in_place_kernel("combine", m.shape, rows, k) if with_first and _is_supported(row, k) else None
+    )
+    return _run_kernel_or_reference(
+        plain,
+        kernel,
+        *_as_float32(m),
+        messages.astype(jnp.uint32),
+        *_cast_scalars(decay, momentum, count, ok),
     )
 
 
 def decode(message: jax.Array, count: Any, *, row: int, with_first: bool = True) -> jax.Array:
-    """`reference.decode`; the kernel rotates only the entries that were sent, and writes a byte an entry."""
+    """Decodes a message to int8 update signs, rotating only the entries that were sent."""
     (rows, words), plain = message.shape, functools.partial(reference.decode, row=row, with_first=with_first)
-    fits = with_first and _fits(row, 32 * words - 32)
+    fits = with_first and _is_supported(row, 32 * words - 32)
     kernel = LIBRARY.kernel("decode", Like((rows, row), jnp.int8)) if fits else None
-    return _run(plain, kernel, message.astype(jnp.uint32), jnp.int32(count).reshape(()))
+    return _run_kernel_or_reference(plain, kernel, message.astype(jnp.uint32), jnp.int32(count).reshape(()))
 
 
 def flags_of(g: jax.Array) -> jax.Array:
-    """`touched.flags_of`; the kernel reads next to nothing unless rows or columns are zero."""
+    """Flags the nonzero rows and columns of a gradient. The kernel reads very little unless some are zero."""
     matrices, rows, columns = shape = touched.as_matrices(g.shape)
 
     def kernel(g: jax.Array) -> jax.Array:
         call = LIBRARY.kernel("flags", (Like((matrices, rows), bool), Like((matrices, columns), bool)))
         return jnp.concatenate([x.reshape(-1) for x in call(g.reshape(shape))])
 
-    return _run(touched.flags_of, kernel if rows > 1 and g.size else None, *_floats(g))
+    return _run_kernel_or_reference(
+        touched.flags_of, kernel if rows > 1 and g.size else None, *_as_float32(g)
+    )
 
 
-def _fits(row: int, k: int) -> bool:
+def _is_supported(row: int, k: int) -> bool:
     return 32 <= k <= row <= MAX_ROW and row.bit_count() == k.bit_count() == 1
 
 
-def _floats(*values: Any) -> list[jax.Array]:
+def _as_float32(*values: Any) -> list[jax.Array]:
     return [jnp.asarray(x, jnp.float32) for x in values]
 
 
-def _scalars(first: Any, second: Any, count: Any, ok: Any) -> list[jax.Array]:
-    """In the types that the kernels read, which check nothing."""
-    return [x.reshape(()) for x in (*_floats(first, second), jnp.int32(count), jnp.asarray(ok, bool))]
+def _cast_scalars(first: Any, second: Any, count: Any, ok: Any) -> list[jax.Array]:
+    """Casts scalars to the dtypes that the C kernels read without checking."""
+    return [x.reshape(()) for x in (*_as_float32(first, second), jnp.int32(count), jnp.asarray(ok, bool))]
 
 
-def _in_place(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable[..., Any]:
-    """A kernel that returns its first argument, changed, and a message.
+def _make_in_place_kernel(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable[..., Any]:
+    """Wraps a C kernel that updates its first argument in place, and also returns a message.
 
     XLA copies a buffer that reaches a kernel through a reshape. So it gets back the shape in which the state holds it,
     (workers of this device, *stored), and the two reshapes cancel.
@@ -115,7 +129,9 @@ def _in_place(name: str, stored: tuple[int, ...], rows: int, k: int) -> Callable
     return kernel
 
 
-def _run(plain: Callable[..., Any], kernel: Callable[..., Any] | None, *args: jax.Array) -> Any:
+def _run_kernel_or_reference(
+    plain: Callable[..., Any], kernel: Callable[..., Any] | None, *args: jax.Array
+) -> Any:
     if kernel is None or divided_by_xla() or not has_kernels():
         return plain(*args)
     return run_on_own_device(kernel, plain, *args)

@@ -1,4 +1,4 @@
-"""How the GPU kernels of `onebit` cut their arrays, in both languages. Everything here is static."""
+"""Chooses the static tile sizes of `onebit`'s Pallas and Triton kernels."""
 
 import math
 from typing import NamedTuple
@@ -15,28 +15,28 @@ _SURVEYED = 8192  # entries of one program of `survey`
 
 
 def sides(row: int) -> tuple[int, int]:
-    """(height, width) of a row as a matrix X. Its rotation is H_height X H_width, as in `few_bits.rotated`."""
+    """Returns the (height, width) of a row as a matrix X, whose rotation is H_height X H_width."""
     width = 1 << (row.bit_length() - 1) // 2
     return row // width, width
 
 
 def rotation(row: int) -> np.ndarray:
-    """H_height in bfloat16, whose upper left corner is H_width. All programs read it, so it stays in the cache."""
+    """Returns the bfloat16 Hadamard matrix H_height, whose upper left corner is H_width."""
     return hadamard(sides(row)[0]).astype(jnp.bfloat16)
 
 
 def warps(entries: int) -> int:
-    """Warps of a program that holds so many entries."""
+    """Returns the number of warps for a program that holds this many entries."""
     return max(entries // 512, 1)
 
 
 def rotating_warps(row: int) -> int:
-    """Warps of a program that rotates a row. Each multiplies 16 lines of the matrix; more would repeat their work."""
+    """Returns the number of warps that rotate a row. Each multiplies 16 lines, and more would repeat their work."""
     return sides(row)[0] // 16
 
 
 class Tiles(NamedTuple):
-    """A stack of matrices in tiles of height x width entries; each has `down` x `across`, of which the last jut out."""
+    """Covers each matrix of a stack with `down` x `across` tiles of height x width, of which the last may be partial."""
 
     matrices: int
     down: int
@@ -50,13 +50,13 @@ class Tiles(NamedTuple):
 
     @property
     def outputs(self) -> list[tuple[int, jnp.dtype]]:
-        """Of each tile its sum of squares, flags of its rows, and flags of its columns unless it is part of a vector."""
+        """Returns the sizes and dtypes of the per-tile outputs: sums of squares, row flags and column flags."""
         columns = self.programs * self.width if self.height > 1 else 1
         return [(self.programs, jnp.float32), (self.programs * self.height, jnp.int8), (columns, jnp.int8)]
 
 
 def tiles_of(matrices: int, rows: int, columns: int) -> Tiles:
-    """Tiles that are as square as the matrices allow, since their flags are written and read again."""
+    """Chooses tiles that are as square as the matrices allow, which minimizes the traffic for their flags."""
     tallest, widest = (1 << (n - 1).bit_length() for n in (rows, columns))
     width = min(widest, _SURVEYED // min(tallest, 64))
     height = min(tallest, _SURVEYED // width)

@@ -1,4 +1,4 @@
-"""Calls of the passes in `gpu.py` on real shapes."""
+"""Defines calls of the passes in `gpu.py` on realistic shapes, for tests and benchmarks."""
 
 import jax.numpy as jnp
 from jax import ShapeDtypeStruct as Like
@@ -19,21 +19,23 @@ _COUNT = Like((), jnp.int32)
 _SCALARS = Like((), jnp.float32), Like((), jnp.float32), _COUNT, Like((), bool)
 
 
-def _message(leaf: Leaf, *rows: int) -> Like:
+def _message_struct(leaf: Leaf, *rows: int) -> Like:
     return Like((*rows, leaf.rows.k // 32 + 1), jnp.uint32)
 
 
-def _encode(leaf: Leaf) -> Call:
+def _encode_call(leaf: Leaf) -> Call:
     return Call((Like((leaf.rows.count, leaf.block), jnp.float32), leaf.entries(), *_SCALARS), leaf.cut("k"))
 
 
-def _combine(leaf: Leaf) -> Call:
-    """An owner has rows of all leaves, here as many as this one has."""
+def _combine_call(leaf: Leaf) -> Call:
+    """Describes a call of `combine` for an owner that has as many rows as this leaf."""
     rows = leaf.rows.count
-    return Call((Like((rows, leaf.block), jnp.float32), _message(leaf, WORKERS, rows), *_SCALARS), {})
+    return Call((Like((rows, leaf.block), jnp.float32), _message_struct(leaf, WORKERS, rows), *_SCALARS), {})
 
 
 SURVEY = {name: Call((leaf.entries(),), {}) for name, leaf in LEAVES.items()}
-ENCODE = {name: _encode(leaf) for name, leaf in LEAVES.items()}
-COMBINE = {name: _combine(leaf) for name, leaf in LEAVES.items()}
-DECODE = {name: Call((_message(x, x.rows.count), _COUNT), {"row": x.block}) for name, x in LEAVES.items()}
+ENCODE = {name: _encode_call(leaf) for name, leaf in LEAVES.items()}
+COMBINE = {name: _combine_call(leaf) for name, leaf in LEAVES.items()}
+DECODE = {
+    name: Call((_message_struct(x, x.rows.count), _COUNT), {"row": x.block}) for name, x in LEAVES.items()
+}

@@ -1,4 +1,4 @@
-"""The passes of `onebit` for GPUs: each is a kernel in Pallas or Triton, or `reference`, which describes the arguments.
+"""Dispatches the passes of `onebit` to Pallas or Triton kernels, or to `reference`, which has the details.
 
 `implementation` and `interpret` are those of `_dispatch.run`. With `finite`, a gradient that is not finite counts as zero.
 """
@@ -18,7 +18,7 @@ from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
 
 
 def no_kernel(row: int, size: int = 1, k: int = 32) -> str | None:
-    """Why no kernel takes `size` entries in such rows, of which k travel; None if one does."""
+    """Returns why no kernel supports `size` entries in such rows, of which k are sent, or None if one does."""
     if not MIN_ROW <= row <= MAX_KERNEL_BLOCK or row.bit_count() != 1:
         return f"rows of {row} entries, not a power of two from {MIN_ROW} to {MAX_KERNEL_BLOCK}"
     if k < 32 or row % k:
@@ -27,23 +27,25 @@ def no_kernel(row: int, size: int = 1, k: int = 32) -> str | None:
 
 
 def survey(g: jax.Array, *, finite: bool = False, **choice: Any) -> tuple[jax.Array, jax.Array]:
-    """(norm of g as it is, `touched.flags_of` it) in one read: 4 bytes an entry."""
+    """Returns the norm of `g` and the flags of its nonzero rows and columns, reading it once."""
     _, rows, columns = shape = touched.as_matrices(g.shape)
 
     def plain(g):
         x = g.astype(jnp.float32)
-        return jnp.sqrt(jnp.sum(x * x)), touched.flags_of(_cleaned(x, finite))
+        return jnp.sqrt(jnp.sum(x * x)), touched.flags_of(_zero_nonfinite(x, finite))
 
-    def by(kernel, g):
-        squares, of_rows, of_columns = kernel(g.reshape(shape), finite=finite)
+    def by_kernel(kernel, g):
+        squares, row_flags, column_flags = kernel(g.reshape(shape), finite=finite)
         norm, grid = jnp.sqrt(jnp.sum(squares)), tiles_of(*shape)[:3]
         if rows == 1:
-            return norm, of_rows.any()[None]
-        of_rows = of_rows.reshape(*grid, -1).any(axis=2).reshape(grid[0], -1)[:, :rows]
-        of_columns = of_columns.reshape(*grid, -1).any(axis=1).reshape(grid[0], -1)[:, :columns]
-        return norm, jnp.concatenate([of_rows.reshape(-1), of_columns.reshape(-1)])
+            return norm, row_flags.any()[None]
+        row_flags = row_flags.reshape(*grid, -1).any(axis=2).reshape(grid[0], -1)[:, :rows]
+        column_flags = column_flags.reshape(*grid, -1).any(axis=1).reshape(grid[0], -1)[:, :columns]
+        return norm, jnp.concatenate([row_flags.reshape(-1), column_flags.reshape(-1)])
 
-    return _run("survey", plain, by, [_readable(g)], no_kernel(MIN_ROW, g.size), choice)
+    return _dispatch_pass(
+        "survey", plain, by_kernel, [_as_kernel_dtype(g)], no_kernel(MIN_ROW, g.size), choice
+    )
 
 
 def encode(
@@ -58,27 +60,27 @@ def encode(
     finite: bool = False,
     **choice: Any,
 ) -> tuple[jax.Array, jax.Array]:
-    """The kernel reads g, and reads and writes the residual in place: 12 bytes an entry."""
+    """Adds the rotated gradient to the residual in place and quantizes it to signs, moving 12 bytes per entry."""
     rows, row = residual.shape
     if rows != -(-g.size // row):
         raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
 
     def plain(residual, g, rates, step):
-        x = _cleaned(g.astype(jnp.float32), finite)
+        x = _zero_nonfinite(g.astype(jnp.float32), finite)
         return reference.encode(residual, x, rates[0], rates[1], step[0], step[1] != 0, k=k, with_first=True)
 
-    def by(kernel, *args):
+    def by_kernel(kernel, *args):
         return tuple(x.reshape(rows, -1) for x in kernel(*args, k=k, finite=finite))
 
-    arrays = [jnp.asarray(residual, jnp.float32), _readable(g).reshape(-1)]
-    arrays += [_pair(factor, decay, jnp.float32), _step(count, ok, row // k)]
-    return _run("encode", plain, by, arrays, no_kernel(row, residual.size, k), choice)
+    arrays = [jnp.asarray(residual, jnp.float32), _as_kernel_dtype(g).reshape(-1)]
+    arrays += [_pack_pair(factor, decay, jnp.float32), _step_scalars(count, ok, row // k)]
+    return _dispatch_pass("encode", plain, by_kernel, arrays, no_kernel(row, residual.size, k), choice)
 
 
 def combine(
     m: jax.Array, messages: jax.Array, decay: Any, momentum: Any, count: Any, ok: Any, **choice: Any
 ) -> tuple[jax.Array, jax.Array]:
-    """The kernel reads and writes the entries of m that are sent, in place."""
+    """Averages the workers' messages into the momentum in place, and quantizes the resulting direction."""
     (rows, row), k = m.shape, 32 * (messages.shape[2] - 1)
     if messages.shape[1] != rows:
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
@@ -86,70 +88,75 @@ def combine(
     def plain(m, messages, rates, step):
         return reference.combine(m, messages, rates[0], rates[1], step[0], step[1] != 0, with_first=True)
 
-    def by(kernel, *args):
+    def by_kernel(kernel, *args):
         return tuple(x.reshape(rows, -1) for x in kernel(*args))
 
     arrays = [jnp.asarray(m, jnp.float32), jnp.asarray(messages, jnp.uint32)]
-    arrays += [_pair(decay, momentum, jnp.float32), _step(count, ok, row // k)]
-    return _run("combine", plain, by, arrays, no_kernel(row, max(m.size, messages.size), k), choice)
+    arrays += [_pack_pair(decay, momentum, jnp.float32), _step_scalars(count, ok, row // k)]
+    return _dispatch_pass(
+        "combine", plain, by_kernel, arrays, no_kernel(row, max(m.size, messages.size), k), choice
+    )
 
 
 def decode(message: jax.Array, count: Any, *, row: int, **choice: Any) -> jax.Array:
-    """The kernel writes two bits an entry, which XLA unpacks in the pass that uses them."""
+    """Decodes a message to update signs. The kernel writes two bits per entry, which XLA unpacks in their consumer."""
     rows, k = len(message), 32 * (message.shape[1] - 1)
 
     def plain(message, step):
         return reference.decode(message, step[0], row=row, with_first=True)
 
-    def by(kernel, *args):
+    def by_kernel(kernel, *args):
         (words,) = kernel(*args, row=row)
         to_top = 30 - 2 * jnp.arange(SIGNS_A_WORD, dtype=jnp.int32)
         return (words[:, None] << to_top[None, :] >> 30).astype(jnp.int8).reshape(rows, row)
 
-    arrays = [jnp.asarray(message, jnp.uint32), _step(count, True, row // k)]
-    return _run("decode", plain, by, arrays, no_kernel(row, rows * row, k), choice)
+    arrays = [jnp.asarray(message, jnp.uint32), _step_scalars(count, True, row // k)]
+    return _dispatch_pass("decode", plain, by_kernel, arrays, no_kernel(row, rows * row, k), choice)
 
 
-def _readable(g: jax.Array) -> jax.Array:
+def _as_kernel_dtype(g: jax.Array) -> jax.Array:
     return jnp.asarray(g, g.dtype if g.dtype == jnp.bfloat16 else jnp.float32)
 
 
-def _cleaned(g: jax.Array, finite: bool) -> jax.Array:
+def _zero_nonfinite(g: jax.Array, finite: bool) -> jax.Array:
     return jnp.where(jnp.isfinite(g), g, 0.0) if finite else g
 
 
-def _pair(first: Any, second: Any, dtype: Any) -> jax.Array:
+def _pack_pair(first: Any, second: Any, dtype: Any) -> jax.Array:
     return jnp.stack([jnp.asarray(x, dtype).reshape(()) for x in (first, second)])
 
 
-def _step(count: Any, ok: Any, turns: int) -> jax.Array:
-    return _pair(count % turns, ok, jnp.int32)
+def _step_scalars(count: Any, ok: Any, turns: int) -> jax.Array:
+    return _pack_pair(count % turns, ok, jnp.int32)
 
 
-def _run(
+def _dispatch_pass(
     name: str,
     plain: Callable[..., Any],
-    by: Callable[..., Any],
+    by_kernel: Callable[..., Any],
     arrays: list[jax.Array],
     unsupported: str | None,
     choice: dict[str, Any],
 ) -> Any:
-    """plain(*arrays), or by(kernel, *arrays) with the function `name` of a language. Derivatives are those of `plain`."""
+    """Runs the Pallas or Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives."""
 
-    def form(kernel: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *args, **options: by(functools.partial(kernel, **options), *args)
+    def wrap(kernel: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda *args, **options: by_kernel(functools.partial(kernel, **options), *args)
 
     @jax.custom_jvp
-    def chosen(*args: jax.Array) -> Any:
+    def dispatch(*args: jax.Array) -> Any:
         return _dispatch.run(
             f"{name}_bits",
             *args,
             reference=plain,
-            kernels={"pallas": form(getattr(pallas, name)), "triton": form(_triton.twin("one_bit", name))},
+            kernels={
+                "pallas": wrap(getattr(pallas, name)),
+                "triton": wrap(_triton.lazy_kernel("one_bit", name)),
+            },
             unsupported=unsupported,
             plain_if_divided=True,
             **choice,
         )
 
-    chosen.defjvp(lambda args, tangents: jax.jvp(plain, args, tangents))
-    return on_own_device(chosen)(*_pallas.equally_varying(arrays))
+    dispatch.defjvp(lambda args, tangents: jax.jvp(plain, args, tangents))
+    return on_own_device(dispatch)(*_pallas.equally_varying(arrays))

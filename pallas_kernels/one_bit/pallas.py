@@ -1,7 +1,7 @@
-"""The passes of `onebit` in Pallas kernels; `reference.py` says what they compute, and `gpu.py` calls them.
+"""Implements the passes of `onebit` as Pallas kernels. `reference.py` says what they compute.
 
 A program holds one row as a matrix, which tensor cores rotate from both sides. `rates` is float32 (2,),
-and `step` int32 (2,): the number of the block of k entries that travels, and whether the step is taken.
+and `step` int32 (2,): the number of the block of k entries that is sent, and whether the step is taken.
 """
 
 import functools
@@ -22,7 +22,7 @@ _dot = functools.partial(jnp.dot, precision=lax.Precision.DEFAULT, preferred_ele
 
 
 def survey(g: jax.Array, *, finite: bool, interpret: bool = False) -> list[jax.Array]:
-    """`Tiles.outputs` of g, (matrices, rows, columns)."""
+    """Returns each tile's sum of squares and nonzero flags for `g` of shape (matrices, rows, columns)."""
     (_, rows, columns), tiles = g.shape, tiles_of(*g.shape)
 
     def kernel(g_ref, squares_ref, rows_ref, columns_ref):
@@ -31,9 +31,9 @@ def survey(g: jax.Array, *, finite: bool, interpret: bool = False) -> list[jax.A
         matrix, down = _divmod(band, tiles.down)
         i, j = lax.iota(jnp.int32, tiles.height), lax.iota(jnp.int32, tiles.width)
         row, column = down * tiles.height + i[:, None], across * tiles.width + j[None, :]
-        x = _load(g_ref, (matrix * rows + row) * columns + column, (row < rows) & (column < columns))
+        x = _masked_load(g_ref, (matrix * rows + row) * columns + column, (row < rows) & (column < columns))
         squares_ref[program] = _sum(x * x)
-        is_set = (~((_finite(x) if finite else x) == 0)).astype(jnp.int32)
+        is_set = (~((_zero_nonfinite(x) if finite else x) == 0)).astype(jnp.int32)
         rows_ref[program * tiles.height + i] = jnp.max(is_set, axis=1).astype(jnp.int8)
         if tiles.height > 1:
             columns_ref[program * tiles.width + j] = jnp.max(is_set, axis=0).astype(jnp.int8)
@@ -54,20 +54,20 @@ def encode(
     finite: bool,
     interpret: bool = False,
 ) -> list[jax.Array]:
-    """[residual, in place; message]. rates: the factor of g, the decay of the residual."""
+    """Updates the residual in place, and returns it with the message. `rates` are the clip factor and the decay."""
     (rows, row), words = residual.shape, k // 32 + 1
 
     def kernel(g_ref, rates_ref, step_ref, h_ref, residual_ref, message_ref):
-        program, place = pl.program_id(0), _places(*sides(row))
+        program, place = pl.program_id(0), _index_grid(*sides(row))
         at = program * row + place
-        x = _load(g_ref, at, at < g.size)
-        x = rates_ref[0] * (_finite(x) if finite else x)
-        left, right = _hadamards(h_ref, row)
-        x = functools.reduce(jnp.add, [_dot(left, part) for part in _parts(x)])
-        x = functools.reduce(jnp.add, [_dot(part, right) for part in _parts(x)])
-        entries = _at(residual_ref, at)
+        x = _masked_load(g_ref, at, at < g.size)
+        x = rates_ref[0] * (_zero_nonfinite(x) if finite else x)
+        left, right = _load_hadamards(h_ref, row)
+        x = functools.reduce(jnp.add, [_dot(left, part) for part in _split_to_bfloat16(x)])
+        x = functools.reduce(jnp.add, [_dot(part, right) for part in _split_to_bfloat16(x)])
+        entries = _index_trailing(residual_ref, at)
         x = rates_ref[1] * plt.load(entries) + x * (1 / math.sqrt(row))
-        sent = _send(message_ref, program * words, x, step_ref[0] * k if k < row else 0, k)
+        sent = _quantize_block(message_ref, program * words, x, step_ref[0] * k if k < row else 0, k)
         plt.store(entries, x - sent, mask=jnp.broadcast_to(step_ref[1] != 0, at.shape))
 
     return _pallas.call(
@@ -76,7 +76,7 @@ def encode(
         rows,
         [g, rates, step, jnp.asarray(rotation(row))],
         [(residual.size, jnp.float32), (rows * words, jnp.uint32)],
-        into={0: _as_stored(residual.reshape(-1))},
+        into={0: _with_worker_axis(residual.reshape(-1))},
         keep_shapes=True,
         num_warps=rotating_warps(row),
         interpret=interpret,
@@ -86,23 +86,23 @@ def encode(
 def combine(
     m: jax.Array, messages: jax.Array, rates: jax.Array, step: jax.Array, *, interpret: bool = False
 ) -> list[jax.Array]:
-    """[m, in place; message]. rates: the decay of m, its weight in the direction."""
+    """Updates the momentum in place, and returns it with the message. `rates` are its decay and its weight."""
     senders, rows, words = messages.shape
     k = 32 * (words - 1)
 
     def kernel(messages_ref, rates_ref, step_ref, m_ref, message_ref):
-        program, place = pl.program_id(0), _places(k // 32, 32)
+        program, place = pl.program_id(0), _index_grid(k // 32, 32)
 
         def add(sender, total):
             begin = (sender * rows + program) * words
             bits = _pallas.unpack_bits(messages_ref[begin + lax.iota(jnp.int32, k // 32)])
-            scale, first = _numbers(messages_ref[begin + k // 32])
+            scale, first = _unpack_scale_and_first(messages_ref[begin + k // 32])
             return total + jnp.where(place == 0, first, jnp.where(bits, scale, -scale))
 
         total = lax.fori_loop(jnp.int32(0), jnp.int32(senders), add, jnp.zeros(place.shape, jnp.float32))
-        mean, entries = total * (1 / senders), _at(m_ref, program, step_ref[0] * k + place)
+        mean, entries = total * (1 / senders), _index_trailing(m_ref, program, step_ref[0] * k + place)
         new = rates_ref[0] * plt.load(entries) + mean
-        _send(message_ref, program * words, mean + rates_ref[1] * new, 0, k)
+        _quantize_block(message_ref, program * words, mean + rates_ref[1] * new, 0, k)
         plt.store(entries, new, mask=jnp.broadcast_to(step_ref[1] != 0, new.shape))
 
     return _pallas.call(
@@ -111,7 +111,7 @@ def combine(
         rows,
         [messages, rates, step],
         [(m.size, jnp.float32), (rows * words, jnp.uint32)],
-        into={0: _as_stored(m)},
+        into={0: _with_worker_axis(m)},
         keep_shapes=True,
         num_warps=warps(k),
         interpret=interpret,
@@ -119,7 +119,7 @@ def combine(
 
 
 def decode(message: jax.Array, step: jax.Array, *, row: int, interpret: bool = False) -> list[jax.Array]:
-    """[signs, int32 with two bits for each, the lowest first].
+    """Decodes a message to update signs, packed into int32 with two bits each, lowest first.
 
     No sign depends on a rounding, so GPUs of any kind agree: the sums are whole numbers, up to 128 after the first product,
     and their product with a scale has at most 22 bits.
@@ -131,10 +131,10 @@ def decode(message: jax.Array, step: jax.Array, *, row: int, interpret: bool = F
         program, start = pl.program_id(0), step_ref[0] * k
         word = lax.iota(jnp.int32, row // 32) & (k // 32 - 1)
         bits = _pallas.unpack_bits(message_ref[program * words + word]).reshape(height, width)
-        scale, first = _numbers(message_ref[program * words + k // 32])
-        place = _places(height, width) - start
-        q = _only((place > 0) & (place < k) & (scale > 0), 2 * bits.astype(jnp.float32) - 1)
-        left, right = _hadamards(h_ref, row)
+        scale, first = _unpack_scale_and_first(message_ref[program * words + k // 32])
+        place = _index_grid(height, width) - start
+        q = _zero_unless((place > 0) & (place < k) & (scale > 0), 2 * bits.astype(jnp.float32) - 1)
+        left, right = _load_hadamards(h_ref, row)
         sums = _dot(_dot(left, q.astype(jnp.bfloat16)).astype(jnp.bfloat16), right)
         # The first entry is a number, which comes in with its own column of H.
         i, j = _divmod(start, width)
@@ -158,11 +158,13 @@ def decode(message: jax.Array, step: jax.Array, *, row: int, interpret: bool = F
     )
 
 
-def _send(message_ref: jax.Ref, begin: jax.Array, x: jax.Array, start: jax.Array | int, k: int) -> jax.Array:
-    """Writes `few_bits.to_bits` of the k entries of x from `start` on. Returns what arrives, and 0 for the others."""
-    place = _places(*x.shape) - start
+def _quantize_block(
+    message_ref: jax.Ref, begin: jax.Array, x: jax.Array, start: jax.Array | int, k: int
+) -> jax.Array:
+    """Writes the 1-bit message of k entries of `x` from `start` on, and returns their dequantized values."""
+    place = _index_grid(*x.shape) - start
     others = (place > 0) & (place < k)
-    first, sizes = _sum(_only(place == 0, x)), _only(others, jnp.abs(x))
+    first, sizes = _sum(_zero_unless(place == 0, x)), _zero_unless(others, jnp.abs(x))
     total = _sum(sizes)
     is_all = first * first > NEARLY_ALL * (first * first + _sum(sizes * sizes))
     scale = jnp.where(is_all, total * (1 / (k - 1)), (total + jnp.abs(first)) * (1 / k))
@@ -173,22 +175,22 @@ def _send(message_ref: jax.Ref, begin: jax.Array, x: jax.Array, start: jax.Array
     at = jnp.where(inside, begin + word, jnp.int32(message_ref.shape[0]))
     plt.store(message_ref.at[at], _pallas.pack_bits((x >= 0).reshape(-1, 32)), mask=inside)
     message_ref[begin + k // 32] = last
-    scale, first = _numbers(last)
-    return jnp.where(place == 0, first, _only(others, jnp.where(x >= 0, scale, -scale)))
+    scale, first = _unpack_scale_and_first(last)
+    return jnp.where(place == 0, first, _zero_unless(others, jnp.where(x >= 0, scale, -scale)))
 
 
-def _as_stored(x: jax.Array) -> jax.Array:
-    """A buffer with the state's first axis, the workers of this device, so that all reshapes on its way cancel."""
+def _with_worker_axis(x: jax.Array) -> jax.Array:
+    """Gives a buffer the state's leading worker axis, so that all reshapes on its way to the kernel cancel."""
     return x if is_shared() else x[None]
 
 
-def _at(ref: jax.Ref, *index: jax.Array) -> jax.Ref:
-    """Entries of such a buffer."""
+def _index_trailing(ref: jax.Ref, *index: jax.Array) -> jax.Ref:
+    """Indexes the trailing axes of a reference, with 0 for any leading ones."""
     return ref.at[(0,) * (len(ref.shape) - len(index)) + index]
 
 
-def _numbers(last: jax.Array) -> list[jax.Array]:
-    """The scale and the first entry in the last word of a message."""
+def _unpack_scale_and_first(last: jax.Array) -> list[jax.Array]:
+    """Unpacks the scale and the first entry from the last word of a message."""
     return [lax.bitcast_convert_type(x, jnp.float32) for x in (last >> 16 << 16, last << 16)]
 
 
@@ -196,37 +198,37 @@ def _bfloat16_bits(x: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(x.astype(jnp.bfloat16), jnp.uint16).astype(jnp.uint32)
 
 
-def _parts(x: jax.Array) -> list[jax.Array]:
-    """Three bfloat16 arrays whose sum is exactly x, the smallest first: tensor cores do not multiply float32."""
-    high = _leading(x)
-    middle = _leading(x - high)
+def _split_to_bfloat16(x: jax.Array) -> list[jax.Array]:
+    """Splits float32 values exactly into three bfloat16 summands, smallest first, for the tensor cores."""
+    high = _truncate_to_bfloat16(x)
+    middle = _truncate_to_bfloat16(x - high)
     return [part.astype(jnp.bfloat16) for part in (x - high - middle, middle, high)]
 
 
-def _leading(x: jax.Array) -> jax.Array:
+def _truncate_to_bfloat16(x: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(lax.bitcast_convert_type(x, jnp.int32) & -0x10000, jnp.float32)
 
 
-def _hadamards(h_ref: jax.Ref, row: int) -> list[jax.Array]:
+def _load_hadamards(h_ref: jax.Ref, row: int) -> list[jax.Array]:
     height, width = sides(row)
-    return [h_ref[_places(side, side, height)] for side in (height, width)]
+    return [h_ref[_index_grid(side, side, height)] for side in (height, width)]
 
 
-def _places(height: int, width: int, stride: int | None = None) -> jax.Array:
-    """int32 (height, width), flat positions in a matrix whose lines begin `stride` apart."""
+def _index_grid(height: int, width: int, stride: int | None = None) -> jax.Array:
+    """Returns the flat indices (height, width) of a matrix whose rows are `stride` apart."""
     return lax.iota(jnp.int32, height)[:, None] * (stride or width) + lax.iota(jnp.int32, width)[None, :]
 
 
-def _load(ref: jax.Ref, at: jax.Array, inside: jax.Array) -> jax.Array:
+def _masked_load(ref: jax.Ref, at: jax.Array, inside: jax.Array) -> jax.Array:
     return plt.load(ref.at[at], mask=inside, other=jnp.zeros((), ref.dtype)).astype(jnp.float32)
 
 
-def _only(condition: jax.Array, x: jax.Array) -> jax.Array:
+def _zero_unless(condition: jax.Array, x: jax.Array) -> jax.Array:
     return jnp.where(condition, x, jnp.float32(0))
 
 
-def _finite(x: jax.Array) -> jax.Array:
-    return _only(jnp.abs(x) < jnp.inf, x)
+def _zero_nonfinite(x: jax.Array) -> jax.Array:
+    return _zero_unless(jnp.abs(x) < jnp.inf, x)
 
 
 def _sign(x: jax.Array) -> jax.Array:

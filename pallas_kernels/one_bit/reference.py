@@ -1,6 +1,6 @@
-"""The passes of `onebit` in plain JAX; scape_jax/_onebit/optimizer.py has the equations.
+"""Implements the passes of `onebit` in plain JAX. scape_jax/_onebit/optimizer.py has the equations.
 
-Arrays have R rows of B entries, of which k travel in a step: block number `count` mod B/k. A message is that of
+Arrays have R rows of B entries, of which k are sent in a step: block number `count` mod B/k. A message is that of
 `few_bits.to_bits`. Where `ok` is false the buffers stay as they are, and the message means nothing. `with_first=False` gives
 the messages of the first release.
 """
@@ -28,13 +28,13 @@ def encode(
     k: int,
     with_first: bool,
 ) -> tuple[jax.Array, jax.Array]:
-    """On each worker: r <- decay r + H (factor g), less what is sent. Returns r and the message; g is a leaf."""
+    """Updates the local residual to decay r + H (factor g) minus what is sent, and returns it with the message."""
     grown = decay * residual + rotated(
         jnp.pad(factor * g.reshape(-1), (0, residual.size - g.size)).reshape(residual.shape)
     )
-    block = _block(grown, count, k)
+    block = _get_current_block(grown, count, k)
     message, sent = to_bits(block, with_first=with_first)
-    return jnp.where(ok, _with_block(grown, count, block - sent), residual), message
+    return jnp.where(ok, _set_current_block(grown, count, block - sent), residual), message
 
 
 def combine(
@@ -47,32 +47,36 @@ def combine(
     *,
     with_first: bool,
 ) -> tuple[jax.Array, jax.Array]:
-    """On an owner: m <- decay m + s, for the mean s of the W messages. Returns m and the message of s + momentum m."""
+    """Updates an owner's m to decay m + s for the messages' mean s, and returns it with the message of s + momentum m."""
     # Added in a fixed order: XLA may order a reduction differently in another program.
     mean = functools.reduce(jnp.add, [from_bits(x, with_first=with_first) for x in messages]) / len(messages)
-    block = decay * _block(m, count, mean.shape[1]) + mean
+    block = decay * _get_current_block(m, count, mean.shape[1]) + mean
     direction = mean + momentum * block
     message = to_bits(direction)[0] if with_first else pack(direction >= 0)
-    return jnp.where(ok, _with_block(m, count, block), m), message
+    return jnp.where(ok, _set_current_block(m, count, block), m), message
 
 
 def decode(message: jax.Array, count: jax.Array, *, row: int, with_first: bool) -> jax.Array:
-    """On each worker: sign(H q) for the signs q in the owners' message, int8 (R, B)."""
-    q = _of_one_size(from_bits(message)) if with_first else 2.0 * unpack(message, 32 * message.shape[1]) - 1.0
-    rows = _with_block(jnp.zeros((len(q), row), jnp.float32), count, q.astype(jnp.float32))
+    """Returns the int8 update sign(H q) for the signs q in the owners' message."""
+    q = (
+        _to_unit_scale(from_bits(message))
+        if with_first
+        else 2.0 * unpack(message, 32 * message.shape[1]) - 1.0
+    )
+    rows = _set_current_block(jnp.zeros((len(q), row), jnp.float32), count, q.astype(jnp.float32))
     return jnp.sign(rotated(rows)).astype(jnp.int8)
 
 
-def _block(rows: jax.Array, count: jax.Array, k: int) -> jax.Array:
+def _get_current_block(rows: jax.Array, count: jax.Array, k: int) -> jax.Array:
     return lax.dynamic_slice_in_dim(rows, count % (rows.shape[1] // k) * k, k, axis=1)
 
 
-def _with_block(rows: jax.Array, count: jax.Array, block: jax.Array) -> jax.Array:
+def _set_current_block(rows: jax.Array, count: jax.Array, block: jax.Array) -> jax.Array:
     k = block.shape[1]
     return lax.dynamic_update_slice_in_dim(rows, block, count % (rows.shape[1] // k) * k, axis=1)
 
 
-def _of_one_size(x: jax.Array) -> jax.Array:
-    """Rows from `from_bits` with exactly 1 in place of their scale, so that sums of them are exact."""
+def _to_unit_scale(x: jax.Array) -> jax.Array:
+    """Rescales dequantized rows so that their signs are exactly +-1, which makes sums of them exact."""
     scale = jnp.abs(x[:, 1:2])
     return jnp.where(jnp.abs(x) > scale, x / jnp.maximum(scale, np.finfo(np.float32).tiny), jnp.sign(x))

@@ -1,4 +1,4 @@
-"""The passes of `onebit` in Triton kernels, the twins of `pallas.py`: same buffers, and each entry is read as often.
+"""Implements the passes of `onebit` as Triton kernels, with the same buffers and traffic as `pallas.py`.
 
 jax-triton has no rule for `vmap`. So arrays have a first axis of workers here, whose programs follow on each other.
 """
@@ -96,9 +96,9 @@ def survey_bits(
         tl.store(columns_ptr + program.to(tl.int64) * width + j, tl.max(is_set, axis=0).to(tl.int8))
 
 
-@_triton.stacked
+@_triton.with_worker_axis
 def survey(g: jax.Array, *, finite: bool, interpret: bool = False) -> list[jax.Array]:
-    """`pallas.survey` by the Triton kernel."""
+    """Computes per-tile squares and flags like `pallas.survey`, by the Triton kernel."""
     (workers, _, rows, columns), tiles = g.shape, tiles_of(*g.shape[1:])
     return _triton.call(
         survey_bits,
@@ -146,7 +146,7 @@ def encode_bits(
     tl.store(entries, x - sent, mask=tl.broadcast_to(tl.load(step_ptr + 2 * worker + 1), x.shape) != 0)
 
 
-@_triton.stacked
+@_triton.with_worker_axis
 def encode(
     residual: jax.Array,
     g: jax.Array,
@@ -157,7 +157,7 @@ def encode(
     finite: bool,
     interpret: bool = False,
 ) -> list[jax.Array]:
-    """`pallas.encode` by the Triton kernel."""
+    """Quantizes the residual like `pallas.encode`, by the Triton kernel."""
     workers, rows, row = residual.shape
     height, width = sides(row)
     return _triton.call(
@@ -201,11 +201,11 @@ def combine_bits(
     tl.store(entries, new, mask=tl.broadcast_to(tl.load(step_ptr + 2 * worker + 1), new.shape) != 0)
 
 
-@_triton.stacked
+@_triton.with_worker_axis
 def combine(
     m: jax.Array, messages: jax.Array, rates: jax.Array, step: jax.Array, *, interpret: bool = False
 ) -> list[jax.Array]:
-    """`pallas.combine` by the Triton kernel."""
+    """Averages the messages like `pallas.combine`, by the Triton kernel."""
     workers, senders, rows, words = messages.shape
     k = 32 * (words - 1)
     return _triton.call(
@@ -255,9 +255,9 @@ def decode_bits(
     tl.store(signs_ptr + program * written + tl.arange(0, written), tl.sum(fields, axis=1))
 
 
-@_triton.stacked
+@_triton.with_worker_axis
 def decode(message: jax.Array, step: jax.Array, *, row: int, interpret: bool = False) -> list[jax.Array]:
-    """`pallas.decode` by the Triton kernel."""
+    """Decodes a message like `pallas.decode`, by the Triton kernel."""
     (workers, rows, words), (height, width) = message.shape, sides(row)
     return _triton.call(
         decode_bits,

@@ -1,4 +1,4 @@
-"""Exact top-k of each row by magnitude, as a bit mask.
+"""Selects the exact top-k of each row by magnitude, as a bit mask.
 
 `select` is plain JAX and returns booleans; `select_rows` returns the packed mask, on a GPU by a kernel.
 """
@@ -29,7 +29,7 @@ def select_rows(
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Packed mask of the k largest |x| of each row of `block` consecutive entries, x read once.
+    """Returns the packed mask of the k largest |x| in each row of `block` consecutive entries, reading `x` once.
 
     Ties go to the lower index, +0 and -0 tie, NaN is never taken. If a row has fewer than k numbers, all are taken.
 
@@ -80,7 +80,7 @@ def select_rows(
         "select_rows",
         x.reshape(-1),
         *window,
-        **_dispatch.forms(select_words, pallas.select, "select", **options),
+        **_dispatch.bind_implementations(select_words, pallas.select, "select", **options),
         implementation=implementation,
         unsupported=unsupported,
         interpret=interpret,

@@ -1,4 +1,4 @@
-"""Exact top-k of |x| in each row by a Pallas kernel: the row is read once and searched in registers.
+"""Selects the exact top-k of |x| in each row by a Pallas kernel, which searches the row in registers.
 
 The bits of a non-negative float order like its value. The threshold, the k-th largest |x|, lies in an interval of bit
 patterns, which each count of the entries at or above a trial narrows until exactly k reach it or one pattern is left.
@@ -27,8 +27,8 @@ _LARGEST_FINITE = 0x7F7FFFFF
 GUESSES = 12
 
 
-def _keys(x: jax.Array, candidate: jax.Array) -> jax.Array:
-    """int32 keys that order like |x|; -1 for NaN and for entries that are no candidates."""
+def _sort_keys(x: jax.Array, candidate: jax.Array) -> jax.Array:
+    """Returns int32 keys that are ordered like |x|, with -1 for NaN and for entries that are not candidates."""
     if x.dtype.itemsize == 4:
         key = lax.bitcast_convert_type(x, jnp.int32) & 0x7FFFFFFF
     else:
@@ -36,22 +36,22 @@ def _keys(x: jax.Array, candidate: jax.Array) -> jax.Array:
     return jnp.where(candidate & (key <= _INFINITY[x.dtype.name]), key, -1)
 
 
-def _count(mask: jax.Array) -> jax.Array:
+def _count_true(mask: jax.Array) -> jax.Array:
     return jnp.sum(mask.astype(jnp.int32))
 
 
-def _reaching(key: jax.Array, trial: jax.Array) -> jax.Array:
-    """int32 (), keys >= trial, by the sign of their difference: two instructions each, where a comparison takes three."""
+def _count_at_least(key: jax.Array, trial: jax.Array) -> jax.Array:
+    """Counts the keys >= `trial` by the sign of their difference, which takes fewer instructions than a comparison."""
     return key.size - jnp.sum(lax.shift_right_logical(key - trial, jnp.int32(31)))
 
 
-def _log(count: jax.Array) -> jax.Array:
-    """int32, 2^23 log2(2 count + 1) as the bits of a float have it: linear between the powers of two."""
+def _approx_log2(count: jax.Array) -> jax.Array:
+    """Approximates 2^23 log2(2 count + 1) by the bits of a float, which are linear between powers of two."""
     return lax.bitcast_convert_type((2 * count + 1).astype(jnp.float32), jnp.int32)
 
 
 class _Search(NamedTuple):
-    """Scalars with count(key >= low) = reached >= k > above = count(key >= high), except for ends not yet counted."""
+    """Holds the threshold search's state, with count(key >= low) = reached >= k > above = count(key >= high)."""
 
     step: jax.Array
     low: jax.Array
@@ -65,7 +65,7 @@ class _Search(NamedTuple):
 
 
 def search(key: jax.Array, k: jax.Array, shift: int) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """A threshold that exactly k keys of a row reach, or the k-th largest key where ties leave none.
+    """Finds a threshold that exactly k keys of a row reach, or the k-th largest key if ties prevent that.
 
     Args:
       key: int32 (B,), -1 for entries that must not be taken.
@@ -75,10 +75,10 @@ def search(key: jax.Array, k: jax.Array, shift: int) -> tuple[jax.Array, jax.Arr
     Returns:
       int32 () each: the threshold; how many keys reach it (-1 if unknown, for a threshold of 0); the number of counts.
     """
-    log_k = _log(k)
+    log_k = _approx_log2(k)
 
     def log_ratio(count):
-        return (_log(count) - log_k).astype(jnp.float32)
+        return (_approx_log2(count) - log_k).astype(jnp.float32)
 
     def value(pattern):
         bits = jnp.minimum(lax.shift_left(pattern, jnp.int32(shift)), jnp.int32(_LARGEST_FINITE))
@@ -94,7 +94,7 @@ def search(key: jax.Array, k: jax.Array, shift: int) -> tuple[jax.Array, jax.Arr
         # would meet.
         trial = lax.cond(now.stalled, lambda: jnp.max(jnp.where(key < now.high, key, -1)), lambda: guess)
         trial = jnp.minimum(jnp.maximum(trial, now.low + 1), now.high - 1)
-        count = _reaching(key, trial)
+        count = _count_at_least(key, trial)
         enough, ratio = count >= k, log_ratio(count)
         # Anderson and Bjoerck's weight for the end that stays where it was twice.
         weight = 1 - ratio / jnp.where(enough, now.excess, now.lack)
@@ -128,19 +128,19 @@ def search(key: jax.Array, k: jax.Array, shift: int) -> tuple[jax.Array, jax.Arr
 
 
 def largest(x: jax.Array, candidate: jax.Array, k: jax.Array) -> jax.Array:
-    """bool (B,): the min(k, candidates) largest |x| of a row held in registers, ties to the lower index.
+    """Returns the mask of the k largest candidate |x| of a row in registers. Ties go to the lower index.
 
     Args:
       x: float32, bfloat16 or float16 (B,).
       candidate: bool (B,), entries that may be taken; NaN never is.
       k: int32 ().
     """
-    key = _keys(x, candidate)
+    key = _sort_keys(x, candidate)
     threshold, reached, _ = search(key, k, _SHIFT[x.dtype.name])
 
     def settle_ties():
         above, tied = key > threshold, key == threshold
-        return above | (tied & (jnp.cumsum(tied.astype(jnp.int32)) <= k - _count(above)))
+        return above | (tied & (jnp.cumsum(tied.astype(jnp.int32)) <= k - _count_true(above)))
 
     return lax.cond(reached == k, lambda: key >= threshold, settle_ties)
 
@@ -154,7 +154,7 @@ def select(
     into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Packed mask of all rows, or of a window of them.
+    """Returns the packed top-k mask of all rows, or of a window of them.
 
     Args:
       x: float (size,).
@@ -177,11 +177,13 @@ def select(
         program = pl.program_id(0)
         row = refs[0][0] + program if windowed else program
         keep = refs[-1][program] if given_k else _pallas.keeps(row, rows)
-        at, inside = _pallas.entries(row, rows)
+        at, inside = _pallas.row_positions(row, rows)
         values = plt.load(x_ref.at[at], mask=inside, other=jnp.zeros((), x_ref.dtype))
         words = _pallas.pack_bits(largest(values, inside, keep).reshape(-1, 32))
         word = program * rows.row_words + lax.iota(jnp.int32, rows.row_words)
         plt.store(words_ref.at[word], words, mask=word < num_words)
 
     out, warps = (num_words, jnp.uint32), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_for_one(kernel, "select_rows", programs, [x, *window], out, into, warps, interpret)
+    return _pallas.call_single_output(
+        kernel, "select_rows", programs, [x, *window], out, into, warps, interpret
+    )

@@ -1,4 +1,4 @@
-"""Exact top-k of |x| in each row in plain JAX, by a search for the threshold.
+"""Selects the exact top-k of |x| in each row in plain JAX, by searching for the threshold.
 
 The bits of a non-negative float order like its value, so the k-th largest |x| of a row is found by narrowing an integer
 interval of bit patterns; each step is one compare-and-count pass over the row, and nothing is sorted. The next trial is
@@ -30,7 +30,7 @@ _GUESSES = 24
 
 
 class _Interval(NamedTuple):
-    """Per row, int32 (R,) bit patterns with count(key >= low) = reached >= need > above = count(key >= high)."""
+    """Brackets each row's threshold by keys with count(key >= low) = reached >= need > above = count(key >= high)."""
 
     low: jax.Array
     high: jax.Array
@@ -38,15 +38,15 @@ class _Interval(NamedTuple):
     above: jax.Array
 
     def open(self, need: jax.Array, few: int) -> jax.Array:
-        """bool (R,): the threshold is not known, and more than `few` entries could be it."""
+        """Returns for each row whether the threshold is still unknown and more than `few` entries could be it."""
         unknown = (self.reached != need) & (self.high - self.low > 1)
         return unknown & (self.reached - self.above > few)
 
 
-def _fold(
+def _fold_column_slices(
     width: int, part: Callable[[slice], jax.Array], combine: Callable[[jax.Array, jax.Array], jax.Array]
 ) -> jax.Array:
-    """part(slice of the columns) -> (R, n), combined over four slices that cover them (where four divides B).
+    """Evaluates `part` on up to four slices of the columns, and combines the results elementwise.
 
     On CPU a reduction of integers vectorises only in this form, and only if each slice is computed by itself. More slices
     are a little faster, and take far longer to compile.
@@ -56,30 +56,32 @@ def _fold(
     return functools.reduce(combine, [part(slice(i * n, (i + 1) * n)) for i in range(parts)])
 
 
-def _count(width: int, chosen: Callable[[slice], jax.Array]) -> jax.Array:
-    """int32 (R,): how many entries are chosen in each row; chosen(columns) -> bool (R, n)."""
-    folded = _fold(width, lambda columns: chosen(columns).astype(jnp.int32), jnp.add)
+def _count_per_row(width: int, chosen: Callable[[slice], jax.Array]) -> jax.Array:
+    """Counts the entries of each row that the function `chosen` of a column slice selects."""
+    folded = _fold_column_slices(width, lambda columns: chosen(columns).astype(jnp.int32), jnp.add)
     # Float32 counts exactly up to 2^24 and is faster across lanes.
     return jnp.sum(folded.astype(jnp.float32 if width <= 1 << 24 else jnp.int32), axis=1).astype(jnp.int32)
 
 
-def _as_float(bits: jax.Array) -> jax.Array:
+def _bits_to_float(bits: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(jnp.minimum(bits, _LARGEST_FINITE), jnp.float32)
 
 
 def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _Interval:
-    """Narrows the interval of each row until it is no longer open."""
+    """Narrows each row's interval around the top-k threshold, until it is known or at most `few` candidates remain."""
 
     def log_ratio(count):
         return jnp.log(jnp.maximum(count, 0.5).astype(jnp.float32) / jnp.maximum(need, 0.5))
 
     def step(state):
         i, now, excess, lack, was_enough = state
-        guess = _as_float(now.low) + (_as_float(now.high) - _as_float(now.low)) * (excess / (excess - lack))
+        guess = _bits_to_float(now.low) + (_bits_to_float(now.high) - _bits_to_float(now.low)) * (
+            excess / (excess - lack)
+        )
         guess = lax.bitcast_convert_type(guess, jnp.int32)
         trial = jnp.where(i < _GUESSES, guess, now.low + (now.high - now.low) // 2)
         trial = jnp.clip(trial, now.low + 1, jnp.maximum(now.high - 1, now.low + 1))
-        count = _count(key.shape[1], lambda at: key[:, at] >= trial[:, None])
+        count = _count_per_row(key.shape[1], lambda at: key[:, at] >= trial[:, None])
         enough, ratio = count >= need, log_ratio(count)
         raise_low, drop_high = (now.open(need, few) & side for side in (enough, ~enough))
         new = _Interval(
@@ -104,7 +106,7 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
 
 
 def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> jax.Array:
-    """Mask of the k largest |x| of each row; ties go to the lower index, NaN and invalid entries are never taken.
+    """Returns the mask of the k largest |x| of each row. Ties go to the lower index, and NaN is never selected.
 
     Args:
       x: float32 (R, B).
@@ -123,18 +125,18 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
     def start(fill):
         return as_varying_as(jnp.full((num_rows,), fill, jnp.int32), key)
 
-    candidates = start(width) if valid is None else _count(width, lambda at: valid[:, at])
+    candidates = start(width) if valid is None else _count_per_row(width, lambda at: valid[:, at])
     need = jnp.minimum(
         as_varying_as(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (num_rows,)), key), candidates
     )
-    high = jnp.max(_fold(width, lambda at: key[:, at], jnp.maximum), axis=1, initial=-1) + 1
+    high = jnp.max(_fold_column_slices(width, lambda at: key[:, at], jnp.maximum), axis=1, initial=-1) + 1
     # Rows that keep nothing need no search; their threshold is set below.
     reached = jnp.where(need == 0, need, candidates)
     interval = _Interval(start(0), high, reached, start(0))
 
     few = min(_FEW, width)
     interval = _narrow(key, need, interval, few)
-    rest, below = _narrow_copied(key, need, interval, few)
+    rest, below = _finish_search(key, need, interval, few)
     threshold = jnp.where(need == 0, jnp.iinfo(jnp.int32).max, rest)
 
     # Rows that reach more than they need have a tie at the threshold: keep those of index <= last.
@@ -150,7 +152,7 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
         bit, last = state
         # `last` grows while the ties below it are still fewer than needed.
         trial = last | (jnp.int32(1) << bit)
-        n = _count(width, lambda at: chosen(at, trial - 1))
+        n = _count_per_row(width, lambda at: chosen(at, trial - 1))
         return bit - 1, jnp.where(n < need, trial, last)
 
     exact = jnp.all(below == need)
@@ -159,10 +161,10 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
     return chosen(slice(None), jnp.where(exact, width, last))
 
 
-def _narrow_copied(
+def _finish_search(
     key: jax.Array, need: jax.Array, interval: _Interval, few: int
 ) -> tuple[jax.Array, jax.Array]:
-    """The end of the search, on a copy of the entries left in the interval: (threshold, count at or above it)."""
+    """Finishes the threshold search on a compact copy of the candidates, and returns (threshold, count reaching it)."""
     num_rows, width = key.shape
     words = pack((key >= interval.low[:, None]) & (key < interval.high[:, None]))
     row = jnp.arange(num_rows, dtype=jnp.int32)[:, None]
@@ -179,7 +181,7 @@ def _narrow_copied(
 def select_words(
     x: jax.Array, *window: jax.Array, rows: Rows, num_rows: int | None = None, given_k: bool = False
 ) -> jax.Array:
-    """`select` on the rows of a flat leaf, or on a window of them, packed; the arguments are those of the kernel.
+    """Returns the packed top-k mask of a flat leaf's rows, or of a window of them, like `pallas.select`.
 
     Returns:
       uint32 (rows.words,), or (num_rows * B / 32,) for a window.

@@ -1,4 +1,4 @@
-"""Exact top-k of |x| in each row by a Triton kernel: the row is read once and searched in registers.
+"""Selects the exact top-k of |x| in each row by a Triton kernel, which searches the row in registers.
 
 The search is that of `pallas.py`. Ties are settled on the packed words, and only in rows that have some at the threshold.
 """
@@ -22,7 +22,7 @@ GUESSES = tl.constexpr(pallas.GUESSES)
 
 @triton.jit
 def keys(x):
-    """int32 keys that order like |x|, -1 for NaN."""
+    """Returns int32 keys that are ordered like |x|, with -1 for NaN."""
     if x.dtype == tl.float32:
         key = x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
         infinity = 0x7F800000
@@ -34,19 +34,19 @@ def keys(x):
 
 @triton.jit
 def log(count):
-    """int32, 2^23 log2(2 count + 1), linear between the powers of two."""
+    """Approximates 2^23 log2(2 count + 1), linearly between powers of two."""
     return (2 * count + 1).to(tl.float32).to(tl.int32, bitcast=True)
 
 
 @triton.jit
 def value(pattern, shift: tl.constexpr):
-    """float32, finite and proportional to the value of a key."""
+    """Converts a key to a finite float32 that is proportional to its value."""
     return tl.minimum(pattern << shift, 0x7F7FFFFF).to(tl.float32, bitcast=True)
 
 
 @triton.jit
 def lowest_bits(words, room):
-    """The words with only their lowest `room` set bits, or all if there are fewer."""
+    """Keeps only the lowest `room` set bits of each word."""
     end = tl.zeros_like(room)
     for i in tl.static_range(5):
         # The largest number of low bits whose set ones still fit into `room`, bit by bit.
@@ -59,7 +59,7 @@ def lowest_bits(words, room):
 
 @triton.jit
 def largest(x, candidate, k, key_bits: tl.constexpr):
-    """uint32 (B / 32,): the packed min(k, candidates) largest |x| of a row, ties to the lower index.
+    """Returns the packed mask of the k largest candidate |x| of a row. Ties go to the lower index.
 
     Args:
       x: float (B / 32, 32), held in registers.
@@ -83,7 +83,7 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
         if stalled:
             trial = tl.max(tl.where(key < high, key, -1))
         trial = tl.minimum(tl.maximum(trial, low + 1), high - 1)
-        # As `pallas._reaching`.
+        # As `pallas._count_at_least`.
         count = x.numel - tl.sum(((key - trial).to(tl.uint32) >> 31).to(tl.int32))
         enough, ratio = count >= k, (log(count) - log_k).to(tl.float32)
         weight = 1 - ratio / tl.where(enough, excess, lack)
@@ -145,7 +145,7 @@ def select(
     into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """`pallas.select` by the Triton kernel."""
+    """Selects each row's top k like `pallas.select`, by the Triton kernel."""
     windowed = num_rows is not None
     num_words = rows.words if num_rows is None else num_rows * rows.row_words
     constants: dict[str, Any] = {

@@ -13,7 +13,7 @@ import jax
 
 from _scape_common.mesh.replica import make_replica
 from pallas_kernels import decoder
-from pallas_kernels._dispatch import old_gpu
+from pallas_kernels._dispatch import old_gpu_reason
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update
@@ -180,7 +180,9 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """What update and exchange need beside the gradients, by the most that XLA plans for each parameter."""
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
-    has_kernels = kind.takes("implementation") and optimizer.implementation != "xla" and old_gpu() is None
+    has_kernels = (
+        kind.takes("implementation") and optimizer.implementation != "xla" and old_gpu_reason() is None
+    )
     is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
     if config._bits:
         each = 14 if on_gpu else 16

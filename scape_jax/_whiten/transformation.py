@@ -27,7 +27,7 @@ from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
 from pallas_kernels import _whiten as kernel
-from pallas_kernels._either import run_on_own_device
+from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._gram import gram
 from scape_jax._compat import warn
 from scape_jax._core.checks import check_integer, check_number
@@ -180,7 +180,7 @@ def _whiten_stack(
     has_default_dtypes = all(
         x.dtype == y for x, y in zip(state, (jnp.float32, ROOT_DTYPE, jnp.float32), strict=False)
     )
-    if has_default_dtypes and min(grads.shape[1:]) <= NARROW and kernel.takes(grads):
+    if has_default_dtypes and min(grads.shape[1:]) <= NARROW and kernel.is_supported(grads):
         return run_on_own_device(_whiten_by_kernel, _whiten_by_xla, *map(jnp.asarray, arguments))
     return _whiten_by_xla(*arguments)
 

@@ -13,7 +13,7 @@ import gasloc_jax
 import scape_jax
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.spice import CHUNK
-from gasloc_jax._outer.gasloc import mixed_chain
+from gasloc_jax._outer.gasloc import make_gossip_optimizer
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.train._sharing import mesh_for
@@ -136,9 +136,9 @@ def _compiled(run: Run) -> tuple[gasloc_jax.Round, gasloc_jax.RoundState]:
     if run.chunk != CHUNK:
         keep = int(np.rint(run.density * run.chunk))
         payload = dataclasses.replace(outer.mixer.payload, granularity=run.chunk, keep=keep)
-        outer = mixed_chain(chain, dataclasses.replace(outer.mixer, payload=payload))
+        outer = make_gossip_optimizer(chain, dataclasses.replace(outer.mixer, payload=payload))
     if run.keep_mean:
-        outer = mixed_chain(chain, _KeepsMean(graph, "worker", outer.mixer.payload, averages=False))
+        outer = make_gossip_optimizer(chain, _KeepsMean(graph, "worker", outer.mixer.payload, averages=False))
     round = gasloc_jax.make_round(_local_step(run), outer, mesh_for({"worker": run.workers}))
     return round, round.init(models.init_params(run.model(), 0))
 

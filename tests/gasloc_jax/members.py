@@ -12,7 +12,7 @@ import pytest
 
 import gasloc_jax as gj
 from gasloc_jax.swarm._access import free_address
-from gasloc_jax.swarm._network import waited
+from gasloc_jax.swarm._network import wait_until
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_params, on_host
 
 STEP = gj.make_local_step(loss_fn, optax.sgd(0.1))
@@ -21,7 +21,7 @@ LONG_SECS = 60.0  # a wait that only a fault lets pass
 
 
 def until(is_so: Callable[[], Any]) -> None:
-    assert waited(lambda: bool(is_so()), LONG_SECS)
+    assert wait_until(lambda: bool(is_so()), LONG_SECS)
 
 
 def at_once(*functions: Callable[[], Any]) -> list[Any]:
@@ -78,7 +78,7 @@ class Member:
         until(lambda: all(x.request.done.is_set() for x in self.round._member._arrivals._expected))
 
     def is_asked(self, kind: str) -> None:
-        until(lambda: self.swarm._presence.shelf.is_asked_for(kind))
+        until(lambda: self.swarm._presence.server.is_asked_for(kind))
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
 from _scape_common.collectives import low_latency
-from gasloc_jax._gossip import pieces as _pieces
+from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.mix import Mixer
-from gasloc_jax._round.worker_round import with_axis, without_axis
+from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close
 from tests.pallas_kernels.test_few_trips import collectives
@@ -60,7 +60,7 @@ class Mixing:
         own, of_devices = P("worker"), P("worker", axis) if axis else P("worker")
 
         def program(fn: Any, in_specs: Any, out_specs: Any) -> Any:
-            of_one = lambda given, *round: with_axis(fn(*without_axis(given), *round))  # noqa: E731
+            of_one = lambda given, *round: add_leading_axis(fn(*drop_leading_axis(given), *round))  # noqa: E731
             specs = {"in_specs": in_specs, "out_specs": out_specs, "check_vma": False}
             return jax.jit(jax.shard_map(of_one, mesh=make_mesh(num_workers, island), **specs))
 
@@ -300,7 +300,7 @@ def test_pairs_get_the_same_bits_by_an_all_reduce_as_by_messages(payload):
     tree["a"][:, 0, 0] = [-0.0, 1e-40, 3e38, 1.0]
     programs, results = [], []
     for typed in (False, True):
-        mix = lambda *given: with_axis(mixing.mixer.mix(*without_axis(given), jnp.int32(1)))  # noqa: E731
+        mix = lambda *given: add_leading_axis(mixing.mixer.mix(*drop_leading_axis(given), jnp.int32(1)))  # noqa: E731
         given = (tree, mixing.init(tree))
         specs = {"in_specs": P("worker"), "out_specs": P("worker"), "check_vma": typed}
         program = jax.jit(jax.shard_map(mix, mesh=mesh, **specs))

@@ -9,7 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
 from gasloc_jax import plain, reference
-from gasloc_jax._gossip import pieces as _pieces
+from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.spice import CHUNK
 from pallas_kernels import masked
 from tests.gasloc_jax.side_by_side import make_mesh, on_host, stacked

@@ -10,7 +10,7 @@ import pytest
 
 import gasloc_jax as gj
 import scape_jax
-from gasloc_jax.swarm import _presence
+from gasloc_jax.swarm import _membership
 from gasloc_jax.swarm._access import free_address
 from tests.gasloc_jax.members import LONG_SECS, STEP, H, address, at_once, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_params, on_host
@@ -143,14 +143,14 @@ def guest_of(member, monkeypatch, *arguments):
     host = member(*arguments, name="a", max_age=0, patience=0.0).start()
     host.train(3)
     guest = member(*arguments, max_age=0, wait_secs=LONG_SECS).start()
-    received = guest.round._member._received
+    received = guest.round._member._await_reply
 
     def slowly(request):
         host.is_asked("state"), host.train(4), guest.sees(host)
         return received(request)
 
     with monkeypatch.context() as patch:
-        patch.setattr(guest.round._member, "_received", slowly)
+        patch.setattr(guest.round._member, "_await_reply", slowly)
         guest.train()
     assert guest.swarm.round == 6
     return host, guest
@@ -305,7 +305,7 @@ def test_a_member_that_lost_everybody_looks_where_it_knew_them(member):
 
 def test_members_that_cannot_listen_meet_through_one_that_does(member, monkeypatch):
     """As behind two home routers."""
-    monkeypatch.setattr(_presence, "free_address", lambda protocol: None)
+    monkeypatch.setattr(_membership, "free_address", lambda protocol: None)
     start = lambda name: member(MEAN(gj.complete()), name=name, **SYNCHRONOUS).start()  # noqa: E731
     a, b, c = map(start, "abc")
     a.sees(b, c), b.sees(a, c), c.sees(a, b)

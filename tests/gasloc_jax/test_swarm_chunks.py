@@ -19,9 +19,9 @@ def test_the_largest_chunks_are_taken_by_a_member(member, monkeypatch):  # noqa:
     monkeypatch.setattr(_transfers, "_BUFFERED_BYTES", -(10**12))
     assert CHUNK_BYTES < chunk_bytes(0, 1.0) < LARGEST_MESSAGE_BYTES
     a, b = (member(name=name).start().swarm._presence for name in "ab")
-    until(b.fellows)
+    until(b.compatible_peers)
     arrays = [np.arange(n, dtype=np.float32) for n in (700_001, 3, 200_000)]
-    a.shelf.put(keep=True, final=_transfers.Parcel(arrays))
-    parcel = b.ask(b.fellows()[0], "final", _transfers.Form.of(arrays)).after_rounds(0)
+    a.server.put(keep=True, final=_transfers.Message(arrays))
+    parcel = b.ask(b.compatible_peers()[0], "final", _transfers.MessageSpec.of(arrays)).after_rounds(0)
     for got, want in zip(parcel.arrays, arrays, strict=True):
         np.testing.assert_array_equal(got, want)

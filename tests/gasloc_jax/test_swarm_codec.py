@@ -3,8 +3,8 @@
 import jax.numpy as jnp
 import numpy as np
 
+from gasloc_jax._gossip.buckets import SMALL
 from gasloc_jax._gossip.payload import make_payload
-from gasloc_jax._gossip.pieces import SMALL
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax.swarm._codec import Codec
 

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import gasloc_jax as gj
-from gasloc_jax.swarm import _drift, _roster
-from gasloc_jax.swarm._drift import Drift
+from gasloc_jax.swarm import _outliers, _roster
 from gasloc_jax.swarm._health import Health
+from gasloc_jax.swarm._outliers import Drift
 from gasloc_jax.swarm._pace import Pace
 from gasloc_jax.swarm._status import Objection, Status
 from tests.gasloc_jax.test_swarm_roster import status
@@ -31,27 +31,27 @@ SOUND = {
 @pytest.mark.parametrize("kind", SOUND)
 def test_sound_rounds_count_fully_both_ways(kind):
     for own, peer in ((USUAL, SOUND[kind]), (SOUND[kind], USUAL)):
-        assert _drift.judge(peer, peer.loss, own.moved + peer.moved, [own]) == (1.0, "")
-        assert not _drift.needs_test(own, [peer]) and not _drift.is_stalled(own, [peer])
+        assert _outliers.weigh_proposal(peer, peer.loss, own.moved + peer.moved, [own]) == (1.0, "")
+        assert not _outliers.needs_test(own, [peer]) and not _outliers.is_stalled(own, [peer])
 
 
 @pytest.mark.parametrize("drift, words", [(DIVERGED, "1e+04 times as far"), (COLLAPSED, "by 60%")])
 def test_a_harmful_round_is_known_to_its_member_and_hardly_counts(drift, words):
-    assert _drift.needs_test(drift, [USUAL]) and words in _drift.harm(drift, [USUAL])
-    assert _drift.judge(drift, drift.loss, drift.moved, [USUAL]).share < 0.03
-    assert not _drift.harm(USUAL._replace(rise=-0.01), [drift])
+    assert _outliers.needs_test(drift, [USUAL]) and words in _outliers.describe_harm(drift, [USUAL])
+    assert _outliers.weigh_proposal(drift, drift.loss, drift.moved, [USUAL]).share < 0.03
+    assert not _outliers.describe_harm(USUAL._replace(rise=-0.01), [drift])
 
 
 def test_a_long_round_that_lowers_its_loss_is_limited_and_not_refused():
     bold = USUAL._replace(moved=40.0, rise=-0.1)
-    assert not _drift.harm(bold, [USUAL])
-    assert _drift.judge(bold, bold.loss, 40.0, [USUAL]).share == pytest.approx(0.1)
+    assert not _outliers.describe_harm(bold, [USUAL])
+    assert _outliers.weigh_proposal(bold, bold.loss, 40.0, [USUAL]).share == pytest.approx(0.1)
 
 
 @given(st.floats(0, 1e30), st.none() | st.floats(0, 1e30), st.sampled_from([None, USUAL, DIVERGED]))
 def test_no_proposal_pulls_far_and_only_a_worse_one_is_refused(distance, loss, told):
     """Also one of an earlier version, which tells nothing of its round."""
-    share, reason = _drift.judge(told, loss, distance, [USUAL])
+    share, reason = _outliers.weigh_proposal(told, loss, distance, [USUAL])
     assert 0 <= share <= 1 and share * distance <= 18.01 * USUAL.moved and bool(reason) == (share < 1)
     assert share > 0 or loss is None or loss > 1.5 * USUAL.loss
 
@@ -74,13 +74,13 @@ def test_a_stall_is_told_once_and_ends():
         assert not health.record(round, drift, [USUAL])
         found.append(health.is_stalled)
     assert found == [False, False, True, True, True, False] and len(notes) == 1
-    assert not _drift.is_stalled(STALLED._replace(loss=1.0), [USUAL]), "it has converged first"
+    assert not _outliers.is_stalled(STALLED._replace(loss=1.0), [USUAL]), "it has converged first"
 
 
 def test_a_stalled_member_with_easier_text_follows_and_refuses_nobody():
     own, sound = STALLED._replace(moved=1e-4, loss=1.0), USUAL._replace(rise=-0.1)
-    assert _drift.judge(sound, sound.loss, sound.moved, [own]).share > 0
-    assert _drift.is_stalled(own, [sound])
+    assert _outliers.weigh_proposal(sound, sound.loss, sound.moved, [own]).share > 0
+    assert _outliers.is_stalled(own, [sound])
 
 
 def test_a_member_that_got_worse_while_cut_off_knows_it():
@@ -104,7 +104,7 @@ def test_rounds_last_as_long_as_the_shared_link_needs():
     hub = status(0, addresses=("tcp/127.0.0.1:1",), full_secs=6.0)
     friends = [status(n, link_secs=12.0, full_secs=6.0) for n in (1, 2, 3)]
     pace = Pace(gj.Swarm(note=(notes := []).append), proposal_bytes=10**6)
-    pace.stepped(10, 6.0, was_compiled=False)
+    pace.record_steps(10, 6.0, was_compiled=False)
     assert pace.begin(hub, friends, 10, now=0.0) == (10, pytest.approx(13.8))
     assert "uploads 3 times its own proposals: with one peer each, 4 Mbit/s" in notes[0]
     assert "rounds now last 14 s" in notes[1] and "take 23 local steps" in notes[1]

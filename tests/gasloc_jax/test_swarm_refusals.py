@@ -13,10 +13,10 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax.swarm import _network, _shelf
+from gasloc_jax.swarm import _network, _server
 from gasloc_jax.swarm._access import free_address
 from gasloc_jax.swarm._status import Status
-from gasloc_jax.swarm._transfers import Form, Parcel
+from gasloc_jax.swarm._transfers import Message, MessageSpec
 from tests.gasloc_jax.members import LONG_SECS, STEP, H, address, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import make_batches, make_params
 from tests.helpers import assert_close
@@ -117,7 +117,7 @@ def spoiled(name):
         "length is 536 bytes": lambda x: dataclasses.replace(x, arrays=[x.arrays[0].astype(np.float64)]),
         "of round 7 in place of 0": lambda x: dataclasses.replace(x, round=7),
         "header is malformed": lambda x: dataclasses.replace(x, steps=-1),
-        "longer than the 268 bytes": lambda x: type("Long", (Parcel,), {"size": 268})(
+        "longer than the 268 bytes": lambda x: type("Long", (Message,), {"size": 268})(
             [np.zeros(99, "f4")], x.round
         ),
     }[name]
@@ -131,7 +131,7 @@ def test_proposals_that_do_not_fit(member):
     state = alone.init(make_params())
     a.sees(b)
     for round, problem in enumerate(reversed(problems)):
-        b.swarm._presence.shelf.offer(round, spoiled(problem)(Parcel([np.zeros(67, np.float32)], round)), 0)
+        b.swarm._presence.server.offer(round, spoiled(problem)(Message([np.zeros(67, np.float32)], round)), 0)
         state, _ = alone(state, a.batches, H)
         a.train()
         assert a.swarm.last.missed == ("b",) and a.swarm.last.wait_secs < LONG_SECS
@@ -141,21 +141,21 @@ def test_proposals_that_do_not_fit(member):
 
 def test_bfloat16_is_checked_as_numbers():
     bits = np.array([0x3F80, 0x7FC0], np.uint16)  # 1 and NaN
-    assert Form.of([bits]).read(bits.view(np.uint8))
+    assert MessageSpec.of([bits]).read(bits.view(np.uint8))
     with pytest.raises(ValueError, match="not finite"):
-        Form.of([bits], bfloat16=True).read(bits.view(np.uint8))
+        MessageSpec.of([bits], bfloat16=True).read(bits.view(np.uint8))
 
 
 def test_questions_are_limited(member):
     a, b = (member().start() for _ in range(2))
     b.sees(a)
     ask = lambda round: b.swarm._presence.ask(a.swarm.status, "proposal", a.round._codec.form, round)  # noqa: E731
-    a.swarm._presence.shelf.offer(0, Parcel([np.zeros(67, np.float32)]), 0)
+    a.swarm._presence.server.offer(0, Message([np.zeros(67, np.float32)]), 0)
     assert [ask(0).after_rounds(0) is None for _ in range(2)] == [False, True]
-    until(lambda: not a.swarm._presence.shelf._open)
-    held = [ask(1 + n) for n in range(_shelf.MAX_QUESTIONS_OF_ONE + 3)]
+    until(lambda: not a.swarm._presence.server._open)
+    held = [ask(1 + n) for n in range(_server.MAX_QUESTIONS_OF_ONE + 3)]
     until(lambda: sum(x.done.is_set() for x in held) == 3)
-    assert len(a.swarm._presence.shelf._held) == _shelf.MAX_QUESTIONS_OF_ONE
+    assert len(a.swarm._presence.server._held) == _server.MAX_QUESTIONS_OF_ONE
 
 
 @pytest.mark.parametrize(

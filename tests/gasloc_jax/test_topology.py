@@ -308,7 +308,9 @@ def test_graphs_are_made_on_first_use(monkeypatch):
     """All graphs of random pairs over 4096 workers take 20 s, the complete one's messages minutes."""
     made = []
     monkeypatch.setattr(
-        _topology, "_pairing", lambda pairs, size: made.append(pairs) or Graph(((),), None, np.ones(size))
+        _topology,
+        "_matching_graph",
+        lambda pairs, size: made.append(pairs) or Graph(((),), None, np.ones(size)),
     )
     pool = gj.random_pairs().build(4096)
     assert len(pool.graphs) == 4095 and not made

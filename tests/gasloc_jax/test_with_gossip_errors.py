@@ -134,7 +134,7 @@ def test_parameters_that_are_split_over_the_workers():
             call(jax.jit(add, in_shardings=(P("data"), None)), X)
         by_its_jit = jax.jit(add, in_shardings=(P("model"), P("data")))
         with raises(
-            ValueError, "must lie as the step's jit wants it, got argument '0' .. jax.device_put before"
+            ValueError, "must be sharded as the step's jit expects, got argument '0' .. jax.device_put before"
         ):
             call(by_its_jit, X)
         w = call(by_its_jit, X, state=jax.device_put(W, P("model"))).inner

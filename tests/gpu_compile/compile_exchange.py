@@ -25,7 +25,7 @@ def main() -> None:
     rounds = gasloc_jax.make_round(local_step, outer, mesh)
     state = rounds.abstract_state(models.abstract_params(config))
     # The anchor is an argument of its own: the parameters before the local steps of the round.
-    exchange = rounds._build.jitted("exchange", state)
+    exchange = rounds._build.build_jit("exchange", state)
     compiled = deviceless.compile_on(mesh, exchange, state, state.params)
     operations = entry_operations(compiled.as_text())
     line = {

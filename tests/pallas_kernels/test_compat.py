@@ -28,7 +28,7 @@ def changed_jax_triton(monkeypatch):
     """One without any of the names, as the only way to a kernel."""
     for name in ("triton", "jax_triton", "jax_triton.triton_lib"):
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
-    for name in ("missing", "_jax_triton"):
+    for name in ("missing", "_import_patched_jax_triton"):
         monkeypatch.setattr(_triton, name, getattr(_triton, name).__wrapped__)
     monkeypatch.setattr(_pallas, "has_backend", lambda: False)
     _dispatch._log_fallback.cache_clear()
@@ -52,7 +52,7 @@ def test_only_a_dead_code_rule_of_two_arguments_is_replaced(monkeypatch):
     rules = {"old": lambda used, equation: None, "new": (new := lambda used, live, equation: None)}
     monkeypatch.setattr(partial_eval, "dce_rules", rules)
     for primitive in ("old", "new", "without a rule"):
-        _compat.mend_dead_code_rule(types.SimpleNamespace(triton_kernel_call_p=primitive))
+        _compat.patch_dce_rule(types.SimpleNamespace(triton_kernel_call_p=primitive))
     equation = types.SimpleNamespace(invars="ab")
     assert rules.pop("old")([], [], equation) == ([True, True], equation) and rules == {"new": new}
 
@@ -64,9 +64,9 @@ def add(x, out):
 def test_a_kernel_gets_unused_pointers_or_is_refused():
     kernel = functools.wraps(add)(lambda: None)
     with pytest.raises(NotImplementedError, match="Triton has changed inside"):
-        _compat.with_unused(kernel, 1, 2)
+        _compat.add_unused_pointers(kernel, 1, 2)
     kernel.fn, kernel.params = add, [types.SimpleNamespace(name=name) for name in ("x", "out")]
-    assert _compat.with_unused(kernel, 1, 2)(1, None, None, 2) == 3
+    assert _compat.add_unused_pointers(kernel, 1, 2)(1, None, None, 2) == 3
 
 
 def test_an_interpreter_that_cannot_be_corrected_does_not_run():
@@ -74,4 +74,4 @@ def test_an_interpreter_that_cannot_be_corrected_does_not_run():
     interpreter = types.ModuleType("interpreter")
     interpreter.interpreter_builder = interpreter.TensorHandle = object()
     with pytest.raises(NotImplementedError, match=r"Triton has changed inside.*create_fp_trunc"):
-        _compat.mend_interpreter(interpreter)
+        _compat.patch_interpreter(interpreter)

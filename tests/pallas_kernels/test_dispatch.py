@@ -86,7 +86,9 @@ def test_the_twins_take_over_where_pallas_cannot_be_lowered(has_triton, monkeypa
     """And plain JAX, with a word, where these are not installed either."""
     _dispatch._log_fallback.cache_clear()
     monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
-    monkeypatch.setattr(_dispatch._triton, "missing", lambda: None if has_triton else "it needs jax-triton")
+    monkeypatch.setattr(
+        _dispatch._triton, "unavailable_reason", lambda: None if has_triton else "it needs jax-triton"
+    )
     called = []
     kernels = {"pallas": None, "triton": lambda x: called.append("twin") or x + 1}
     run = functools.partial(_dispatch.run, "op", reference=lambda x: x + 1, kernels=kernels)
@@ -167,8 +169,8 @@ def test_what_is_not_installed_is_named(op, module, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
     if module == "jax_triton":
         pytest.importorskip("triton", reason="make gpu-compile")
-        _triton._jax_triton.cache_clear()
-        monkeypatch.setattr(_triton, "_check_process", lambda *_: None)
+        _triton._import_patched_jax_triton.cache_clear()
+        monkeypatch.setattr(_triton, "_check_interpret_mode", lambda *_: None)
     with pytest.raises(
         NotImplementedError, match=rf"needs {module.replace('_', '-')}.*pip install jax-triton"
     ):
@@ -193,7 +195,7 @@ def test_triton_is_imported_by_nobody_who_does_not_ask_for_it():
 def test_interpreted_is_for_what_is_traced_inside(implementation):
     x = np.array([0.0, -3.0, 1.0, 3.0], np.float32)
     fn = functools.partial(select.select_rows, k=2, block=32)
-    with _dispatch.interpreted():
+    with _dispatch.interpret_mode():
         assert fn(x, implementation=implementation).tolist() == [0b1010]
         assert KERNEL not in lowered(fn, x, platform="cpu")
     with pytest.raises(NotImplementedError, match="CUDA devices only"):

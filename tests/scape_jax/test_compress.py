@@ -86,7 +86,7 @@ def test_it_takes_the_steps_of_the_reference(shape, bits):
 @needs_triton
 @pytest.mark.parametrize(("shape", "bits"), [(SHAPE, 2), ((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
 def test_the_triton_kernels_take_them(shape, bits):
-    with _dispatch.interpreted():
+    with _dispatch.interpret_mode():
         follow_the_reference(shape, bits, implementation="triton")
 
 

@@ -206,5 +206,5 @@ def test_a_second_exchange_behind_it_is_not_silent():
     ids=["clipping", "MultiSteps"],
 )
 def test_what_must_stand_behind_it_says_so(tx):
-    with pytest.raises(ValueError, match=r"With scape_jax\.compress, put it behind that"):
+    with pytest.raises(ValueError, match=r"With scape_jax\.compress, put it after that"):
         traced(tx)

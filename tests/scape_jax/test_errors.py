@@ -206,7 +206,7 @@ def test_group_that_does_not_exchange():
 
 def test_memory_in_front_of_the_exchange():
     """It would be stored as one array but hold W values: a checkpoint would keep only one of them."""
-    with raises(ValueError, "equal on all workers", "'0/trace/layer/bias'", "behind the exchange"):
+    with raises(ValueError, "equal on all workers", "'0/trace/layer/bias'", "after the exchange"):
         step_of(optax.chain(optax.trace(0.9), SCAPE(axis_name="data"))).init(make_params())
 
 
@@ -333,7 +333,7 @@ FOREIGN = {
         lambda state: state._replace(h=state.h | {"odd": SHAPE((4, 64, 5))}),
         ("another model or of other settings", "'h/odd' has shape (4, 64, 5)"),
     ),
-    "one worker's part": (one_workers, ("without the axis of workers",)),
+    "one worker's shard": (one_workers, ("without the axis of workers",)),
     "inside a round": (
         lambda state: reshaped(state, lambda s: (2, *s)),
         ("from inside a round", "'count' has shape (2,)"),
@@ -369,7 +369,7 @@ def test_state_of_other_workers(make):
         out_specs=(whole, specs),
         check_vma=False,
     )
-    with raises(ValueError, "must be this worker's part", "and not (1, ", "state_specs", "resize_workers"):
+    with raises(ValueError, "must be this worker's shard", "and not (1, ", "state_specs", "resize_workers"):
         jax.eval_shape(update, params, state, params)
 
 
@@ -377,7 +377,7 @@ def test_state_of_other_workers(make):
 def test_state_of_another_model_without_the_step(make):
     """One row of moments would be broadcast to all rows of a gradient."""
     tx, small, params = make(1e-3), {"w": jnp.ones((1, 32))}, {"w": jnp.ones((32, 32))}
-    with raises(ValueError, "must be this worker's part", "/w' has shape (", "32)"):
+    with raises(ValueError, "must be this worker's shard", "/w' has shape (", "32)"):
         jax.eval_shape(tx.update, params, jax.eval_shape(tx.init, small), params)
 
 

@@ -103,7 +103,7 @@ def test_one_worker(on_gpu, settings):
 )
 def test_the_kernels_themselves(kind, workers):
     """Named and interpreted, through the whole step."""
-    with _dispatch.interpreted():
+    with _dispatch.interpret_mode():
         got = steps(workers, staleness_power=1.0, implementation=kind)
     assert_same(got, steps(workers, staleness_power=1.0, implementation="xla"))
 

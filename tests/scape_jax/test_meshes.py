@@ -76,7 +76,7 @@ def test_arrays_that_lie_on_the_mesh_already(make_mesh):
     mesh = make_mesh()
     params = jax.device_put(make_params(), NamedSharding(mesh, P("data")))
     specs = iter((P("data"), P()))
-    with pytest.warns(UserWarning, match="keeps it whole"):
+    with pytest.warns(UserWarning, match="replicates it"):
         got = two_steps(
             mesh, params, place=lambda batch: jax.device_put(batch, NamedSharding(mesh, next(specs)))
         )

@@ -8,7 +8,7 @@ import pytest
 
 import scape_jax
 from _scape_common.mesh.shared_mesh import shared_mesh
-from pallas_kernels._dispatch import interpreted
+from pallas_kernels._dispatch import interpret_mode
 from scape_jax._onebit import backend
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton
@@ -49,7 +49,7 @@ def steps(case: str, implementation: str | None) -> list[Any]:
 @pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=[needs_triton, long])])
 @pytest.mark.parametrize("case", [x if x == "own devices" else pytest.param(x, marks=long) for x in CASES])
 def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:
-    with interpreted():
+    with interpret_mode():
         found = steps(case, language)
     assert_close(found, steps(case, "xla"), "params")
 

@@ -140,11 +140,11 @@ def test_a_number_of_workers_takes_the_devices_at_hand(workers, devices):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"mesh": 12}, r"dealt evenly .* Use 16 workers, or .*jax.devices\(\)\[:6\]"),
+        ({"mesh": 12}, r"divided evenly .* Use 16 workers, or .*jax.devices\(\)\[:6\]"),
         ({"mesh": 0}, "whole number of workers"),
         ({"mesh": 2.0}, "whole number of workers"),
-        ({"offload": True}, "offload needs devices of each worker's own"),
-        ({"param_specs": PartitionSpec()}, "param_specs needs devices of each worker's own"),
+        ({"offload": True}, "offload needs separate devices for each worker"),
+        ({"param_specs": PartitionSpec()}, "param_specs needs separate devices for each worker"),
         ({"tx": scape_jax.adamw(0.01)}, "must give all workers .* the same update"),
     ],
 )

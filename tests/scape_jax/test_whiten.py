@@ -92,7 +92,7 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
 )
 @pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
 def test_roots_are_those_of_the_reference(size, rank, form, least, monkeypatch):
-    for name in ("by_products", "by_eigenvalues"):
+    for name in ("inverse_root_by_newton_schulz", "inverse_root_by_eigh"):
         monkeypatch.setattr(roots, name, form)
     inverse_root = jax.jit(lambda *arguments: roots.inverse_root(*arguments))  # traced anew for each form
     half = np.random.default_rng(0).standard_normal((size, rank)) * np.geomspace(1, 1e-3, rank)

@@ -112,7 +112,7 @@ def test_a_wrapper_that_keeps_further_arguments_to_itself():
     tx = optax.GradientTransformation(
         inner.init, lambda grads, state, params: inner.update(grads, state, params)
     )
-    with pytest.raises(ValueError, match="must pass on the further arguments"):
+    with pytest.raises(ValueError, match="must pass on the extra arguments"):
         scape_jax.make_train_step(tree_loss, tx, mesh_of(data=2, model=2), param_specs=SPECS).init(tree())
     scape_jax.make_train_step(tree_loss, tx, mesh_of()).abstract_state(tree())
 
@@ -139,5 +139,5 @@ def test_injected_hyperparameters_with_param_specs():
     step = scape_jax.make_train_step(
         tree_loss, inject(optax.clip_by_global_norm(0.1)), mesh, param_specs=SPECS
     )
-    with pytest.warns(UserWarning, match="any norm that they take is that of a part"):
+    with pytest.warns(UserWarning, match="any norm that they take is a shard's"):
         step.abstract_state(tree())

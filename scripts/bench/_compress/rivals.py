@@ -11,8 +11,8 @@ import optax
 
 import scape_jax
 from pallas_kernels.low_rank.reference import rotated
-from scape_jax._compress import low_rank as directions
 from scape_jax._compress.layout import Stack, leaf_stacks
+from scape_jax._compress.low_rank import column_signs
 from scape_jax._compress.transformation import from_tall_matrices, to_tall_matrices
 from scripts.bench._lib.processes import ROOT
 
@@ -62,7 +62,7 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
     def exchanged(count: jax.Array, x: jax.Array, stack: Stack | None) -> tuple[jax.Array, jax.Array]:
         if stack is None:
             return jax.lax.pmean(x, "data"), jnp.zeros_like(x)
-        flips = directions.column_signs(count, stack)
+        flips = column_signs(count, stack)
         rows = rotated(to_tall_matrices(x, stack) * flips).reshape(-1, stack.short)
         is_own = (jnp.arange(len(rows)) * workers // len(rows) == jax.lax.axis_index("data"))[:, None]
         sent = jnp.where(is_own, rows, rounded(rows))

@@ -20,7 +20,7 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, PartitionSpec
 
 import gasloc_jax
-import gasloc_jax._round.programs as _round_checks
+import gasloc_jax._round.jit_round as _round_checks
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS

@@ -12,7 +12,7 @@ import optax
 import gasloc_jax
 import scape_jax
 from _scape_common.memory.heap import trim_heap
-from gasloc_jax.swarm._network import waited
+from gasloc_jax.swarm._network import wait_until
 from scape_gasloc import models
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import LEARNING_RATE, Task, Timed, serve
@@ -23,7 +23,7 @@ def _connected(port: int, rank: int) -> socket.socket:
         with socket.create_server(("127.0.0.1", port)) as server:
             return server.accept()[0]
     link = socket.socket()
-    if not waited(lambda: link.connect_ex(("127.0.0.1", port)) == 0, 60.0):
+    if not wait_until(lambda: link.connect_ex(("127.0.0.1", port)) == 0, 60.0):
         raise TimeoutError(f"nobody listens on port {port}.")
     return link
 

@@ -13,11 +13,11 @@ import jax.numpy as jnp
 from jax import lax
 
 import gasloc_jax
+from gasloc_jax._gossip.buckets import bucket_sizes
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.payload import make_payload
-from gasloc_jax._gossip.pieces import piece_sizes
-from gasloc_jax._outer.gasloc import mixed_chain
+from gasloc_jax._outer.gasloc import make_gossip_optimizer
 from pallas_kernels.few_bits import rotated
 
 _BLOCK = 256
@@ -43,7 +43,7 @@ class _Modulo(Mixer):
 
     def init(self, tree: Any) -> Any:
         zeros = lambda size: jnp.zeros((1, -(-size // _BLOCK)))  # noqa: E731
-        return tuple(Seen(zeros(size), zeros(size)) for size in piece_sizes(tree))
+        return tuple(Seen(zeros(size), zeros(size)) for size in bucket_sizes(tree))
 
     def _gossip(self, pieces: list[jax.Array], residual: Any, pool: Pool, index: jax.Array) -> Any:
         levels, weights = 2**self.bits, pool.receive_table[index, :, lax.axis_index(self.axis_name)]
@@ -74,7 +74,7 @@ class _Modulo(Mixer):
 
 def gasloc(outer: Any, topology: gasloc_jax.Topology, axis_name: str, bits: int) -> gasloc_jax.OuterOptimizer:
     """`gasloc_jax.gasloc` for graphs in which all workers have peers. It states the bytes of int8: see `share_of_int8`."""
-    return mixed_chain(outer, _Modulo(topology, axis_name, _INT8, bits=bits))
+    return make_gossip_optimizer(outer, _Modulo(topology, axis_name, _INT8, bits=bits))
 
 
 def share_of_int8(state: gasloc_jax.RoundState, bits: int, peers: int) -> float:

@@ -1,4 +1,4 @@
-"""Which rounds a swarm can run, and what its members must have in common."""
+"""Checks which rounds a swarm can run, and lists the settings on which its members must agree."""
 
 import hashlib
 import math
@@ -14,7 +14,7 @@ from gasloc_jax._round.worker_round import WorkerRound
 PROTOCOL = "1"
 
 
-def check_fits(worker: WorkerRound) -> None:
+def check_round_supported(worker: WorkerRound) -> None:
     """Raises ValueError unless members can run this round independently."""
     outer = worker.outer
     if not isinstance(outer, OuterOptimizer) or not outer.mixes_proposals:
@@ -24,8 +24,8 @@ def check_fits(worker: WorkerRound) -> None:
         )
     if outer.mixer.payload.of_drifts_only:
         raise ValueError(
-            f"payload_dtype must not be {outer.mixer.payload.dtype} in a swarm: it carries drifts, and a member that missed "
-            "one would differ for ever. Use int8, with a payload_density for still fewer bytes."
+            f"payload_dtype must not be {outer.mixer.payload.dtype} in a swarm: it carries pseudo-gradients, and a member "
+            "that missed one would differ for ever. Use int8, with a payload_density for still fewer bytes."
         )
     if outer.mixer.topology.name == "mixing_matrix":
         raise ValueError("topology must fit any number of members, got a mixing_matrix. Use random_pairs().")
@@ -35,8 +35,8 @@ def check_fits(worker: WorkerRound) -> None:
         )
 
 
-def terms_of(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age: int) -> dict[str, str]:
-    """learned: shapes of one worker's parameters, anchor and outer state."""
+def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age: int) -> dict[str, str]:
+    """Returns the settings that all members must share. `learned` has the shapes of parameters, anchor and outer state."""
     params, _, chain = learned
     mixer = worker.outer.mixer
     payload, pool = mixer.payload, mixer.topology.build(64)
@@ -46,8 +46,8 @@ def terms_of(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age: int) -
     neighbours = "all" if pool.all_reduce else len(pool.graphs[0].messages)
     return {
         "protocol": PROTOCOL,
-        "model": described(params),
-        "outer state": described(chain),
+        "model": tree_fingerprint(params),
+        "outer state": tree_fingerprint(chain),
         "payload": f"{values.dtype}{blocks}{kept}",
         "topology": f"{pool.name} (peers {neighbours}, graphs {len(pool.graphs)}, seed {pool.seed})",
         "fragments": str(worker.fragments.count),
@@ -55,8 +55,8 @@ def terms_of(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age: int) -
     }
 
 
-def described(tree: Any) -> str:
-    """The number of entries, and a digest of the leaves' names and shapes."""
+def tree_fingerprint(tree: Any) -> str:
+    """Describes a pytree by its number of entries and a hash of its leaves' names and shapes."""
     shapes = repr([(name, tuple(x.shape)) for name, x in named_leaves(tree)])
     count = sum(math.prod(x.shape) for x in jax.tree.leaves(tree))
     return f"{count:,} numbers ({hashlib.sha256(shapes.encode()).hexdigest()[:8]})"

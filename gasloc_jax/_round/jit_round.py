@@ -1,4 +1,4 @@
-"""The programs of a round for all workers: its two halves under shard_map, jitted together or each alone.
+"""Jits a round for all workers, with its local and exchange halves under `shard_map` together or separately.
 
 The number of local steps differs between workers (a loop with a trip count of its own on each), and the graph of a round is
 chosen on the device: one compile serves the whole run.
@@ -24,35 +24,35 @@ from gasloc_jax._round.preflight import check_collectives
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 
 
-class Programs:
-    """Builds the programs for one kind of worker on one mesh."""
+class RoundBuilder:
+    """Builds the jitted programs of a `WorkerRound` on one mesh."""
 
     def __init__(self, worker: WorkerRound, layout: Layout):
         self._worker, self._layout = worker, layout
 
     def init(self, params: Any, rest: Rest) -> RoundState:
-        """The first state, each worker's on its own devices."""
-        init, _ = self._init(params, rest)
+        """Creates the initial state, with each worker's on its devices."""
+        init, _ = self._make_init(params, rest)
         state = jax.jit(init)(params, rest)
-        return state._replace(outer=self._in_memory(state.outer, jax.memory.Space.Host))
+        return state._replace(outer=self._move_offloaded(state.outer, jax.memory.Space.Host))
 
     def abstract_state(self, params: Any, rest: Rest) -> RoundState:
-        """The ShapeDtypeStructs of a state, with shardings. Nothing is allocated."""
-        init, specs = self._init(params, rest)
+        """Returns the sharded ShapeDtypeStructs of a state, without allocating."""
+        init, specs = self._make_init(params, rest)
 
         def place(spec: PartitionSpec, part: Any) -> Any:
             sharding = result_sharding(self._layout.mesh, spec)
             return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), part)
 
-        def wait(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-            sharding = x.sharding.with_memory_kind(HOST) if self._waits_on_host(x) else x.sharding
+        def offload(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+            sharding = x.sharding.with_memory_kind(HOST) if self._is_offloaded(x) else x.sharding
             return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
 
         state = jax.tree.map(place, specs, jax.eval_shape(init, params, rest), is_leaf=is_spec)
-        return state._replace(outer=jax.tree.map(wait, state.outer))
+        return state._replace(outer=jax.tree.map(offload, state.outer))
 
-    def jitted(self, name: Literal["round", "local", "exchange"], state: RoundState) -> Any:
-        """A round or one of its halves, for states like this one.
+    def build_jit(self, name: Literal["round", "local", "exchange"], state: RoundState) -> Any:
+        """Returns the jitted round, or one of its halves, for states like this one.
 
         round: (state, batches, steps) -> (state, metrics)
         local: (state without arrival, batches, steps, arrival) -> (state, metrics)
@@ -65,9 +65,11 @@ class Programs:
         halves_differ = layout.replica is not None or worker.offload or isinstance(layout.mesh, SharedMesh)
         if name == "round" and not halves_differ:
             arguments = (specs, layout.batches, layout.per_worker)
-            fn = layout.shard_map(self._checked("round", worker.round), arguments, (specs, layout.per_worker))
+            fn = layout.shard_map(
+                self._with_collective_checks("round", worker.round), arguments, (specs, layout.per_worker)
+            )
         elif name == "round":
-            local, exchange = self._local(specs), self._exchange(specs)
+            local, exchange = self._make_local_half(specs), self._make_exchange_half(specs)
 
             def fn(state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
                 if worker.delay:
@@ -77,9 +79,9 @@ class Programs:
                 return exchange(state), metrics
 
         elif name == "local":
-            fn = self._local(specs)
+            fn = self._make_local_half(specs)
         else:
-            exchange = self._exchange(specs)
+            exchange = self._make_exchange_half(specs)
 
             def fn(state: RoundState, anchor: Any) -> RoundState:
                 return exchange(state if worker.keeps_anchor else state._replace(anchor=anchor))
@@ -87,22 +89,22 @@ class Programs:
         return jax.jit(fn, donate_argnums=0)
 
     def first_loss(self, state: RoundState) -> Any:
-        """(parameters, inner state, batches) -> each worker's loss on its first batch, (W,). Nothing is donated."""
+        """Returns a jitted function (params, inner state, batches) -> each worker's loss on its first batch."""
         layout, specs = self._layout, self._layout.state(state)
         arguments = (specs.params, specs.inner, layout.batches)
         return jax.jit(layout.shard_map(self._worker.first_loss, arguments, layout.per_worker, local=True))
 
     # Parts --------------------------------------------------------------------------------------------------------
 
-    def _init(self, params: Any, rest: Rest) -> tuple[Callable, RoundState]:
-        """`WorkerRound.init` for all workers, and the PartitionSpecs of what it returns, which follow from its shapes."""
+    def _make_init(self, params: Any, rest: Rest) -> tuple[Callable, RoundState]:
+        """Returns `WorkerRound.init` mapped over all workers, and the PartitionSpecs of its result."""
         layout = self._layout
 
-        def of_one_worker(params: Any, rest: Rest) -> RoundState:
+        def on_worker(params: Any, rest: Rest) -> RoundState:
             device = lax.axis_index((layout.axis_name, *layout.inner_axes))
             return self._worker.init(params, per_worker_keys(rest, device))
 
-        init = lambda out_specs: layout.shard_map(of_one_worker, (layout.model, PartitionSpec()), out_specs)  # noqa: E731
+        init = lambda out_specs: layout.shard_map(on_worker, (layout.model, PartitionSpec()), out_specs)  # noqa: E731
         like = jax.eval_shape(init(PartitionSpec()), params, rest)
         if reads_loss(like.outer):
             raise ValueError(
@@ -112,66 +114,66 @@ class Programs:
         specs = layout.state(like)
         return init(specs), specs
 
-    def _local(self, specs: RoundState) -> Callable:
-        """The local half. The outer state stays where it is meanwhile."""
+    def _make_local_half(self, specs: RoundState) -> Callable:
+        """Returns the function that takes all workers' local steps, without touching the outer state."""
         layout = self._layout
-        # Workers that take turns overwrite their rows of one array. If a turn also returned its old row, XLA on CPU would
-        # copy the rows of all workers in every turn.
-        beside = isinstance(layout.mesh, SharedMesh) and not self._worker.keeps_anchor
+        # Sequential workers overwrite their rows of one array. If each also returned its old row, XLA on a CPU would copy
+        # all rows for every worker.
+        anchor_outside = isinstance(layout.mesh, SharedMesh) and not self._worker.keeps_anchor
 
-        def of_one_worker(state: RoundState, batches: Any, steps: jax.Array, arrival: Any) -> Any:
+        def on_worker(state: RoundState, batches: Any, steps: jax.Array, arrival: Any) -> Any:
             state, metrics = self._worker.local(state._replace(arrival=arrival), batches, steps)
-            return state._replace(anchor=None) if beside else state, metrics
+            return state._replace(anchor=None) if anchor_outside else state, metrics
 
         before = specs._replace(outer=None)
         mapped = layout.shard_map(
-            self._checked("local", of_one_worker),
+            self._with_collective_checks("local", on_worker),
             (before, layout.batches, layout.per_worker, layout.per_worker),
-            (_with_anchor(before), layout.per_worker),
+            (_specs_with_anchor(before), layout.per_worker),
             local=True,
         )
 
         def local(state: RoundState, *rest: Any) -> tuple[RoundState, dict]:
             stepped, metrics = mapped(state._replace(outer=None), *rest)
             return stepped._replace(
-                outer=state.outer, anchor=state.params if beside else stepped.anchor
+                outer=state.outer, anchor=state.params if anchor_outside else stepped.anchor
             ), metrics
 
         return local
 
-    def _exchange(self, specs: RoundState) -> Callable[[RoundState], RoundState]:
-        """The exchanging half, with the outer state on the devices while it runs."""
-        after = _with_anchor(specs) if self._worker.keeps_anchor else specs._replace(anchor=None)
+    def _make_exchange_half(self, specs: RoundState) -> Callable[[RoundState], RoundState]:
+        """Returns the function that takes the outer step, for which offloaded state moves to the devices."""
+        after = _specs_with_anchor(specs) if self._worker.keeps_anchor else specs._replace(anchor=None)
 
-        def of_one_worker(state: RoundState) -> RoundState:
+        def on_worker(state: RoundState) -> RoundState:
             # Workers that share a device then choose one fragment and one graph for all of them.
             return self._worker.exchange(
                 state._replace(round=assume_replicated(state.round, (self._layout.axis_name,)))
             )
 
         mapped = self._layout.shard_map(
-            self._checked("exchange", of_one_worker), (_with_anchor(specs),), after
+            self._with_collective_checks("exchange", on_worker), (_specs_with_anchor(specs),), after
         )
 
         def exchange(state: RoundState) -> RoundState:
-            state = mapped(state._replace(outer=self._in_memory(state.outer, jax.memory.Space.Device)))
-            return state._replace(outer=self._in_memory(state.outer, jax.memory.Space.Host))
+            state = mapped(state._replace(outer=self._move_offloaded(state.outer, jax.memory.Space.Device)))
+            return state._replace(outer=self._move_offloaded(state.outer, jax.memory.Space.Host))
 
         return exchange
 
-    def _checked(self, name: Literal["round", "local", "exchange"], fn: Callable) -> Callable:
-        """One worker's `fn`, whose collectives are checked while it is traced: a vmap leaves none to be seen later."""
+    def _with_collective_checks(self, name: Literal["round", "local", "exchange"], fn: Callable) -> Callable:
+        """Wraps one worker's `fn` to validate its collectives during tracing, since `vmap` erases them later."""
         layout, traced_once = self._layout, jax.jit(fn, inline=True)
         islands = (
             () if name == "exchange" else tuple(a for a in layout.inner_axes if layout.mesh.shape[a] > 1)
         )
         exchanges = name != "local" and self._must_exchange()
 
-        def checked(*args: Any) -> Any:
+        def check_and_call(*args: Any) -> Any:
             check_collectives(traced_once.trace(*args).jaxpr, layout.axis_name, islands, exchanges)
             return traced_once(*args)
 
-        return checked
+        return check_and_call
 
     def _must_exchange(self) -> bool:
         outer, num_workers = self._worker.outer, self._layout.num_workers
@@ -179,15 +181,15 @@ class Programs:
             return num_workers > 1 and any(g.messages for g in outer.pool(num_workers).graphs)
         return num_workers > 1
 
-    def _in_memory(self, outer: Any, space: Any) -> Any:
-        """The outer state with its arrays in that memory; as it is without offload."""
-        return jax.tree.map(lambda x: jax.device_put(x, space) if self._waits_on_host(x) else x, outer)
+    def _move_offloaded(self, outer: Any, space: Any) -> Any:
+        """Moves the offloadable arrays of the outer state to the memory space `space`."""
+        return jax.tree.map(lambda x: jax.device_put(x, space) if self._is_offloaded(x) else x, outer)
 
-    def _waits_on_host(self, x: Any) -> bool:
-        """Whether an array of the outer state waits in host memory between exchanges: all but single numbers."""
+    def _is_offloaded(self, x: Any) -> bool:
+        """Returns whether an array of the outer state is kept in host memory between exchanges. Scalars never are."""
         return self._worker.offload and len(x.shape) > 1
 
 
-def _with_anchor(specs: RoundState) -> RoundState:
-    """The specs between the halves of a round, where every worker has an anchor."""
+def _specs_with_anchor(specs: RoundState) -> RoundState:
+    """Returns the state's specs between the halves of a round, where every worker has an anchor."""
     return specs._replace(anchor=specs.params)

@@ -15,7 +15,7 @@ from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState
 
 
-class OwnState:
+class StateChecker:
     """Checks the states that are given to one round. Once a state has passed, the next ones like it cost a look-up.
 
     Args:
@@ -26,16 +26,16 @@ class OwnState:
     def __init__(self, num_workers: int, like: Callable[[Any, Rest], RoundState]):
         self._num_workers, self._like = num_workers, like
         self._known: set[Any] = set()
-        self._model: Any = None  # ShapeDtypeStructs of one worker's parameters, after `began_with`
+        self._model: Any = None  # ShapeDtypeStructs of one worker's parameters, after `remember_model`
 
-    def began_with(self, params: Any) -> None:
+    def remember_model(self, params: Any) -> None:
         """Remembers the model, so that the states of others are refused."""
         self._model = jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), np.float32), params)
         self._known.clear()
 
     def check(self, state: Any) -> None:
         """Raises ValueError if `state` belongs to another round, and says what differs."""
-        comparable = _comparable(state)
+        comparable = _drop_transient_fields(state)
         if (kind := tree_signature(comparable)) in self._known:
             return
         if np.shape(state.round) != (self._num_workers,):
@@ -44,8 +44,8 @@ class OwnState:
                 f"{np.shape(state.round)}. Convert it by round.resize(state), or start again from its mean: "
                 "round.init(its_own_round.mean_params(state))."
             )
-        like = self._like(self._one_worker(state), _rest_of(state))
-        differs = describe_mismatch(comparable, _comparable(like))
+        like = self._like(self._validate_params(state), _non_trainable_structs(state))
+        differs = describe_mismatch(comparable, _drop_transient_fields(like))
         if differs is None and like.anchor is not None and state.anchor is None:
             differs = "it lacks the anchor, which rounds with fragments or a delay keep"
         if differs:
@@ -56,11 +56,11 @@ class OwnState:
         self._known.add(kind)
 
     def check_resizable(self, state: Any) -> RoundState:
-        """As `check`, but for a state of any number of workers. Returns the ShapeDtypeStructs of such a state here."""
-        _comparable(state)
-        like = self._like(self._one_worker(state), _rest_of(state))
-        differs = describe_mismatch(one_worker(state.inner), one_worker(like.inner))
-        if differs is None and _kinds(state.outer) != _kinds(like.outer):
+        """Validates a state of any number of workers, and returns the ShapeDtypeStructs that it would have here."""
+        _drop_transient_fields(state)
+        like = self._like(self._validate_params(state), _non_trainable_structs(state))
+        differs = describe_mismatch(per_worker_structs(state.inner), per_worker_structs(like.inner))
+        if differs is None and _outer_state_structure(state.outer) != _outer_state_structure(like.outer):
             differs = f"its outer state is a {type(state.outer).__name__} of another optimizer"
         if differs:
             raise ValueError(
@@ -69,8 +69,8 @@ class OwnState:
             )
         return like
 
-    def _one_worker(self, state: RoundState) -> Any:
-        """ShapeDtypeStructs of one worker's parameters, which must be those of this round's model."""
+    def _validate_params(self, state: RoundState) -> Any:
+        """Checks that a state's parameters are this round's model, and returns one worker's ShapeDtypeStructs."""
         workers = np.shape(state.round)[:1]
         for name, x in named_leaves(state.params):
             if np.shape(x)[:1] != workers:
@@ -79,7 +79,7 @@ class OwnState:
                     f"{np.shape(x)} in {name!r} for {workers[0] if workers else 'no'} workers. "
                     "One worker's parameters are for init(params)."
                 )
-        params = one_worker(state.params)
+        params = per_worker_structs(state.params)
         if self._model is not None and (differs := describe_mismatch(params, self._model)):
             raise ValueError(
                 f"a state must be of the model that this round began with, got one of another: {differs}. Make a round for "
@@ -88,29 +88,37 @@ class OwnState:
         return params
 
 
-def one_worker(tree: Any) -> Any:
-    """ShapeDtypeStructs of one worker's part of a tree of all."""
+def per_worker_structs(tree: Any) -> Any:
+    """Returns the ShapeDtypeStructs of a pytree without its leading worker axis."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), tree)
 
 
-def _rest_of(state: RoundState) -> Rest:
-    """What one device has of the model beside its trained parameters, as ShapeDtypeStructs."""
-    return one_worker(one_worker(state.inner.rest)) if isinstance(state.inner, InnerState) else EMPTY_REST
+def _non_trainable_structs(state: RoundState) -> Rest:
+    """Returns the ShapeDtypeStructs of one device's non-trainable model state."""
+    return (
+        per_worker_structs(per_worker_structs(state.inner.rest))
+        if isinstance(state.inner, InnerState)
+        else EMPTY_REST
+    )
 
 
-def _kinds(outer: Any) -> list[Any]:
-    """Structure and types of an outer state, without its residuals, which depend on the number of workers."""
+def _outer_state_structure(outer: Any) -> list[Any]:
+    """Returns the structure and types of an outer state, ignoring residuals, which depend on the number of workers."""
     has_residual = lambda x: bool(getattr(type(x), "per_worker", ()))  # noqa: E731
     nodes, treedef = jax.tree.flatten(outer, is_leaf=has_residual)
     kinds: list[Any] = [treedef]
     for node in filter(has_residual, nodes):
-        rest = [_kinds(getattr(node, name)) for name in node._fields if name not in node.per_worker]
+        rest = [
+            _outer_state_structure(getattr(node, name))
+            for name in node._fields
+            if name not in node.per_worker
+        ]
         kinds.append((type(node), rest))
     return kinds
 
 
-def _comparable(state: Any) -> RoundState:
-    """A state without the fields that exist in one half of a round only."""
+def _drop_transient_fields(state: Any) -> RoundState:
+    """Returns a round's state without the fields that exist only between its two halves."""
     if not isinstance(state, RoundState):
         raise ValueError(
             f"a state must be the RoundState that init(params) or the round before returned, got a {type(state).__name__}. "

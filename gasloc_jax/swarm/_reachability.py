@@ -1,4 +1,4 @@
-"""Why an address does not answer, which zenoh does not tell: a plain TCP connection finds out."""
+"""Diagnoses why an address does not answer, by a plain TCP connection, since zenoh does not say."""
 
 import concurrent.futures
 import socket
@@ -9,13 +9,13 @@ from gasloc_jax.swarm._access import Address
 _CONNECT_SECS = 3.5  # enough for two lost packets
 
 
-def obstacles(addresses: Sequence[Address]) -> dict[Address, str]:
-    """For each address what keeps a connection from being made, with the remedy; empty if nothing does."""
+def probe_addresses(addresses: Sequence[Address]) -> dict[Address, str]:
+    """Returns for each address why a connection fails and what to do about it, or "" if it succeeds."""
     with concurrent.futures.ThreadPoolExecutor(max(1, len(addresses))) as pool:
-        return dict(zip(addresses, pool.map(_obstacle, addresses), strict=True))
+        return dict(zip(addresses, pool.map(_probe_address, addresses), strict=True))
 
 
-def _obstacle(address: Address) -> str:
+def _probe_address(address: Address) -> str:
     try:
         socket.create_connection((address.host.strip("[]"), address.port), _CONNECT_SECS).close()
     except (socket.gaierror, UnicodeError):

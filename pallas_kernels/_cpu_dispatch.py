@@ -1,4 +1,4 @@
-"""Chooses between a CPU kernel and its plain form where the program is lowered, and keeps JAX's transformations working.
+"""Dispatches between a CPU kernel and plain JAX at lowering, in a way that supports JAX's transformations.
 
 A kernel serves for values and for gradients. Forward mode, higher derivatives, `jax.export` and other devices get plain JAX.
 """
@@ -13,43 +13,46 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from _scape_common.mesh.shared_map import is_shared, on_own_device
-from pallas_kernels._dispatch import _divided
+from pallas_kernels._dispatch import _is_auto_partitioned
 from pallas_kernels._pallas import equally_varying
 
 
 def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any, is_placed: bool = False) -> Any:
-    """kernel(*args) in a program for this process's CPUs, else plain(*args).
+    """Computes kernel(*args) in a program for this process's CPUs, and plain(*args) elsewhere.
 
     Both return an array, or a tuple of them. Only the one that is taken is traced in full. XLA cannot divide a kernel over
     devices, so plain JAX runs where it would have to, unless the call `is_placed`.
     """
-    results = _either_p.bind(
-        *equally_varying(args), kernel=_flat(kernel), plain=_flat(plain), is_placed=is_placed
+    results = _kernel_p.bind(
+        *equally_varying(args),
+        kernel=_with_flat_outputs(kernel),
+        plain=_with_flat_outputs(plain),
+        is_placed=is_placed,
     )
     return results[0] if len(results) == 1 else tuple(results)
 
 
 def run_on_own_device(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any) -> Any:
-    """`run`, which also takes the kernel for workers that are dealt over several devices."""
+    """Works like `run`, but also uses the kernel for workers that are sharded over several shared devices."""
     return on_own_device(functools.partial(run, kernel, plain, is_placed=is_shared()))(*args)
 
 
 def with_gradient(
     forward: Callable, back: Callable, plain: Callable, *args: Any, after: bool = False
 ) -> jax.Array:
-    """forward(*args), which equals plain(*args), with a gradient of its own. Only the arguments are kept for that.
+    """Computes forward(*args), which equals plain(*args), with a custom backward pass that saves only the arguments.
 
     back: (*args, cotangent) -> the gradients of the floating-point arguments, which are the first ones.
     after: `back` overwrites an argument, so it has to wait for the value, and gets that before the cotangent.
     """
-    count, floats = len(args), _num_floats(args)
+    count, floats = len(args), _count_float_args(args)
 
     def tangent(known: Sequence[Any], tangents: Sequence[Any]) -> jax.Array:
         return jax.jvp(lambda *x: plain(*x, *known[floats:count]), tuple(known[:floats]), tuple(tangents))[1]
 
     def derivative(values: Any, tangents: Any) -> tuple[Any, Any]:
         value = differentiable(*values)
-        known, forms = [*values, *[value] * after], {"tangent": tangent, "back": _flat(back)}
+        known, forms = [*values, *[value] * after], {"tangent": tangent, "back": _with_flat_outputs(back)}
         return value, _tangent_p.bind(
             *known, *tangents[:floats], known=len(known), like=jax.typeof(value), **forms
         )
@@ -62,8 +65,8 @@ def with_gradient(
 def run_with_gradient(
     kernel: Callable, back: Callable, plain: Callable, *args: Any, after: bool = False
 ) -> jax.Array:
-    """`with_gradient` for two kernels, each chosen as by `run`."""
-    count, floats = len(args), _num_floats(args)
+    """Dispatches a forward and a backward CPU kernel like `run`, with `plain` as the fallback for both."""
+    count, floats = len(args), _count_float_args(args)
 
     def plain_back(*values: Any) -> Any:
         return jax.vjp(lambda *x: plain(*x, *values[floats:count]), *values[:floats])[1](values[-1])
@@ -72,43 +75,46 @@ def run_with_gradient(
     return with_gradient(forward, back, plain, *args, after=after)
 
 
-def _num_floats(args: Sequence[Any]) -> int:
+def _count_float_args(args: Sequence[Any]) -> int:
     return sum(jnp.issubdtype(x.dtype, jnp.floating) for x in args)
 
 
-def _flat(fn: Callable) -> Callable:
+def _with_flat_outputs(fn: Callable) -> Callable:
     return lambda *args: jax.tree.leaves(fn(*args))
 
 
-def _derivative(plain: Callable, args: Any, tangents: Any) -> Any:
+def _jvp_by_plain(plain: Callable, args: Any, tangents: Any) -> Any:
     return jax.jvp(plain, tuple(args), tuple(map(ad.instantiate_zeros, tangents)))
 
 
-# The choice -------------------------------------------------------------------------------------------------------------
-
-
-def _types(*types: Any, kernel: Callable, **_: Any) -> list[Any]:
+def _kernel_abstract_eval(*types: Any, kernel: Callable, **_: Any) -> list[Any]:
     # `ffi_call` types its results as the same on all workers.
     return [
         x.update(manual_axis_type=types[0].manual_axis_type) for x in jax.make_jaxpr(kernel)(*types).out_avals
     ]
 
 
-def _lower(on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable, is_placed: bool) -> Any:
+def _lower_kernel_or_plain(
+    on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable, is_placed: bool
+) -> Any:
     is_here = (
-        on_cpu and not ctx.module_context.lowering_parameters.for_export and (is_placed or not _divided(ctx))
+        on_cpu
+        and not ctx.module_context.lowering_parameters.for_export
+        and (is_placed or not _is_auto_partitioned(ctx))
     )
     return mlir.lower_fun(kernel if is_here else plain)(ctx, *args)
 
 
-def _batched(args: Any, dimensions: Any, *, is_placed: bool, **forms: Callable) -> tuple[Any, list[int]]:
+def _kernel_batching_rule(
+    args: Any, dimensions: Any, *, is_placed: bool, **forms: Callable
+) -> tuple[Any, list[int]]:
     forms = {name: jax.vmap(fn, tuple(dimensions)) for name, fn in forms.items()}
-    results = _either_p.bind(*args, is_placed=is_placed, **forms)
+    results = _kernel_p.bind(*args, is_placed=is_placed, **forms)
     return results, [0] * len(results)
 
 
-def _plain_transposed(cotangents: Any, *args: Any, plain: Callable, **_: Any) -> list[Any]:
-    """Linear solvers transpose a backward pass, which is linear in its cotangent."""
+def _kernel_transpose_rule(cotangents: Any, *args: Any, plain: Callable, **_: Any) -> list[Any]:
+    """Transposes the plain version of a backward pass, as linear solvers do."""
     unknown = {
         i: ad.instantiate_zeros(ad.Zero(x.aval)) for i, x in enumerate(args) if ad.is_undefined_primal(x)
     }
@@ -117,30 +123,30 @@ def _plain_transposed(cotangents: Any, *args: Any, plain: Callable, **_: Any) ->
     return [found.get(i) for i in range(len(args))]
 
 
-_either_p = Primitive("cpu_kernel")
-_either_p.multiple_results = True
-_either_p.def_impl(lambda *args, kernel, **_: kernel(*args))
-_either_p.def_abstract_eval(_types)
-mlir.register_lowering(_either_p, functools.partial(_lower, False))
-mlir.register_lowering(_either_p, functools.partial(_lower, True), platform="cpu")
-batching.primitive_batchers[_either_p] = _batched
-ad.primitive_transposes[_either_p] = _plain_transposed
-ad.primitive_jvps[_either_p] = lambda args, tangents, *, plain, **_: _derivative(plain, args, tangents)
+_kernel_p = Primitive("cpu_kernel")
+_kernel_p.multiple_results = True
+_kernel_p.def_impl(lambda *args, kernel, **_: kernel(*args))
+_kernel_p.def_abstract_eval(_kernel_abstract_eval)
+mlir.register_lowering(_kernel_p, functools.partial(_lower_kernel_or_plain, False))
+mlir.register_lowering(_kernel_p, functools.partial(_lower_kernel_or_plain, True), platform="cpu")
+batching.primitive_batchers[_kernel_p] = _kernel_batching_rule
+ad.primitive_transposes[_kernel_p] = _kernel_transpose_rule
+ad.primitive_jvps[_kernel_p] = lambda args, tangents, *, plain, **_: _jvp_by_plain(plain, args, tangents)
 
 
-# The tangent of a kernel's result: plain JAX, whose transpose is a kernel. `jax.custom_vjp` would forbid forward mode. ---
+# The tangent of a kernel's result is plain JAX, and its transpose is a kernel. `jax.custom_vjp` would forbid forward mode.
 
 
-def _tangent(*args: Any, known: int, tangent: Callable, **_: Any) -> jax.Array:
+def _tangent_impl(*args: Any, known: int, tangent: Callable, **_: Any) -> jax.Array:
     return tangent(args[:known], args[known:])
 
 
-def _transposed(cotangent: Any, *args: Any, known: int, back: Callable, **_: Any) -> list[Any]:
+def _tangent_transpose_rule(cotangent: Any, *args: Any, known: int, back: Callable, **_: Any) -> list[Any]:
     pairs = zip(args[known:], back(*args[:known], ad.instantiate_zeros(cotangent)), strict=True)
     return [None] * known + [gradient if ad.is_undefined_primal(x) else None for x, gradient in pairs]
 
 
-def _batched_tangent(
+def _tangent_batching_rule(
     args: Any, dimensions: Any, *, known: int, like: Any, **forms: Callable
 ) -> tuple[jax.Array, int]:
     args = jax.vmap(lambda *x: x, tuple(dimensions))(*args)
@@ -151,11 +157,11 @@ def _batched_tangent(
 
 
 _tangent_p = Primitive("cpu_kernel_tangent")
-_tangent_p.def_impl(_tangent)
+_tangent_p.def_impl(_tangent_impl)
 _tangent_p.def_abstract_eval(lambda *types, like, **_: like)
-mlir.register_lowering(_tangent_p, mlir.lower_fun(_tangent, multiple_results=False))
-batching.primitive_batchers[_tangent_p] = _batched_tangent
-ad.primitive_transposes[_tangent_p] = _transposed
-ad.primitive_jvps[_tangent_p] = lambda args, tangents, **options: _derivative(
-    functools.partial(_tangent, **options), args, tangents
+mlir.register_lowering(_tangent_p, mlir.lower_fun(_tangent_impl, multiple_results=False))
+batching.primitive_batchers[_tangent_p] = _tangent_batching_rule
+ad.primitive_transposes[_tangent_p] = _tangent_transpose_rule
+ad.primitive_jvps[_tangent_p] = lambda args, tangents, **options: _jvp_by_plain(
+    functools.partial(_tangent_impl, **options), args, tangents
 )

@@ -1,12 +1,12 @@
-"""How fast workers that only mix come to agree, and whether momentum drives them apart.
+"""Computes how fast gossip reaches consensus, and whether outer momentum makes the workers diverge.
 
 In a round of graph r each worker replaces x_i by sum_j W_r[i, j] x_j. W_r is doubly stochastic, so the mean over the workers
 stays, and what matters is the squared distance from it: the disagreement.
 
-A rule with momentum holds n numbers for each parameter, that parameter among them, and where nobody drifts it is linear:
+A rule with momentum holds n values per parameter, including the parameter, and without local steps it is linear:
 s <- C s + M (s - mix(s)). With L = I - W, so that s - mix(s) = L s:
 
-Graphs in turn (one graph too): the numbers of all workers change by A_r = C (x) I + M (x) L_r in the round of graph r. The
+Cyclic graphs (one graph too): the values of all workers change by A_r = C (x) I + M (x) L_r in the round of graph r. The
 largest eigenvalue of the product of all A_r, without what is equal on all workers, is the factor of a cycle of R rounds,
 and its power 2/R the factor of the squared disagreement in a round. It is exact.
 
@@ -26,8 +26,8 @@ import numpy as np
 Matrices = Sequence[np.ndarray]  # a mixing matrix (W, W) for each graph
 
 
-def growth_in_turn(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -> float:
-    """The factor of the squared disagreement in a round, for graphs in turn; C and M are (n, n)."""
+def cyclic_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -> float:
+    """Returns the per-round factor of the squared consensus distance for graphs that are used cyclically."""
     num_workers = len(matrices[0])
     eye = np.eye(num_workers)
     centred = eye - 1.0 / num_workers  # removes the mean over the workers, which no L changes
@@ -37,8 +37,8 @@ def growth_in_turn(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -
     return float(np.abs(np.linalg.eigvals(cycle)).max() ** (2.0 / len(matrices)))
 
 
-def growth_at_random(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -> float:
-    """The same for graphs that are drawn at random, in expectation."""
+def random_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -> float:
+    """Returns the expected per-round factor of the squared consensus distance for randomly drawn graphs."""
     num_workers = len(matrices[0])
     laplacians = [np.eye(num_workers) - matrix for matrix in matrices]
     first, second = np.mean(laplacians, axis=0), np.mean([x.T @ x for x in laplacians], axis=0)
@@ -52,13 +52,13 @@ def growth_at_random(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray)
     return float(np.abs(np.linalg.eigvals(moments)).max())
 
 
-def gap_in_turn(matrices: Matrices) -> float:
-    """1 - the factor of the squared disagreement in a round of mixing alone."""
-    return max(0.0, 1.0 - growth_in_turn(matrices, np.ones((1, 1)), -np.ones((1, 1))))
+def cyclic_spectral_gap(matrices: Matrices) -> float:
+    """Returns the fraction of the squared consensus distance that one round removes, for cyclic graphs."""
+    return max(0.0, 1.0 - cyclic_growth(matrices, np.ones((1, 1)), -np.ones((1, 1))))
 
 
-def gap_at_random(matrices: Iterable[np.ndarray]) -> float:
-    """The same in expectation: 1 - lambda_2(E[W' W]). Holds one matrix at a time, since a pool may have thousands."""
+def random_spectral_gap(matrices: Iterable[np.ndarray]) -> float:
+    """Returns 1 - lambda_2(E[W' W]) for randomly drawn graphs, holding one of possibly thousands at a time."""
     total, count = np.zeros(()), 0
     for matrix in matrices:
         total, count = total + matrix.T @ matrix, count + 1
@@ -66,10 +66,10 @@ def gap_at_random(matrices: Iterable[np.ndarray]) -> float:
     return float(1.0 - max(0.0, np.linalg.eigvalsh(total / count - ones)[-1]))
 
 
-def left_until_agreement(matrices: Matrices) -> list[float]:
-    """For graphs in turn: the disagreement (not squared) that is left after each round, until it is 0.
+def distances_until_consensus(matrices: Matrices) -> list[float]:
+    """Returns the relative consensus distance after each round of cyclic graphs, until it reaches 0.
 
-    As the root mean square over random starts. Empty if some is always left.
+    It is the root mean square over random starts. The list is empty if consensus is never exact.
     """
     num_workers = len(matrices[0])
     ones, left = np.full((num_workers, num_workers), 1.0 / num_workers), []

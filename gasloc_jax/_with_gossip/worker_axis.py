@@ -1,4 +1,4 @@
-"""The arrays of a user's state with a leading axis of workers: how they get it, lose it, and lie on the mesh."""
+"""Adds a leading worker axis to a user's state, shards it over the mesh, and averages it away again."""
 
 import functools
 from collections.abc import Sequence
@@ -15,12 +15,12 @@ from _scape_common.adapters.initial_params import place_param
 from _scape_common.adapters.model_state import per_worker_key, synchronize_state
 from _scape_common.mesh.replica import axes_in, restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
-from gasloc_jax._round.worker_round import dropped_if_nonfinite, with_axis, without_axis
-from gasloc_jax._with_gossip.given import spec_of
+from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis, reset_if_nonfinite
+from gasloc_jax._with_gossip.batch_args import array_spec
 
 
-def mesh_of(leaves: Sequence[Any], axis_name: str) -> Mesh:
-    """The mesh of `jax.set_mesh`, else that of the arrays, else one of all devices."""
+def infer_mesh(leaves: Sequence[Any], axis_name: str) -> Mesh:
+    """Returns the mesh of `jax.set_mesh`, else that of the arrays, else a mesh of all devices."""
     if not (mesh := jax.sharding.get_mesh()).empty:
         return mesh
     for x in leaves:
@@ -31,7 +31,7 @@ def mesh_of(leaves: Sequence[Any], axis_name: str) -> Mesh:
 
 
 def as_array(name: str, x: Any) -> Any:
-    """A leaf of the state; Python's numbers, such as the first `step` of a TrainState, become arrays.
+    """Converts a state leaf that is a Python number, such as a TrainState's first `step`, to an array.
 
     Raises:
       TypeError: it is neither.
@@ -46,10 +46,10 @@ def as_array(name: str, x: Any) -> Any:
 
 
 def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str]) -> PartitionSpec:
-    """How a leaf lies on the devices of one worker.
+    """Returns how a leaf is sharded over the devices inside one worker.
 
     Raises:
-      ValueError: it is split over one of the axes `workers`, along which it has to be whole.
+      ValueError: it is sharded over one of the axes `workers`, along which it must be replicated.
     """
     for axis in axes_in(spec):
         if axis not in mesh.axis_names:
@@ -72,61 +72,71 @@ def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str
     return PartitionSpec(*entries)
 
 
-class Spread:
-    """Programs on lists of arrays (W, ...), each compiled once for a list."""
+class WorkerAxisOps:
+    """Broadcasts, averages and repairs lists of per-worker arrays (W, ...), caching the jitted programs."""
 
     def __init__(self, mesh: Mesh, axis_name: str):
         self.mesh, self.axis_name, self.num_workers = mesh, axis_name, int(mesh.shape[axis_name])
-        self._spread, self._mean = functools.cache(self._make_spread), functools.cache(self._make_mean)
-        self._drop = functools.cache(self._make_drop)
+        self._broadcast, self._mean = functools.cache(self._make_broadcast), functools.cache(self._make_mean)
+        self._reset = functools.cache(self._make_reset)
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
-        """That of an array (W, ...) of which each worker's part lies by `spec`."""
+        """Returns the sharding of an array (W, ...) whose slice on each worker is sharded by `spec`."""
         return NamedSharding(self.mesh, PartitionSpec(self.axis_name, *spec))
 
-    def to_all(self, leaves: Sequence[Any], specs: Sequence[PartitionSpec]) -> list[jax.Array]:
-        """A copy for each worker, with keys of its own. Nothing is sent between them."""
-        whole = [
+    def broadcast(self, leaves: Sequence[Any], specs: Sequence[PartitionSpec]) -> list[jax.Array]:
+        """Gives each worker a copy of the arrays, with distinct PRNG keys and without communication."""
+        placed = [
             place_param(x, NamedSharding(self.mesh, spec)) for x, spec in zip(leaves, specs, strict=True)
         ]
-        return self._spread(tuple(specs))(whole)
+        return self._broadcast(tuple(specs))(placed)
 
     def mean(self, leaves: Sequence[Any]) -> list[jax.Array]:
-        """The mean of floating-point arrays, and of others worker 0's. Communicates one all-reduce of them."""
+        """Averages floating-point arrays over the workers in one all-reduce, and takes the others from worker 0."""
         others = [a for a in self.mesh.axis_names if a != self.axis_name]
-        specs = tuple(restrict_specs(PartitionSpec(*spec_of(x)[1:]), others) for x in leaves)
+        specs = tuple(restrict_specs(PartitionSpec(*array_spec(x)[1:]), others) for x in leaves)
         leaves = [place_param(x, self.sharding(spec)) for x, spec in zip(leaves, specs, strict=True)]
         return self._mean(specs)(leaves)
 
-    def sound(self, params: list[Any], rest: list[Any], anchor: list[Any], skipped: jax.Array) -> Any:
-        """(params, rest, skipped) after `dropped_if_nonfinite`; these are donated. Nothing is sent between workers."""
+    def reset_nonfinite(
+        self, params: list[Any], rest: list[Any], anchor: list[Any], skipped: jax.Array
+    ) -> Any:
+        """Resets workers with non-finite parameters to their anchor, and returns (params, rest, skipped)."""
         shardings = tuple(tuple(x.sharding for x in part) for part in (params, rest))
-        return self._drop(*shardings)(params, rest, anchor, skipped)
+        return self._reset(*shardings)(params, rest, anchor, skipped)
 
-    def _make_spread(self, specs: tuple[PartitionSpec, ...]) -> Any:
-        def own(leaves: list[jax.Array]) -> list[jax.Array]:
-            return with_axis([per_worker_key(x, lax.axis_index(self.axis_name)) for x in leaves])
+    def _make_broadcast(self, specs: tuple[PartitionSpec, ...]) -> Any:
+        def per_worker(leaves: list[jax.Array]) -> list[jax.Array]:
+            return add_leading_axis([per_worker_key(x, lax.axis_index(self.axis_name)) for x in leaves])
 
         results = [self.sharding(spec) for spec in specs]
-        fn = shard_map_any_mesh(own, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False)
+        fn = shard_map_any_mesh(
+            per_worker, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False
+        )
         return jax.jit(fn, out_shardings=results)
 
     def _make_mean(self, specs: tuple[PartitionSpec, ...]) -> Any:
-        mean = lambda leaves: synchronize_state(without_axis(leaves), (self.axis_name,))  # noqa: E731
+        mean = lambda leaves: synchronize_state(drop_leading_axis(leaves), (self.axis_name,))  # noqa: E731
         spread = [self.sharding(spec).spec for spec in specs]
         return jax.jit(shard_map_any_mesh(mean, self.mesh, (spread,), list(specs), check_vma=False))
 
-    def _make_drop(self, of_params: tuple[Any, ...], of_rest: tuple[Any, ...]) -> Any:
+    def _make_reset(self, param_shardings: tuple[Any, ...], rest_shardings: tuple[Any, ...]) -> Any:
         def drop(*args: Any) -> Any:
-            params, rest, anchor, skipped = without_axis(args)
-            params, rest, bad = dropped_if_nonfinite(params, rest, anchor)
-            return with_axis((params, rest, skipped + bad))
+            params, rest, anchor, skipped = drop_leading_axis(args)
+            params, rest, bad = reset_if_nonfinite(params, rest, anchor)
+            return add_leading_axis((params, rest, skipped + bad))
 
-        # Over the other axes it sees whole arrays, so that all devices of a worker decide alike.
-        own = PartitionSpec(self.axis_name)
-        results = list(of_params), list(of_rest), self.sharding(PartitionSpec())
+        # Over the other axes it sees global arrays, so that all devices of a worker decide alike.
+        per_worker = PartitionSpec(self.axis_name)
+        results = list(param_shardings), list(rest_shardings), self.sharding(PartitionSpec())
         specs = jax.tree.map(lambda x: x.spec, results)
         fn = shard_map_any_mesh(
-            drop, self.mesh, own, own, results=specs, axis_names={self.axis_name}, check_vma=False
+            drop,
+            self.mesh,
+            per_worker,
+            per_worker,
+            results=specs,
+            axis_names={self.axis_name},
+            check_vma=False,
         )
         return jax.jit(fn, donate_argnums=(0, 1, 3), out_shardings=results)

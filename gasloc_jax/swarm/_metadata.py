@@ -1,4 +1,4 @@
-"""What a member tells only when it is asked: its terms by name, and its user's `about`."""
+"""Serializes the metadata that a swarm member sends on request, namely its shared settings and user data."""
 
 import hashlib
 import json
@@ -8,26 +8,26 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gasloc_jax.swarm._status import is_text
-from gasloc_jax.swarm._transfers import Parcel
+from gasloc_jax.swarm._transfers import Message
 
 
-class About(NamedTuple):
-    """terms: what all members must have in common. user: plain JSON."""
+class Metadata(NamedTuple):
+    """Holds the settings on which all members must agree (`terms`), and the user's JSON data."""
 
     terms: Mapping[str, str]
     user: Any = None
 
     @property
     def digest(self) -> str:
-        """Of the terms, which it stands for in statuses and questions."""
+        """Returns a hash of the shared settings, which stands for them in statuses and queries."""
         return hashlib.sha256(json.dumps(self.terms, sort_keys=True).encode()).hexdigest()[:16]
 
-    def parcel(self) -> Parcel:
-        return Parcel([np.frombuffer(json.dumps(self._asdict()).encode(), np.uint8)])
+    def message(self) -> Message:
+        return Message([np.frombuffer(json.dumps(self._asdict()).encode(), np.uint8)])
 
     @classmethod
-    def read(cls, parcel: Parcel | None) -> "About | None":
-        """None if there is no answer, or a malformed one."""
+    def read(cls, parcel: Message | None) -> "Metadata | None":
+        """Parses a peer's metadata, or returns None if the reply is missing or malformed."""
         try:
             found = {} if parcel is None else json.loads(parcel.arrays[0].tobytes())
             terms = dict(found["terms"])
@@ -35,7 +35,7 @@ class About(NamedTuple):
             return None
         return cls(terms, found.get("user")) if all(map(is_text, [*terms, *terms.values()])) else None
 
-    def differences(self, other: "About | None") -> str:
+    def differences(self, other: "Metadata | None") -> str:
         """Names the terms that differ, with both values."""
         if other is None:
             return "its terms differ, and it did not tell them"

@@ -1,4 +1,4 @@
-"""What a user's step is given anew in every call: the batch, whose rows go to the workers, and keys, numbers and flags."""
+"""Flattens and shards the per-call arguments of a user's step: the batch, keys, scalars and flags."""
 
 import math
 from collections.abc import Sequence
@@ -15,20 +15,20 @@ from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import axes_in
 
 
-def spec_of(x: Any) -> PartitionSpec:
-    """How an array lies on a mesh; whole if it is on none."""
+def array_spec(x: Any) -> PartitionSpec:
+    """Returns an array's PartitionSpec, which is empty unless it has a NamedSharding."""
     sharding = getattr(x, "sharding", None)
     return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()
 
 
-def names_of(given: Structure, first: int) -> list[str]:
-    """The path of each array or number, after its keyword or its argument's position, counted from `first`."""
+def argument_names(given: Structure, first: int) -> list[str]:
+    """Returns the path of each value, prefixed by its keyword or by its position counted from `first`."""
     args, kwargs = given.index_trees()
     return [name for tree in ([None] * first + list(args), kwargs) for name, _ in named_leaves(tree)]
 
 
-def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Structure, list[Any]]:
-    """(form, arrays and numbers) of the arguments after the state.
+def flatten_batch_args(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Structure, list[Any]]:
+    """Flattens the arguments after the state into (structure, arrays and scalars).
 
     Raises:
       TypeError: one is an object of flax.nnx.
@@ -44,19 +44,23 @@ def split_given(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Structur
 
 
 def batch_specs(
-    values: Sequence[Any], names: Sequence[str], own: Sequence[PartitionSpec], mesh: Mesh, axes: Sequence[str]
+    values: Sequence[Any],
+    names: Sequence[str],
+    user_specs: Sequence[PartitionSpec],
+    mesh: Mesh,
+    axes: Sequence[str],
 ) -> list[PartitionSpec]:
-    """Where each value goes: numbers and keys to all workers, the rows of other arrays to one each.
+    """Returns PartitionSpecs that replicate scalars and keys, and shard the rows of other arrays over the workers.
 
     Args:
-      own: where the user has put each. A dimension that is split over the workers there is the one of the rows.
+      user_specs: each value's current spec. A dimension that is sharded over the workers there is the batch axis.
       axes: the workers' axis, and an island's, over which rows that the user has not placed are split too.
 
     Raises:
       ValueError: the rows differ between arrays, or do not divide.
     """
     specs, rows, axis = [], {}, axes[0]
-    for x, name, spec in zip(values, names, own, strict=True):
+    for x, name, spec in zip(values, names, user_specs, strict=True):
         if not is_array(x) or not x.shape or is_raw_key(x):
             specs.append(PartitionSpec())
             continue
@@ -64,11 +68,12 @@ def batch_specs(
         at = next((d for d, entry in enumerate(entries) if axis in entry), 0)
         # The workers' axis comes first, so that the rows of a worker are consecutive.
         entries[at] = (axis, *[a for a in entries[at] if a != axis]) if axes_in(spec) else tuple(axes)
-        parts = math.prod(mesh.shape[a] for a in entries[at])
-        if x.shape[at] % parts:
+        num_shards = math.prod(mesh.shape[a] for a in entries[at])
+        if x.shape[at] % num_shards:
             raise ValueError(
-                f"the rows of a batch must be divisible by the {parts} devices along {entries[at]}, got {x.shape[at]} in "
-                f"argument {name!r}. Use a multiple of {parts}, or bind an array without rows by functools.partial."
+                f"the rows of a batch must be divisible by the {num_shards} devices along {entries[at]}, got "
+                f"{x.shape[at]} in argument {name!r}. Use a multiple of {num_shards}, or bind an array without rows by "
+                "functools.partial."
             )
         if axis not in axes_in(spec):
             rows[name] = x.shape[0]
@@ -76,13 +81,13 @@ def batch_specs(
     if len(set(rows.values())) > 1:
         raise ValueError(
             f"all arrays of a batch must have equally many rows, got {rows} in the step's arguments. Bind an array that "
-            "every worker needs whole by functools.partial."
+            "every worker needs in full by functools.partial."
         )
     return specs
 
 
-def put(x: Any, sharding: NamedSharding) -> Any:
-    """A value on the devices. Python's numbers are left to jit, which keeps their weak types."""
+def place_value(x: Any, sharding: NamedSharding) -> Any:
+    """Places an array on the devices. Python scalars are left to `jit`, which keeps their weak types."""
     if not is_array(x):
         return x
     if isinstance(x, jax.ShapeDtypeStruct):

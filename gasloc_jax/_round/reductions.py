@@ -1,4 +1,4 @@
-"""The workers' models and their distance, read from the state of a round."""
+"""Computes the mean model, one worker's model and the consensus distance from a round's state."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,11 +13,11 @@ from _scape_common.adapters.model_state import broadcast_from, exact_mean, synch
 from _scape_common.mesh.replica import Parts
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.local_step import InnerState
-from gasloc_jax._round.worker_round import RoundState, without_axis
+from gasloc_jax._round.worker_round import RoundState, drop_leading_axis
 
 
-class Readers:
-    """Programs that read a state, each compiled once.
+class Reductions:
+    """Caches the jitted reductions of a round's state over its workers.
 
     Args:
       layout: of the round.
@@ -29,20 +29,22 @@ class Readers:
         self._programs: dict[str, Any] = {}
 
     def mean(self, state: RoundState) -> Any:
-        """See `Round.mean_params`."""
+        """Returns the mean of the workers' models."""
         layout = self._layout
 
         def mean(tree):
             total = lax.psum(jax.tree.map(lambda x: x[0].astype(jnp.float32), tree), layout.axis_name)
             return jax.tree.map(lambda x, like: (x / layout.num_workers).astype(like.dtype), total, tree)
 
-        def of_rest(rest):
-            return exact_mean(without_axis(without_axis(rest)), (layout.axis_name, *layout.inner_axes))
+        def reduce_rest(rest):
+            return exact_mean(
+                drop_leading_axis(drop_leading_axis(rest)), (layout.axis_name, *layout.inner_axes)
+            )
 
-        return self._joined("mean", mean, of_rest, state)
+        return self._reduce_model("mean", mean, reduce_rest, state)
 
-    def of_worker(self, state: RoundState, worker: int) -> Any:
-        """See `Round.worker_params`."""
+    def worker_model(self, state: RoundState, worker: int) -> Any:
+        """Broadcasts one worker's model to all."""
         layout = self._layout
 
         def pick(tree, worker):
@@ -51,14 +53,14 @@ class Readers:
                 jax.tree.map(lambda x: jnp.where(mine, x[0], 0).astype(x.dtype), tree), layout.axis_name
             )
 
-        def of_rest(rest, worker):
-            rest = synchronize_state(without_axis(without_axis(rest)), layout.inner_axes)
+        def reduce_rest(rest, worker):
+            rest = synchronize_state(drop_leading_axis(drop_leading_axis(rest)), layout.inner_axes)
             return broadcast_from(rest, lax.axis_index(layout.axis_name) == worker, (layout.axis_name,))
 
-        return self._joined("pick", pick, of_rest, state, np.int32(worker))
+        return self._reduce_model("pick", pick, reduce_rest, state, np.int32(worker))
 
     def distance(self, state: RoundState) -> jax.Array:
-        """See `Round.consensus_distance`."""
+        """Returns the root mean square distance of the workers' parameters from their mean."""
         name, num_workers, replica = self._layout.axis_name, self._layout.num_workers, self._layout.replica
 
         def distance(tree):
@@ -69,21 +71,23 @@ class Readers:
                 total += jnp.sum(jnp.square(x - lax.psum(x, name) / num_workers)) / copies
             return jnp.sqrt(lax.psum(total, (name, *parts.axes)) / num_workers)
 
-        return self._read("distance", distance, lambda state: state.params, state, PartitionSpec())
+        return self._run_cached("distance", distance, lambda state: state.params, state, PartitionSpec())
 
-    def _joined(
-        self, name: str, of_params: Callable, of_rest: Callable, state: RoundState, *args: Any
+    def _reduce_model(
+        self, name: str, reduce_params: Callable, reduce_rest: Callable, state: RoundState, *args: Any
     ) -> Any:
-        """The whole model that the two functions make of the workers' parameters and of the rests of their models."""
-        params = self._read(name, of_params, lambda state: state.params, state, self._layout.model, *args)
+        """Reduces the parameters and the non-trainable state with one function each, and combines them into a model."""
+        params = self._run_cached(
+            name, reduce_params, lambda state: state.params, state, self._layout.model, *args
+        )
         if not isinstance(state.inner, InnerState):
             return params
-        rest = self._read(
-            f"{name} of the rest", of_rest, lambda state: state.inner.rest, state, PartitionSpec(), *args
+        rest = self._run_cached(
+            f"{name} of the rest", reduce_rest, lambda state: state.inner.rest, state, PartitionSpec(), *args
         )
         return rest.join(params)
 
-    def _read(
+    def _run_cached(
         self,
         name: str,
         fn: Callable,
@@ -92,7 +96,7 @@ class Readers:
         out_specs: Any,
         *args: Any,
     ) -> Any:
-        """`fn` of a part of the state on each device."""
+        """Runs `fn` on one field of the state under `shard_map`, jitting it once for each `name`."""
         if name not in self._programs:
             in_specs = (part(self._layout.state(state)), *[PartitionSpec()] * len(args))
             self._programs[name] = jax.jit(self._layout.shard_map(fn, in_specs, out_specs))

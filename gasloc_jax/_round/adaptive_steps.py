@@ -1,13 +1,14 @@
-"""The number of local steps of each worker, chosen so that nobody waits for slow workers and slow links.
+"""Adapts each worker's number of local steps, so that nobody waits for stragglers or slow links.
 
 Pure functions on the host. A worker needs its own measurements and one common number, the time that a round should take.
 """
 
 import dataclasses
 import math
+import statistics
 from collections.abc import Sequence
 
-from gasloc_jax._checks import check_number, check_whole_number
+from gasloc_jax._checks import check_integer, check_number
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,9 +40,9 @@ class AdaptiveLocalSteps:
     hysteresis: float = 0.15
 
     def __post_init__(self) -> None:
-        check_whole_number("minimum", self.minimum, 1, "Every worker takes at least one step a round.")
-        check_whole_number("nominal", self.nominal, self.minimum, "It must be at least the minimum.")
-        check_whole_number("maximum", self.maximum, self.nominal, "It must be at least the nominal number.")
+        check_integer("minimum", self.minimum, 1, "Every worker takes at least one step a round.")
+        check_integer("nominal", self.nominal, self.minimum, "It must be at least the minimum.")
+        check_integer("maximum", self.maximum, self.nominal, "It must be at least the nominal number.")
         if self.target_secs is not None:
             positive = lambda x: 0 < x < math.inf  # noqa: E731
             check_number("target_secs", self.target_secs, "a finite number > 0", positive, "None: measured.")
@@ -49,7 +50,7 @@ class AdaptiveLocalSteps:
         check_number("hysteresis", self.hysteresis, "in [0, 1)", fraction, "Typical: 0.15.")
 
     def common_target(self, step_secs: Sequence[float], exchange_secs: Sequence[float]) -> float:
-        """T in seconds: `target_secs`, or the time that the fastest worker needs for a round of `nominal` steps.
+        """Returns the round's duration T, which is `target_secs` or the fastest worker's time for `nominal` steps.
 
         Args:
           step_secs: seconds of one local step of each worker, measured in the first rounds.
@@ -66,14 +67,14 @@ class AdaptiveLocalSteps:
                 f"{len(exchange_secs)}. Gather both from all workers."
             )
         return min(
-            self.nominal * _step_secs([step]) + _exchange_secs([exchange])
+            self.nominal * _median_step_secs([step]) + _min_exchange_secs([exchange])
             for step, exchange in zip(step_secs, exchange_secs, strict=True)
         )
 
     def choose(
         self, current: int, step_secs: Sequence[float], exchange_secs: Sequence[float], target_secs: float
     ) -> int:
-        """This worker's local steps for the next round.
+        """Returns this worker's number of local steps for the next round.
 
         Args:
           current: its local steps in the last round.
@@ -88,7 +89,7 @@ class AdaptiveLocalSteps:
         check_number(
             "target_secs", target_secs, "a finite number > 0", lambda x: 0 < x < math.inf, "Seconds."
         )
-        exact = (target_secs - _exchange_secs(exchange_secs)) / _step_secs(step_secs)
+        exact = (target_secs - _min_exchange_secs(exchange_secs)) / _median_step_secs(step_secs)
         exact = min(max(exact, self.minimum), self.maximum)
         if self.minimum <= current <= self.maximum and abs(exact - current) <= self.hysteresis * current:
             return current
@@ -96,14 +97,13 @@ class AdaptiveLocalSteps:
         return max(self.minimum, math.floor(exact + 1e-6))
 
 
-def _step_secs(secs: Sequence[float]) -> float:
-    """The median, which a single slow round does not change."""
+def _median_step_secs(secs: Sequence[float]) -> float:
+    """Returns the median step time, which a single slow round does not change."""
     _check_secs("step_secs", secs, minimum=math.ulp(0.0))
-    ordered = sorted(secs)
-    return 0.5 * (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2])
+    return float(statistics.median(secs))
 
 
-def _exchange_secs(secs: Sequence[float]) -> float:
+def _min_exchange_secs(secs: Sequence[float]) -> float:
     _check_secs("exchange_secs", secs, minimum=0.0)
     return min(secs)
 

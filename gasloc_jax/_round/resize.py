@@ -1,9 +1,9 @@
-"""A run's state for another number of workers, of which some join or leave between two rounds. The mean model stays.
+"""Converts a round's state to a different number of workers, preserving the mean model.
 
 That is what GASLoC's mixing preserves (arXiv 2606.11081). From W to W' workers, for parameters, anchors and residuals:
 
     W' > W    x^i stays for i <= W; new workers start at mean_i x
-    W' < W    x^i + (mean of all W - mean of the first W') for i <= W': the drift of the leaving workers is merged
+    W' < W    x^i + (mean of all W - mean of the first W') for i <= W': the progress of the leaving workers is merged
 
 With drift="drop" the remaining workers keep their values, and the mean moves to theirs.
 
@@ -21,10 +21,10 @@ from _scape_common.arrays.resize import resize_worker_axis
 from gasloc_jax._round.worker_round import RoundState
 
 
-def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "drop"]) -> RoundState:
-    """`state` converted to the workers and shapes of `like`, which may hold ShapeDtypeStructs.
+def resize_round_state(state: RoundState, like: RoundState, drift: Literal["merge", "drop"]) -> RoundState:
+    """Converts `state` to the number of workers and the shapes of `like`, which may hold ShapeDtypeStructs.
 
-    drift: of the leaving workers.
+    `drift` says whether the progress of the leaving workers is merged or dropped.
 
     Raises:
       ValueError: the state stands between the halves of a round.
@@ -42,14 +42,16 @@ def resized_state(state: RoundState, like: RoundState, drift: Literal["merge", "
         for name in ("params", "anchor")
     }
     copied = {
-        name: jax.tree.map(lambda x: _copied(x, num_workers), getattr(state, name))
+        name: jax.tree.map(lambda x: _tile_workers(x, num_workers), getattr(state, name))
         for name in ("inner", "round", "steps", "skipped")
     }
-    return RoundState(**merged, **copied, outer=_outer(state.outer, like.outer, num_workers), arrival=None)
+    return RoundState(
+        **merged, **copied, outer=_resize_outer_state(state.outer, like.outer, num_workers), arrival=None
+    )
 
 
-def _copied(x: jax.Array, num_workers: int) -> jax.Array:
-    """Worker i takes the values of worker i mod W, but draws random numbers of its own."""
+def _tile_workers(x: jax.Array, num_workers: int) -> jax.Array:
+    """Gives worker i the values of worker i mod W, with a new PRNG key if it is a new worker."""
     number = jnp.arange(num_workers)
     values = x[number % x.shape[0]]
     return (
@@ -57,26 +59,26 @@ def _copied(x: jax.Array, num_workers: int) -> jax.Array:
     )
 
 
-def _outer(state: Any, like: Any, num_workers: int) -> Any:
-    """The outer state. Its residuals, the fields that a type names `per_worker`, also change their length."""
+def _resize_outer_state(state: Any, like: Any, num_workers: int) -> Any:
+    """Converts the outer optimizer's state to `num_workers`, including the length of its residuals."""
     has_residual = lambda x: bool(getattr(type(x), "per_worker", ()))  # noqa: E731
 
     def convert(node: Any, like: Any) -> Any:
         if not has_residual(node):
             joins = num_workers > node.shape[0] and jnp.issubdtype(node.dtype, jnp.floating)
-            return resize_worker_axis(node, num_workers) if joins else _copied(node, num_workers)
+            return resize_worker_axis(node, num_workers) if joins else _tile_workers(node, num_workers)
         fields = {}
         for name, value in node._asdict().items():
-            convert_field = _residual if name in type(node).per_worker else _outer
+            convert_field = _resize_residuals if name in type(node).per_worker else _resize_outer_state
             fields[name] = convert_field(value, getattr(like, name), num_workers)
         return type(node)(**fields)
 
     return jax.tree.map(convert, state, like, is_leaf=has_residual)
 
 
-def _residual(pieces: Any, like: Any, num_workers: int) -> Any:
-    """What waits to be sent, (W, [F,] devices, entries) for each piece, which is padded differently for each W."""
-    if pieces is None or like is None:  # a single worker sends nothing
+def _resize_residuals(buckets: Any, like: Any, num_workers: int) -> Any:
+    """Converts the error feedback buffers (W, [F,] devices, entries), whose padding depends on W."""
+    if buckets is None or like is None:  # a single worker sends nothing
         return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), like)
 
     def convert(x: jax.Array, like: Any) -> jax.Array:
@@ -85,4 +87,4 @@ def _residual(pieces: Any, like: Any, num_workers: int) -> Any:
         padding = [(0, 0)] * (entries.ndim - 1) + [(0, size - entries.shape[-1])]
         return jnp.pad(entries, padding).reshape(like.shape)
 
-    return jax.tree.map(convert, pieces, like)
+    return jax.tree.map(convert, buckets, like)

@@ -1,0 +1,75 @@
+"""Packs a pytree into a few flat buckets, of which each device of an island sends one shard.
+
+Each large leaf is a bucket, without a copy. All small ones are concatenated, so that a slow link's latency is paid only a
+few times.
+"""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+# Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
+SMALL = 1 << 16
+
+
+@dataclasses.dataclass(frozen=True)
+class Bucketing:
+    """Splits pytrees into one device's shards of the buckets and reassembles them, inside `shard_map`.
+
+    Attributes:
+      island_axis: mesh axis of the devices that share the sending, or None.
+      num_devices: devices along it.
+      multiple: a device's shard of a bucket is padded to a multiple of this.
+      flat: whether one device's buckets are flattened and padded; otherwise leaves keep their shape.
+    """
+
+    island_axis: str | None
+    num_devices: int
+    multiple: int
+    flat: bool
+
+    def shard_size(self, size: int) -> int:
+        """Returns the padded size of one device's shard of a bucket."""
+        return -(-size // (self.num_devices * self.multiple)) * self.multiple
+
+    def cut(self, tree: Any) -> list[jax.Array]:
+        """Returns this device's float32 shard of each bucket."""
+        leaves = [x.astype(jnp.float32) for x in jax.tree.leaves(tree)]
+        small = [x.reshape(-1) for x in leaves if x.size < SMALL]
+        buckets = [x for x in leaves if x.size >= SMALL] + ([jnp.concatenate(small)] if small else [])
+        if not self.flat and self.num_devices == 1:
+            # Arithmetic across a reshape costs XLA on CPU its vector instructions.
+            return buckets
+        padded = [
+            jnp.pad(x.reshape(-1), (0, self.num_devices * self.shard_size(x.size) - x.size)) for x in buckets
+        ]
+        if self.num_devices == 1:
+            return padded
+        return [x.reshape(self.num_devices, -1)[lax.axis_index(self.island_axis)] for x in padded]
+
+    def join(self, shards: Sequence[jax.Array], like: Any) -> Any:
+        """All-gathers the shards over the island, and restores the structure and shapes of `like`."""
+        if self.num_devices > 1:
+            shards = [lax.all_gather(x, self.island_axis, tiled=True) for x in shards]
+        leaves, treedef = jax.tree.flatten(like)
+        large, start, out = iter(shards), 0, []
+        for x in leaves:
+            if x.size >= SMALL:
+                bucket = next(large)
+                out.append(bucket if bucket.shape == x.shape else bucket[: x.size].reshape(x.shape))
+            else:
+                out.append(shards[-1][start : start + x.size].reshape(x.shape))
+                start += x.size
+        return treedef.unflatten(out)
+
+
+def bucket_sizes(tree: Any) -> list[int]:
+    """Returns the unpadded size of each bucket of a pytree, whose leaves may be ShapeDtypeStructs."""
+    sizes = [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
+    small = [size for size in sizes if size < SMALL]
+    return [size for size in sizes if size >= SMALL] + ([sum(small)] if small else [])
