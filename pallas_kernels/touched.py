@@ -5,9 +5,14 @@ send which rows and columns of a leaf have a nonzero entry. Those of unused toke
 """
 
 import math
+from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+
+from pallas_kernels.bits import pack, unpack
+from pallas_kernels.compact import materialize
 
 MIN_COLUMNS = MIN_ROWS = 32  # flags of shorter sides would cost more than they tell
 
@@ -57,4 +62,20 @@ def mask_of(flags: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     return (of_rows.reshape(matrices, rows, 1) & of_columns.reshape(matrices, 1, columns)).reshape(shape)
 
 
-# The packed flags of all leaves, in one equal shard per worker.
+def num_words(shapes: Sequence[tuple[int, ...]], parts: int) -> int:
+    """Returns the number of uint32 words in each of `parts` shards of the packed flags."""
+    return -(-sum(map(num_flags, shapes)) // (32 * parts))
+
+
+def to_words(flags: Sequence[jax.Array], parts: int) -> jax.Array:
+    """Packs the flags of all leaves into uint32 of shape (parts, words)."""
+    message = jnp.concatenate(flags)
+    return pack(jnp.pad(message, (0, -message.size % (32 * parts))).reshape(parts, -1))
+
+
+def masks(words: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    """Unpacks the flags of all leaves, and returns `mask_of` each leaf."""
+    # Materialized, or XLA would unpack a flag again for each entry of its row.
+    flags = materialize(unpack(words.reshape(-1), 32 * words.size))
+    ends = np.cumsum([num_flags(shape) for shape in shapes])
+    return [mask_of(x, shape) for x, shape in zip(jnp.split(flags, ends)[:-1], shapes, strict=True)]
