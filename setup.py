@@ -9,7 +9,7 @@ from setuptools.command.build_py import build_py
 
 
 class BuildPy(build_py):
-    """Keeps them from hiding a user's folders; see scape_gasloc/_last_resort.py. Editable installs find them last anyway."""
+    """Keeps them from hiding a user's folders; see scape_gasloc/_legacy_finder.py. Editable installs find them last."""
 
     def run(self) -> None:
         root = Path(self.build_lib)
@@ -22,7 +22,7 @@ class BuildPy(build_py):
         earlier.mkdir()
         for name in ("models", "training", "scripts"):
             (root / name).rename(earlier / name)
-        (root / "scape_gasloc.pth").write_text("import scape_gasloc._last_resort\n")
+        (root / "scape_gasloc.pth").write_text("import scape_gasloc._legacy_finder\n")
 
 
 # That a user's folders come before ours of the same name is what we want.

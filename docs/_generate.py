@@ -16,7 +16,7 @@ from pathlib import Path
 from sphinx.application import Sphinx
 
 import scape_jax
-from scape_gasloc._here import NAMES
+from scape_gasloc._shell_commands import NAMES
 from scape_gasloc.config import Config
 
 # They have no docstrings.

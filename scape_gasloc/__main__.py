@@ -1,13 +1,13 @@
-"""The program `scape-gasloc`, which is also `python -m scape_gasloc`."""
+"""Implements the `scape-gasloc` program, which is also `python -m scape_gasloc`."""
 
 import difflib
 import sys
 
 import scape_gasloc
 from scape_gasloc import commands
-from scape_gasloc._pipes import until_closed
+from scape_gasloc._broken_pipe import until_closed
 
-_DOES = {
+_SUMMARIES = {
     "train": "trains a language model, or resumes a run",
     "prepare": "makes token files from your text",
     "generate": "writes text with a trained model",
@@ -27,19 +27,19 @@ def main() -> None:
     name = sys.argv[1] if len(sys.argv) > 1 else "--help"
     if name in ("-h", "--help"):
         print("Usage: scape-gasloc COMMAND [options]\n")
-        for command, does in _DOES.items():
-            print(f"  {command:<10}{does}")
+        for command, summary in _SUMMARIES.items():
+            print(f"  {command:<10}{summary}")
         print(
             "\nscape-gasloc COMMAND --help lists the options. To try it, run scape-gasloc train --config demo"
         )
     elif name == "--version":
         print(scape_gasloc.__version__)
-    elif name in _DOES:
+    elif name in _SUMMARIES:
         sys.argv = [f"scape-gasloc {name}", *sys.argv[2:]]
         commands.run(name)
     else:
-        near = difflib.get_close_matches(name, _DOES, 1) or ["train"]
-        known = ", ".join(_DOES)
+        near = difflib.get_close_matches(name, _SUMMARIES, 1) or ["train"]
+        known = ", ".join(_SUMMARIES)
         print(
             f"error: there is no command {name!r}. Did you mean {near[0]}? The commands are {known}.",
             file=sys.stderr,

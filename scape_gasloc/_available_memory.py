@@ -1,7 +1,7 @@
-"""The memory that this process may still take: what the machine or GPU has free, within the limits of control groups.
+"""Finds how much host or device memory this process can still allocate, within its cgroup limits.
 
-Linux' control groups are those of a container, of a Slurm job, or of systemd. A group lies in others, and each may have a
-limit. What a group uses includes files that are kept in memory for later reads, which the kernel gives back when needed.
+Containers, Slurm and systemd create nested cgroups, each of which may have a limit. A cgroup's usage includes the page
+cache, which the kernel reclaims when needed.
 """
 
 import dataclasses
@@ -14,7 +14,7 @@ _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def available_bytes() -> int:
-    """Free memory of the machine, or less by limits of control groups."""
+    """Returns the available host memory, capped by this process's cgroup limits."""
     free = room_in_groups()
     try:
         for line in Path("/proc/meminfo").read_text().splitlines():
@@ -26,27 +26,27 @@ def available_bytes() -> int:
 
 
 def device_bytes() -> int | None:
-    """Memory that JAX may take on one device; None if the device does not say."""
+    """Returns the memory that JAX may allocate on one device, or None if the device does not report it."""
     return (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
 
 
 @dataclasses.dataclass(frozen=True)
-class _Files:
-    """Names of a control group's files, and of the counts in memory.stat of files kept in memory."""
+class _CgroupFiles:
+    """Names a cgroup's memory files, and the page cache counters in its memory.stat."""
 
     limit: str
     used: str
     cached: tuple[str, str]
 
 
-_VERSION_2 = _Files("memory.max", "memory.current", ("inactive_file", "active_file"))
-_VERSION_1 = _Files(
+_VERSION_2 = _CgroupFiles("memory.max", "memory.current", ("inactive_file", "active_file"))
+_VERSION_1 = _CgroupFiles(
     "memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file")
 )
 
 
 def room_in_groups(mounted: Path = _GROUPS, own: Path = _OWN_GROUPS) -> list[int]:
-    """Bytes left in each control group of this process that has a limit; empty outside Linux."""
+    """Returns the bytes left in each memory-limited cgroup of this process. The list is empty outside Linux."""
     try:
         lines = own.read_text().splitlines()
     except OSError:
@@ -59,12 +59,12 @@ def room_in_groups(mounted: Path = _GROUPS, own: Path = _OWN_GROUPS) -> list[int
         top, files = (mounted / "memory", _VERSION_1) if controllers else (mounted, _VERSION_2)
         # A container may see the path as its host does, while its own group is mounted at the top.
         group = Path(path.strip("/"))
-        rooms += [_room(top / folder, files) for folder in (group, *group.parents)]
+        rooms += [_cgroup_free_bytes(top / folder, files) for folder in (group, *group.parents)]
     return [room for room in rooms if room is not None]
 
 
-def _room(group: Path, files: _Files) -> int | None:
-    """Bytes left in one group; None if it does not exist or has no limit."""
+def _cgroup_free_bytes(group: Path, files: _CgroupFiles) -> int | None:
+    """Returns the bytes left in one cgroup, or None if it does not exist or has no limit."""
     try:
         limit, used = ((group / name).read_text().strip() for name in (files.limit, files.used))
         if limit == "max":

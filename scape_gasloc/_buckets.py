@@ -1,7 +1,7 @@
-"""Objects in buckets of S3 and Google Cloud Storage, as paths. TensorStore, which Orbax brings, speaks to the services.
+"""Provides a path-like interface to S3 and Google Cloud Storage through TensorStore, a dependency of Orbax.
 
-A bucket has no folders, renames or locks: an object is there whole or not at all, and a folder is the start of names. Every
-call outlasts a service that is away for `PATIENCE_SECS`.
+A bucket has no folders, renames or locks: writes are atomic, and a folder is a key prefix. Every call is retried through an
+outage of up to `PATIENCE_SECS`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ PATIENCE_SECS = 300.0
 MAX_S3_BYTES = 5 * 2**30  # of an object that is written in one request, as TensorStore does
 
 _PAUSE_SECS = 2.0
-_STALL_SECS = "20"  # after which a connection that carries nothing is given up, and made anew
-_AWAY = re.compile(r"ABORTED|UNAVAILABLE|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL")
+_STALL_SECS = "20"  # an idle connection is reopened after this time
+_TRANSIENT_ERROR = re.compile(r"ABORTED|UNAVAILABLE|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL")
 _RETRIED = (408, 429, 500, 502, 503, 504)  # the statuses of HTTP that TensorStore takes for an outage
 _OTHER_REGION = re.compile(
     r"http_response_code='30[17]'|AuthorizationHeaderMalformed|IllegalLocationConstraint"
 )
-_away: set[str] = set()  # the buckets of which the user knows that they do not answer
-_elsewhere: set[str] = set()  # those that are not in AWS_REGION, which is only a client's default
+_unreachable: set[str] = set()  # buckets whose outage has been reported
+_other_region: set[str] = set()  # those that are not in AWS_REGION, which is only a client's default
 
 T = TypeVar("T")
 
@@ -43,17 +43,17 @@ class BucketError(OSError):
 
 
 def no_patience() -> float:
-    """For work that is repeated anyway."""
+    """Returns a retry timeout of zero, for periodic work that will run again anyway."""
     return 0.0
 
 
 @dataclasses.dataclass(frozen=True)
 class BucketPath:
-    """An object or a folder in a bucket, with those methods of `pathlib.Path` that make sense there.
+    """Represents an object or folder in a bucket, with the applicable methods of `pathlib.Path`.
 
     Attributes:
       key: the name in the bucket, without a slash at either end.
-      patience: returns the seconds to wait for a service that is away, in place of `PATIENCE_SECS`; asked after each try.
+      patience: returns the retry timeout in seconds, overriding `PATIENCE_SECS`; called after each attempt.
       guard: is called with this path before each try to change an object, and forbids that by raising OSError.
     """
 
@@ -85,10 +85,10 @@ class BucketPath:
         return self
 
     def version(self) -> str:
-        """A text that changes with the content of the object; empty if there is none."""
+        """Returns the object's generation tag, which changes with its content, or "" if it does not exist."""
         if not self.key:
             return ""
-        found = self.tried(lambda: self._store().read(self.key, byte_range=slice(0, 0)).result())
+        found = self.tried(lambda: self._kvstore().read(self.key, byte_range=slice(0, 0)).result())
         return found.stamp.generation.hex() if found.state == "value" else ""
 
     def is_file(self) -> bool:
@@ -101,21 +101,24 @@ class BucketPath:
         return self.is_file() or self.is_dir()
 
     def names(self) -> list[str]:
-        """The objects below this folder at any depth, by their names from here."""
-        prefix, found = self._prefix, (name.decode() for name in self.tried(self._list))
+        """Lists the objects below this folder recursively, by relative name."""
+        prefix, found = self._prefix, (name.decode() for name in self.tried(self._list_keys))
         # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
         return sorted(
             name[len(prefix) :] for name in found if name.startswith(prefix) and not name.endswith("/")
         )
 
-    def _list(self) -> list[bytes]:
+    def _list_keys(self) -> list[bytes]:
         import tensorstore
 
         # "0" comes after "/".
-        below, before = tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0"), _statuses()
-        found = self._store().list(below).result()
+        below, before = (
+            tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0"),
+            _http_counts(),
+        )
+        found = self._kvstore().list(below).result()
         # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
-        got = _statuses() - before
+        got = _http_counts() - before
         for status in got if self.scheme == "gs" else ():
             if status in (401, 403):
                 raise ValueError("PERMISSION_DENIED: listing needs storage.objects.list on the whole bucket")
@@ -126,8 +129,8 @@ class BucketPath:
         return found
 
     def read_bytes(self, start: int | None = None, stop: int | None = None) -> bytes:
-        """The content, or a range that lies inside it."""
-        found = self.tried(lambda: self._store().read(self.key, byte_range=slice(start, stop)).result())
+        """Returns the object's content, or a byte range within it."""
+        found = self.tried(lambda: self._kvstore().read(self.key, byte_range=slice(start, stop)).result())
         if found.state != "value":
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
         return found.value
@@ -136,19 +139,19 @@ class BucketPath:
         return self.read_bytes().decode()
 
     def write_bytes(self, data: bytes) -> None:
-        self._change(data)
+        self._write_or_delete(data)
 
     def unlink(self, missing_ok: bool = True) -> None:
         """Removes the object. The services do not tell whether there was one."""
-        self._change(None)
+        self._write_or_delete(None)
 
-    def _change(self, data: bytes | None) -> None:
-        def once() -> None:
+    def _write_or_delete(self, data: bytes | None) -> None:
+        def attempt() -> None:
             if self.guard is not None:
                 self.guard(self)
-            self._store().write(self.key, data).result()
+            self._kvstore().write(self.key, data).result()
 
-        self.tried(once)
+        self.tried(attempt)
 
     def remove_all(self) -> None:
         """Removes all objects below this folder."""
@@ -156,7 +159,7 @@ class BucketPath:
             (self / name).unlink()
 
     def spec(self) -> dict[str, Any]:
-        """This folder for TensorStore. Calls on what it opens belong inside `tried`."""
+        """Returns the TensorStore spec of this folder. Wrap calls on the opened store in `tried`."""
         _set_timeouts()
         retries = {"max_retries": 1, "initial_delay": "0.2s"}  # `tried` does the rest, and tells the user
         spec: dict[str, Any] = {"bucket": self.bucket, "path": self._prefix}
@@ -167,20 +170,20 @@ class BucketPath:
         endpoint = variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL", "")
         options = {
             "endpoint": endpoint.rstrip("/"),
-            "aws_region": self.bucket not in _elsewhere and region,  # without one TensorStore looks it up
+            "aws_region": self.bucket not in _other_region and region,  # else TensorStore looks it up
             "aws_credentials": variables.get("AWS_ACCESS_KEY_ID") and {"type": "environment"},
         }
         spec |= {name: value for name, value in options.items() if value}
         return {"driver": "s3", "s3_request_retries": retries, **spec}
 
-    def _store(self) -> Any:
-        return _opened(json.dumps(self.spec() | {"path": ""}))
+    def _kvstore(self) -> Any:
+        return _open_kvstore(json.dumps(self.spec() | {"path": ""}))
 
     def tried(self, call: Callable[[], T]) -> T:
-        """The result of a call of TensorStore, which is repeated while the service is away, and once if it refuses.
+        """Runs a TensorStore call, retrying throughout an outage and once after a rejection.
 
         Raises:
-          BucketError: it refuses, or stays away.
+          BucketError: the request is rejected, or the outage lasts too long.
         """
         began, bucket, was_refused = time.monotonic(), f"{self.scheme}://{self.bucket}", False
         while True:
@@ -189,34 +192,34 @@ class BucketPath:
             except ValueError as error:
                 text = str(error)
             else:
-                if bucket in _away:
-                    _away.discard(bucket)
-                    _tell(f"{bucket} answers again")
+                if bucket in _unreachable:
+                    _unreachable.discard(bucket)
+                    _print_to_stderr(f"{bucket} answers again")
                 return result
-            _opened.cache_clear()  # a store remembers its keys, and that it did not find its region
+            _open_kvstore.cache_clear()  # a store remembers its keys, and that it did not find its region
             code, _, reason = text.partition(": ")  # TensorStore's errors begin with a code
             reason = re.sub(r"All \d+ retry attempts failed: | \[\w+=.*", "", reason or code, flags=re.DOTALL)
             status = "".join(re.findall(r"http_response_code='(\d+)'", text)[:1])
             if status and reason == "Unknown":  # an answer without a body
                 reason = f"HTTP status {status}"
-            if not _AWAY.fullmatch(code):
-                if _OTHER_REGION.search(text) and self.bucket not in _elsewhere:
-                    _elsewhere.add(self.bucket)
+            if not _TRANSIENT_ERROR.fullmatch(code):
+                if _OTHER_REGION.search(text) and self.bucket not in _other_region:
+                    _other_region.add(self.bucket)
                 elif was_refused:
                     # Raised out here: with TensorStore's error as its context it would look like a lost process.
-                    raise self._refusal(code, reason.rstrip("."), status)
+                    raise self._rejection_error(code, reason.rstrip("."), status)
                 else:
                     was_refused = True  # the keys may have expired, and been renewed
                 continue
-            if bucket not in _away:
-                _away.add(bucket)
-                _tell(f"{bucket} does not answer, trying again: {reason}")
+            if bucket not in _unreachable:
+                _unreachable.add(bucket)
+                _print_to_stderr(f"{bucket} does not answer, trying again: {reason}")
             secs = time.monotonic() - began
             if secs >= (self.patience() if self.patience else PATIENCE_SECS):
                 raise BucketError(errno.ETIMEDOUT, f"{bucket} did not answer for {secs:.0f} s ({reason})")
             time.sleep(_PAUSE_SECS)
 
-    def _refusal(self, code: str, reason: str, status: str) -> BucketError:
+    def _rejection_error(self, code: str, reason: str, status: str) -> BucketError:
         if code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
             keys = "GOOGLE_APPLICATION_CREDENTIALS"
             if self.scheme == "s3":
@@ -229,7 +232,7 @@ class BucketPath:
 
 
 @functools.cache
-def _opened(spec: str) -> Any:
+def _open_kvstore(spec: str) -> Any:
     import tensorstore  # commands without buckets or checkpoints save the time
 
     # A queue of its own. Listings that fail to look up the region miscount the shared one, which then admits nothing.
@@ -237,8 +240,8 @@ def _opened(spec: str) -> Any:
     return tensorstore.KvStore.open(json.loads(spec), context=context).result()
 
 
-def _statuses() -> collections.Counter[int]:
-    """How many answers with each status of HTTP TensorStore has got in this process."""
+def _http_counts() -> collections.Counter[int]:
+    """Counts the HTTP responses that TensorStore has received in this process, by status."""
     import tensorstore
 
     found = tensorstore.experimental_collect_matching_metrics("/tensorstore/http/response_codes")
@@ -246,11 +249,11 @@ def _statuses() -> collections.Counter[int]:
 
 
 def _set_timeouts() -> None:
-    """TensorStore reads these once, and without them waits for ever for a service that is silent."""
+    """Sets TensorStore's HTTP timeouts, which it reads once. Without them it waits forever for a silent server."""
     os.environ.setdefault("TENSORSTORE_CURL_CONNECT_TIMEOUT_SECONDS", _STALL_SECS)
     os.environ.setdefault("TENSORSTORE_CURL_LOW_SPEED_TIME_SECONDS", _STALL_SECS)
     os.environ.setdefault("TENSORSTORE_CURL_LOW_SPEED_LIMIT_BYTES", "1")
 
 
-def _tell(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     print(text, file=sys.stderr, flush=True)

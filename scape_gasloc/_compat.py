@@ -1,6 +1,6 @@
-"""All that the trainer borrows from the inside of other libraries, each with its reason and with what happens without it.
+"""Wraps every private API of other libraries that the trainer uses.
 
-A name is looked up when it is needed, so that this module imports no library, and one that is gone costs only its own use.
+Names are looked up lazily, so this module imports no library, and a removed API disables only the feature that needs it.
 """
 
 import functools
@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def _module(name: str, *needed: str) -> Any:
-    """The module, or None if it or one of the needed names is gone."""
+def _try_import(name: str, *needed: str) -> Any:
+    """Imports a module, or returns None if it or one of the `needed` attributes is missing."""
     try:
         module = importlib.import_module(name)
     except ImportError:
@@ -22,49 +22,47 @@ def _module(name: str, *needed: str) -> Any:
     return module if all(hasattr(module, x) for x in needed) else None
 
 
-def _lost(library: str, what: str) -> str:
+def _api_error(library: str, what: str) -> str:
+    """Formats the message for a private API that a library has removed."""
     return f"This version of {library} has changed inside, so {what}. constraints.txt names a version that works."
 
 
 def coordination() -> tuple[Any, int, int] | None:
-    """(client of JAX's coordination service, this process's number, the number of processes); None if it is alone.
-
-    There is no public way to the service, and `jax.process_index` would start the devices.
-    """
+    """Returns JAX's private (coordination client, rank, process count) without starting devices, or None if alone."""
     import jax
 
     if not jax.distributed.is_initialized():
         return None
     try:
-        state = _module("jax._src.distributed").global_state
+        state = _try_import("jax._src.distributed").global_state
         return state.client, state.process_id, state.num_processes
     except AttributeError as error:
-        raise RuntimeError(_lost("JAX", "a run can have only one process")) from error
+        raise RuntimeError(_api_error("JAX", "a run can have only one process")) from error
 
 
-def give_gloo(address: str) -> None:
+def set_gloo_address(address: str) -> None:
     """Makes gloo listen at this address, for which JAX has no setting."""
-    jaxlib = getattr(_module("jax._src.lib"), "_jax", None)
+    jaxlib = getattr(_try_import("jax._src.lib"), "_jax", None)
     if jaxlib is None or not hasattr(jaxlib, "make_gloo_tcp_collectives"):
         warnings.warn(
-            _lost("JAX", "hosts reach each other only by what their names resolve to"), stacklevel=2
+            _api_error("JAX", "hosts reach each other only by what their names resolve to"), stacklevel=2
         )
         return
     jaxlib.make_gloo_tcp_collectives = functools.partial(jaxlib.make_gloo_tcp_collectives, hostname=address)
 
 
-def key_programs_by(processor: str) -> bytes | None:
-    """Puts the type of processor into JAX's key to a program, in place of a fingerprint that differs between processes.
+def set_cache_key_processor(processor: str) -> bytes | None:
+    """Keys JAX's compilation cache by processor type, instead of a fingerprint that differs between processes.
 
     Returns a sample of the cache's compression, which depends on the installed packages; None if programs cannot be shared.
     """
-    keys = _module("jax._src.cache_key", "_hash_accelerator_config", "_hash_devices")
+    keys = _try_import("jax._src.cache_key", "_hash_accelerator_config", "_hash_devices")
     codec = ("compress_executable", "decompress_executable", "extract_executable_and_time")
-    cache = _module("jax._src.compilation_cache", "_get_cache", *codec)
-    compiler = _module("jax._src.compiler", "_cache_read")
+    cache = _try_import("jax._src.compilation_cache", "_get_cache", *codec)
+    compiler = _try_import("jax._src.compiler", "_cache_read")
     taken = set(inspect.signature(compiler._cache_read).parameters) if compiler else set()
     if not (keys and cache and {"cache_key", "backend", "executable_devices"} <= taken):
-        warnings.warn(_lost("JAX", "each process compiles for itself, at every start"), stacklevel=2)
+        warnings.warn(_api_error("JAX", "each process compiles for itself, at every start"), stacklevel=2)
         return None
 
     def hash_processor(digest: Any, devices: Any) -> None:
@@ -77,8 +75,8 @@ def key_programs_by(processor: str) -> bytes | None:
 
 @functools.cache
 def share_cached_programs() -> None:
-    """Makes this process share programs from its cache, too, and not only new ones. `key_programs_by` checks the names."""
-    cache, compiler = _module("jax._src.compilation_cache"), _module("jax._src.compiler")
+    """Shares compilation cache hits with the other processes too. `set_cache_key_processor` checks the APIs it uses."""
+    cache, compiler = _try_import("jax._src.compilation_cache"), _try_import("jax._src.compiler")
     read = compiler._cache_read
 
     def read_and_share(*arguments: Any, **named: Any) -> Any:
@@ -98,50 +96,52 @@ def share_cached_programs() -> None:
 
 
 def cpu_features() -> Mapping[str, bool]:
-    """Which instructions this processor has; empty if unknown. NumPy shows them all, but returns only some levels."""
-    if numpy := _module("numpy._core._multiarray_umath", "__cpu_features__"):
+    """Returns the CPU's instruction set flags, or {} if unknown. NumPy's public API returns only some of them."""
+    if numpy := _try_import("numpy._core._multiarray_umath", "__cpu_features__"):
         return numpy.__cpu_features__
     warnings.warn(
-        _lost("NumPy", "hosts share no programs, and unlike processors may round differently"), stacklevel=2
+        _api_error("NumPy", "hosts share no programs, and unlike processors may round differently"),
+        stacklevel=2,
     )
     return {}
 
 
-def pretend_cudnn(version: int, capability: float) -> None:
-    """Answers the checks by which JAX asks this process's GPU before it lowers cuDNN's attention."""
+def mock_cudnn_checks(version: int, capability: float) -> None:
+    """Stubs the GPU checks that JAX runs before lowering cuDNN attention."""
     answers = {
         "check_cudnn_version": lambda: version,
         "check_compute_capability": lambda least: float(least) <= capability,
         "is_cuda_compute_capability_equal": lambda one: float(one) == capability,
     }
-    if not (attention := _module("jax._src.cudnn.fused_attention_stablehlo", *answers)):
-        raise RuntimeError(_lost("JAX", "without a GPU only --model.attention xla can be compiled"))
+    if not (attention := _try_import("jax._src.cudnn.fused_attention_stablehlo", *answers)):
+        raise RuntimeError(_api_error("JAX", "without a GPU only --model.attention xla can be compiled"))
     vars(attention).update(answers)
 
 
 def device_list(devices: list[Any]) -> Any:
-    """What a client's `compile` takes. Its class has no public name."""
-    if kind := getattr(getattr(_module("jax._src.lib"), "_jax", None), "DeviceList", None):
+    """Wraps devices in the private `DeviceList` class that a client's `compile` takes."""
+    if kind := getattr(getattr(_try_import("jax._src.lib"), "_jax", None), "DeviceList", None):
         return kind(tuple(devices))
-    raise RuntimeError(_lost("JAX", "without a GPU only --optimizer.offload off can be compiled"))
+    raise RuntimeError(_api_error("JAX", "without a GPU only --optimizer.offload off can be compiled"))
 
 
-def summary_writer() -> Any:
-    """tensorboardX's class. Where torch is installed, it would take two seconds to import that for a type annotation."""
+def import_summary_writer() -> Any:
+    """Imports tensorboardX's SummaryWriter without torch, which would cost two seconds for a type annotation."""
     if "torch" not in sys.modules:
         sys.modules["torch"] = None  # type: ignore[assignment]
         try:
-            _module("tensorboardX")  # if it needs torch after all, the import below takes the time
+            _try_import("tensorboardX")  # if it needs torch after all, the import below takes the time
         finally:
             del sys.modules["torch"]
     return importlib.import_module("tensorboardX").SummaryWriter
 
 
 def writing_thread(board: Any) -> threading.Thread | None:
-    """The thread of a SummaryWriter. Its end is the only sign that the files cannot be written."""
+    """Returns a SummaryWriter's background thread, whose exit is the only sign of a write failure."""
     thread = getattr(getattr(getattr(board, "file_writer", None), "event_writer", None), "_worker", None)
     if thread is None:
         warnings.warn(
-            _lost("tensorboardX", "a full disk can stall a run with --log.tensorboard True"), stacklevel=2
+            _api_error("tensorboardX", "a full disk can stall a run with --log.tensorboard True"),
+            stacklevel=2,
         )
     return thread

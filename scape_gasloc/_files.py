@@ -1,4 +1,4 @@
-"""Paths as users type them, and files that are written whole or not at all."""
+"""Resolves local and bucket paths, and writes files atomically."""
 
 import contextlib
 import os
@@ -33,7 +33,7 @@ def expand(path: str) -> str:
 
 
 def place(path: str | os.PathLike[str] | BucketPath) -> Place:
-    """The file or folder that a user means: s3://BUCKET/NAME and gs://BUCKET/NAME are in a bucket, all else is on a disk.
+    """Parses a path: s3://BUCKET/NAME and gs://BUCKET/NAME give a `BucketPath`, anything else a local one.
 
     Where a local folder of that name exists, it is the one that is meant: earlier versions wrote into one called `gs:`.
 
@@ -60,7 +60,7 @@ def place(path: str | os.PathLike[str] | BucketPath) -> Place:
 
 
 def on_disk(path: str | os.PathLike[str], what: str) -> pathlib.Path:
-    """`place` for a path that cannot be in a bucket; `what` names it in the error."""
+    """Parses a path that must be local. `what` names it in the error."""
     found = place(path)
     if isinstance(found, BucketPath):
         raise ValueError(
@@ -71,14 +71,14 @@ def on_disk(path: str | os.PathLike[str], what: str) -> pathlib.Path:
 
 
 def names_below(folder: Place) -> list[str]:
-    """The files below a folder at any depth, by their names from there, in order."""
+    """Lists the files below a folder recursively, as sorted relative names."""
     if isinstance(folder, BucketPath):
         return folder.names()
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 
 def write_whole(path: Place, data: bytes) -> None:
-    """Writes a file that no reader sees in part."""
+    """Writes a file atomically."""
     if isinstance(path, BucketPath):
         path.write_bytes(data)
         return

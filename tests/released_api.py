@@ -12,7 +12,7 @@ import pkgutil
 from pathlib import Path
 from typing import Any
 
-from scape_gasloc._here import NAMES
+from scape_gasloc._shell_commands import NAMES
 from tests.released_scripts import script_interface
 from training.config import Config, dotted
 from training.config.presets import PRESETS

@@ -10,7 +10,7 @@ import pytest
 import gasloc_jax
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc._here import NAMES
+from scape_gasloc._shell_commands import NAMES
 from scape_gasloc.config import Config, dotted
 from tests.helpers import long
 from tests.test_project import ROOT, commands_of

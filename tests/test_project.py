@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from scape_gasloc import __version__
-from scape_gasloc._here import NAMES
+from scape_gasloc._shell_commands import NAMES
 from scape_gasloc.config import Config, dotted
 from tests.test_readme import PAGES
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from scape_gasloc._here import NAMES
+from scape_gasloc._shell_commands import NAMES
 from tests.released_api import FILE, ROOT, merge, parameters
 from tests.released_scripts import import_script, script_interface
 from training.config import Config, dotted

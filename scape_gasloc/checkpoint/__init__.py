@@ -1,4 +1,4 @@
-"""A run's state on disk, and the folders of runs."""
+"""Saves and restores checkpoints, and manages run folders."""
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc.checkpoint._checkpoints import (

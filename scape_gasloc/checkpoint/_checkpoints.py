@@ -1,8 +1,7 @@
-"""Checkpoints of the whole state: parameters, every worker's buffers, masks, counts, data position, settings.
+"""Saves and restores the full training state: parameters, optimizer state, data position and settings.
 
-orbax writes the arrays, each under a readable path ("layers/attention/query/kernel"), and with them a JSON item with the
-settings and the shape of every leaf. A restore first compares this item with the run at hand (`_saved`). So a checkpoint of
-another model, optimizer or number of workers is refused with the differences, and nothing is loaded.
+Orbax writes each array under a readable path ("layers/attention/query/kernel"), along with JSON metadata. A restore first
+validates the metadata (`_load_metadata`), so an incompatible checkpoint is rejected before anything is loaded.
 """
 
 from __future__ import annotations
@@ -19,18 +18,18 @@ import jax
 
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place
-from scape_gasloc.checkpoint import _arrays, _integrity, _masters, _parameters, _sight
-from scape_gasloc.checkpoint._holding import Held
+from scape_gasloc.checkpoint import _arrays, _integrity, _master_weights, _parameters, _shared_fs
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
-from scape_gasloc.checkpoint._integrity import META, newest_whole, seal
+from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
 from scape_gasloc.checkpoint._leaves import by_path, like, shapes
+from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
-from scape_gasloc.checkpoint._stores import store_at
+from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.distributed._processes import from_first, is_first
-from scape_gasloc.distributed._texts import of_all
+from scape_gasloc.distributed._host_collectives import from_first, is_first
+from scape_gasloc.distributed._kv_store import of_all
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
 Resize = Callable[[Any, Any], tuple[Any, Any]]
@@ -38,7 +37,7 @@ Resize = Callable[[Any, Any], tuple[Any, Any]]
 
 @dataclasses.dataclass(frozen=True)
 class Restored:
-    """The content of a checkpoint."""
+    """Holds the contents of a restored checkpoint."""
 
     step: int
     params: Any
@@ -50,10 +49,9 @@ class Restored:
 
 
 class Checkpoints:
-    """The checkpoints of one run, in FOLDER/checkpoints; a context manager.
+    """Manages a run's checkpoints in FOLDER/checkpoints. Use it as a context manager.
 
-    All processes call it alike. What the first one finds in the folder holds for all, since another process may see an older
-    listing of a shared file system.
+    All processes must make the same calls. Rank 0 lists the folder for all, since others may see a stale listing.
 
     Args:
       folder: of the run, on a disk or in a bucket.
@@ -69,15 +67,15 @@ class Checkpoints:
         keep: int = 2,
         keep_every: int = 0,
         own: bool = False,
-        held: Held | None = None,
+        held: LockedFolder | None = None,
     ):
         self.folder = place(folder).absolute() / CHECKPOINT_FOLDER
         if held is not None:
-            self.folder = held.guarded(self.folder)
-        self._store = store_at(self.folder)
-        from_first(lambda: self._prepare(own))
+            self.folder = held.guard_writes(self.folder)
+        self._store = open_store(self.folder)
+        from_first(lambda: self._prepare_folder(own))
         if isinstance(self.folder, Path) and not is_first():
-            _sight.unseen(self.folder.parent, {CHECKPOINT_FOLDER: 0})
+            _shared_fs.wait_for_files(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
         self._copies: dict[str, Snapshot] = {}
         self._writer = Writer(
@@ -85,7 +83,7 @@ class Checkpoints:
         )
         self.look()
 
-    def _prepare(self, own: bool) -> str:
+    def _prepare_folder(self, own: bool) -> str:
         if isinstance(self.folder, Path):
             self.folder.mkdir(parents=True, exist_ok=True)
         if own:
@@ -94,12 +92,12 @@ class Checkpoints:
 
     def look(self) -> None:
         """Sets `steps` to those of the finished checkpoints in order. Later saves are added to it, and none is removed."""
-        self.steps = json.loads(from_first(lambda: json.dumps(self._store.finished())))
+        self.steps = json.loads(from_first(lambda: json.dumps(self._store.committed_steps())))
 
     def newest_whole(
         self, note: Callable[[str], Any], before: int | None = None, *, parameters_only: bool = False
     ) -> int:
-        """The step of the newest checkpoint whose files are undamaged, and before step `before` if that is given.
+        """Returns the step of the newest intact checkpoint, optionally before step `before`.
 
         The first process reads all its files for that. Of a bucket each process reads a share, and with `parameters_only`
         just what `restore_params` needs. `note` is called for each newer checkpoint that is damaged.
@@ -109,10 +107,10 @@ class Checkpoints:
         """
         steps = [step for step in self.steps if before is None or step < before]
         if isinstance(self.folder, BucketPath):
-            found = newest_whole(self.folder, steps, lambda saved: _damaged_in_bucket(saved, parameters_only))
+            found = newest_intact(self.folder, steps, lambda saved: _verify_in_bucket(saved, parameters_only))
         else:
             found = json.loads(
-                from_first(lambda: json.dumps(newest_whole(self.folder, steps, _integrity.damaged)))
+                from_first(lambda: json.dumps(newest_intact(self.folder, steps, _integrity.damaged)))
             )
         step, *problems = found
         for text in problems:
@@ -120,7 +118,7 @@ class Checkpoints:
         return int(step)
 
     def go_on_from(self, step: int) -> None:
-        """Prepares the folder for a run that goes on from `step`."""
+        """Prepares the folder for resuming from `step`."""
         self.set_aside(after=step)
         self.sum_up(step)
 
@@ -132,7 +130,7 @@ class Checkpoints:
                 seal(folder)
 
     def set_aside(self, after: int) -> None:
-        """Moves checkpoints of later steps to FOLDER/damaged, since a run that goes on will save these steps again."""
+        """Moves checkpoints of later steps to FOLDER/damaged, since a resumed run will save these steps again."""
         later = [step for step in self.steps if step > after]
         if not later:
             return
@@ -192,11 +190,11 @@ class Checkpoints:
         self._writer.wait()
 
     def is_writing(self) -> bool:
-        """Whether a save is under way."""
+        """Returns whether a save is in progress."""
         return self._writer.is_busy
 
     def check_written(self) -> None:
-        """Raises NotWritten if a save has failed, or cannot end well. Does not wait."""
+        """Raises NotWritten if a save has failed or is bound to. Does not block."""
         self._writer.check()
 
     def resume(
@@ -219,7 +217,7 @@ class Checkpoints:
         step: int | None = None,
         resize: Resize | None = None,
     ) -> Restored:
-        """The state after `step` steps (default: the newest), in the shapes and shardings of the given trees.
+        """Restores the state at `step` (default: the newest), with the shapes and shardings of the given trees.
 
         Args:
           params, opt_state: arrays, or jax.ShapeDtypeStruct with shardings; only their shapes are read.
@@ -232,8 +230,8 @@ class Checkpoints:
           ValueError: the checkpoint does not fit; then nothing is allocated.
         """
         wanted = {"params": params, "opt_state": opt_state}
-        saved, to_resize = self._fitting(step, wanted, config, resize)
-        found = self._read(saved.step, to_resize or wanted)
+        saved, to_resize = self._validate(step, wanted, config, resize)
+        found = self._read_items(saved.step, to_resize or wanted)
         if resize and to_resize:
             shardings = jax.tree.map(lambda x: x.sharding, (params, opt_state))
             found = dict(zip(found, jax.jit(resize, out_shardings=shardings)(*found.values()), strict=True))
@@ -255,16 +253,16 @@ class Checkpoints:
         resize: Resize | None = None,
     ) -> dict[str, Any]:
         """Raises ValueError if the checkpoint does not fit; see `restore`. Reads no arrays. Returns `read_meta`."""
-        return self._fitting(step, {"params": params, "opt_state": opt_state}, config, resize)[0].meta
+        return self._validate(step, {"params": params, "opt_state": opt_state}, config, resize)[0].meta
 
-    def _fitting(
+    def _validate(
         self, step: int | None, wanted: Mapping[str, Any], config: Config, resize: Resize | None
     ) -> tuple[Saved, dict[str, Any] | None]:
-        """The checkpoint, and the trees to read from it if `resize` has to change them."""
-        saved = self._saved(step)
+        """Validates a checkpoint against this run. Returns it, and the trees to read if they need resizing."""
+        saved = self._load_metadata(step)
         saved.check_bits(config)
-        saved.check_parts(config)
-        to_resize = saved.of_other_workers(wanted, config) if resize else None
+        saved.check_sharding(config)
+        to_resize = saved.trees_to_resize(wanted, config) if resize else None
         resized = None
         if resize and to_resize:
             resized = dict(zip(to_resize, jax.eval_shape(resize, *to_resize.values()), strict=True))
@@ -273,20 +271,20 @@ class Checkpoints:
         return saved, to_resize
 
     def restore_params(self, params: Any, config: Config, step: int | None = None) -> Any:
-        """The parameters alone, in the shapes and shardings of `params`; see `_parameters.restore`."""
-        saved = self._saved(step)
-        read = lambda item, leaves: self._read(saved.step, {item: leaves})[item]  # noqa: E731
+        """Restores only the parameters, with the shapes and shardings of `params`; see `_parameters.restore`."""
+        saved = self._load_metadata(step)
+        read = lambda item, leaves: self._read_items(saved.step, {item: leaves})[item]  # noqa: E731
         return _parameters.restore(saved, read, params, config)
 
     def told_params(self, config: Config, step: int | None = None) -> str:
         """Says which parameters `restore_params` takes."""
-        return _parameters.description(self._saved(step), config)
+        return _parameters.describe_source(self._load_metadata(step), config)
 
     def read_meta(self, step: int | None = None) -> dict[str, Any]:
-        """The JSON item of a checkpoint: step, config, leaves, data, totals."""
-        return self._saved(step).meta
+        """Returns a checkpoint's metadata: step, config, leaves, data and totals."""
+        return self._load_metadata(step).meta
 
-    def _saved(self, step: int | None) -> Saved:
+    def _load_metadata(self, step: int | None) -> Saved:
         if not self.steps:
             raise ValueError(
                 f"a checkpoint is needed, got none in {self.folder}. Name a run that has saved one, or start without it."
@@ -297,22 +295,22 @@ class Checkpoints:
             )
         step = max(self.steps) if step is None else step
         folder = self.folder / str(step)
-        with self._readable(step):
+        with self._explain_read_errors(step):
             if isinstance(folder, Path) and not is_first():
-                _wait_until_seen(folder)
+                _wait_until_visible(folder)
             meta = json.loads((folder / META).read_bytes())
         return Saved(self.folder, step, meta)
 
-    def _read(self, step: int, wanted: Mapping[str, Any]) -> dict[str, Any]:
-        """The arrays of each item, in the shapes and shardings of its tree."""
+    def _read_items(self, step: int, wanted: Mapping[str, Any]) -> dict[str, Any]:
+        """Reads each checkpoint item with the shapes and shardings of its tree in `wanted`."""
         folder = self.folder / str(step)
-        with self._readable(step):
+        with self._explain_read_errors(step):
             return {
                 name: like(tree, _arrays.read(folder / name, by_path(tree))) for name, tree in wanted.items()
             }
 
     @contextlib.contextmanager
-    def _readable(self, step: int) -> Iterator[None]:
+    def _explain_read_errors(self, step: int) -> Iterator[None]:
         """Turns errors that name files deep inside a checkpoint into a clear one."""
         try:
             yield
@@ -324,7 +322,7 @@ class Checkpoints:
             if others:
                 advice = f"Move that folder away to resume from step {others[-1]}."
             raise ValueError(
-                f"the checkpoint in {self.folder / str(step)} must be whole, but it cannot be read "
+                f"the checkpoint in {self.folder / str(step)} must be intact, but it cannot be read "
                 f"(nothing was loaded): {str(error).splitlines()[0][:300]}. {advice}"
             ) from error
 
@@ -342,28 +340,28 @@ class Checkpoints:
 
 
 def finished(folder: Place) -> list[int]:
-    """The steps of a run's finished checkpoints."""
-    return store_at(folder / CHECKPOINT_FOLDER).finished()
+    """Returns the steps of a run's committed checkpoints."""
+    return open_store(folder / CHECKPOINT_FOLDER).committed_steps()
 
 
-def _wait_until_seen(folder: Path) -> None:
+def _wait_until_visible(folder: Path) -> None:
     """Waits until this host sees the files of a checkpoint that the first process has found."""
-    missing = _sight.unseen(folder, {META: 1})
-    missing = missing or _sight.unseen(
-        folder, {name: size for name, (size, _) in _integrity.written(folder).items()}
+    missing = _shared_fs.wait_for_files(folder, {META: 1})
+    missing = missing or _shared_fs.wait_for_files(
+        folder, {name: size for name, (size, _) in _integrity.read_checksums(folder).items()}
     )
     if missing is not None:
         raise FileNotFoundError(f"process {jax.process_index()} does not see {missing}")
 
 
-def _damaged_in_bucket(folder: Place, parameters_only: bool) -> str | None:
-    """`_integrity.damaged` by all processes together."""
+def _verify_in_bucket(folder: Place, parameters_only: bool) -> str | None:
+    """Verifies a checkpoint's checksums, splitting the files among the processes. Returns the first problem."""
 
-    def share(names: list[str]) -> list[str]:
+    def local_files(names: list[str]) -> list[str]:
         # If it cannot be read, its checksum will tell.
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
-            if parameters_only and not _masters.are_sharded(json.loads((folder / META).read_bytes())):
+            if parameters_only and not _master_weights.are_sharded(json.loads((folder / META).read_bytes())):
                 names = [name for name in names if not name.startswith("opt_state/")]
         return names[jax.process_index() :: jax.process_count()]
 
-    return next(filter(None, of_all("damage", _integrity.damaged(folder, share) or "")), None)
+    return next(filter(None, of_all("damage", _integrity.damaged(folder, local_files) or "")), None)

@@ -1,4 +1,4 @@
-"""Checksums of a checkpoint's files, which reveal a truncated file or a flipped bit before anything is loaded.
+"""Computes and verifies the checksums of a checkpoint's files, to detect corruption before loading.
 
 A checkpoint in a folder that has no checksums is of an earlier version. Orbax had finished it, so it counts as undamaged.
 """
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below, write_whole
-from scape_gasloc._here import here, quoted
+from scape_gasloc._shell_commands import here, quoted
 
 FILE = "checksums.json"
 ORBAX_DONE = "commit_success.txt"
@@ -20,20 +20,20 @@ _CHUNK_BYTES = 1 << 22
 Sums = dict[str, tuple[int, int]]  # name of a file -> its size and CRC-32
 
 
-def sums_of(folder: Path, names: Iterable[str]) -> Sums:
-    return {name: _sum(folder / name) for name in names}
+def checksum_files(folder: Path, names: Iterable[str]) -> Sums:
+    return {name: _checksum_file(folder / name) for name in names}
 
 
-def sum_of(data: bytes) -> tuple[int, int]:
+def checksum_bytes(data: bytes) -> tuple[int, int]:
     return len(data), zlib.crc32(data)
 
 
-def write(folder: Place, sums: Sums) -> None:
+def write_checksums(folder: Place, sums: Sums) -> None:
     write_whole(folder / FILE, (json.dumps(sums, indent=0, sort_keys=True) + "\n").encode())
 
 
-def written(folder: Place) -> Sums:
-    """The checksums of a checkpoint; none if it is of an earlier version."""
+def read_checksums(folder: Place) -> Sums:
+    """Reads a checkpoint's stored checksums. Legacy checkpoints have none."""
     try:
         found = json.loads((folder / FILE).read_text())
     except FileNotFoundError:
@@ -45,15 +45,11 @@ def seal(folder: Path) -> None:
     """Writes the checksums of all files of a finished checkpoint. Raises OSError if there is none."""
     if not folder.is_dir():
         raise FileNotFoundError(f"no checkpoint in {folder}")
-    write(folder, sums_of(folder, (name for name in names_below(folder) if name != FILE)))
+    write_checksums(folder, checksum_files(folder, (name for name in names_below(folder) if name != FILE)))
 
 
-def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], str | None]) -> list[str]:
-    """The newest of these steps in RUN/checkpoints in which `check` finds no damage, and what is wrong with newer ones.
-
-    Raises:
-      ValueError: there is none.
-    """
+def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], str | None]) -> list[str]:
+    """Returns the newest of `steps` that passes `check`, then the newer ones' problems. Raises ValueError if none does."""
     problems: list[str] = []
     for step in reversed(steps):
         saved = folder / str(step)
@@ -75,7 +71,7 @@ def newest_whole(folder: Place, steps: Sequence[int], check: Callable[[Place], s
 
 
 def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> str | None:
-    """Says which file of a checkpoint is not as it was written, or returns None.
+    """Describes the first corrupt or missing file of a checkpoint, or returns None.
 
     chosen: takes the names of all files, and returns those to read.
 
@@ -83,7 +79,7 @@ def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> s
       BucketError: the bucket cannot be read, which is no damage.
     """
     try:
-        sums = written(folder)
+        sums = read_checksums(folder)
     except BucketError:
         raise
     except (ValueError, TypeError, AttributeError, RecursionError, OSError) as error:
@@ -94,7 +90,7 @@ def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> s
         if name not in there:  # a name that is not listed could lead anywhere
             return f"{path} is missing"
         try:
-            found_size, found_crc = _sum(path)
+            found_size, found_crc = _checksum_file(path)
         except BucketError:
             raise
         except OSError as error:
@@ -102,13 +98,13 @@ def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> s
         if found_size != size:
             return f"{path} has {found_size} bytes of {size}"
         if found_crc != crc:
-            return f"{path} has other bytes than were written"
+            return f"{path} fails its checksum"
     return None
 
 
-def _sum(path: Place) -> tuple[int, int]:
+def _checksum_file(path: Place) -> tuple[int, int]:
     if isinstance(path, BucketPath):
-        return sum_of(path.read_bytes())
+        return checksum_bytes(path.read_bytes())
     size, crc = 0, 0
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):

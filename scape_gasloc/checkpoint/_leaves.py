@@ -1,4 +1,4 @@
-"""Trees as leaves under readable paths, and the differences between two sets of leaves or settings."""
+"""Flattens pytrees by key path, and compares two sets of leaves or settings."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,17 +11,17 @@ _SHOWN = 4  # leaves listed per kind of difference
 
 
 def by_path(tree: Any) -> dict[str, Any]:
-    """The leaves of a tree under paths of names joined by slashes."""
+    """Flattens a tree into a dict keyed by slash-separated paths."""
     leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-    return {"/".join(map(_name, path)): leaf for path, leaf in leaves}
+    return {"/".join(map(_key_name, path)): leaf for path, leaf in leaves}
 
 
 def like(tree: Any, leaves: Mapping[str, Any]) -> Any:
-    """The tree with the leaves of the same paths in place of its own."""
+    """Unflattens path-keyed `leaves` into the structure of `tree`."""
     return jax.tree.unflatten(jax.tree.structure(tree), [leaves[path] for path in by_path(tree)])
 
 
-def _name(key: Any) -> str:
+def _key_name(key: Any) -> str:
     for attribute in ("key", "name", "idx"):
         if hasattr(key, attribute):
             return str(getattr(key, attribute))
@@ -29,12 +29,12 @@ def _name(key: Any) -> str:
 
 
 def shapes(leaves: Mapping[str, Any]) -> dict[str, str]:
-    """Dtype and shape of each leaf as text, as in "float32[5, 8]"."""
+    """Formats each leaf's dtype and shape, as in "float32[5, 8]"."""
     return {path: f"{x.dtype}{list(x.shape)}" for path, x in leaves.items()}
 
 
-def as_saved(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
-    """A leaf with the dtype and shape in a text by `shapes`, divided over all devices along the first possible axis."""
+def parse_leaf(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
+    """Parses a string from `shapes` into an abstract leaf, resharded on its first divisible axis if the shape differs."""
     dtype, _, numbers = text.rstrip("]").partition("[")
     shape = tuple(int(n) for n in numbers.split(",") if n.strip())
     sharding, mesh = leaf.sharding, getattr(leaf.sharding, "mesh", None)
@@ -46,7 +46,7 @@ def as_saved(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
 
 
 def differences(item: str, saved: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
-    """A line for each kind of difference between the leaves of a checkpoint and those that are wanted."""
+    """Describes the missing, extra and mismatched leaves of a checkpoint, one line per kind."""
     kinds = {
         "missing from the checkpoint": [f"{p} {wanted[p]}" for p in wanted if p not in saved],
         "only in the checkpoint": [f"{p} {saved[p]}" for p in saved if p not in wanted],
@@ -65,7 +65,7 @@ def differences(item: str, saved: Mapping[str, str], wanted: Mapping[str, str]) 
 def changed(
     saved: Mapping[str, Any], now: Mapping[str, Any], sections: tuple[str, ...], free: tuple[str, ...] = ()
 ) -> list[str]:
-    """A line for each setting of the sections that differs, except those that are `free` to."""
+    """Describes each setting in `sections` that differs, except those in `free`."""
     lines = []
     for key in sorted(set(saved) | set(now)):
         # JSON has turned tuples into lists.

@@ -1,4 +1,4 @@
-"""Finds the token files of a run from any working folder; its settings name them relative to its first one."""
+"""Locates a run's token files, whose stored paths are relative to its original working directory."""
 
 import contextlib
 import json
@@ -13,39 +13,43 @@ from scape_gasloc.data.token_file import open_tokens
 def find(folder: Place, source: str | tuple[str, ...]) -> str | tuple[str, ...]:
     """Returns `data.source` of the run in `folder`, with the right path for sources that are not in the working folder.
 
-    Looks in the folders above the run for token files with the checksum in a checkpoint. Without a checkpoint there must be
-    only one match. A source that is not found keeps its path.
+    Searches the run's parent folders for the checkpoint's checksum, or without one for a unique match. Others keep their
+    path.
     """
     if not isinstance(folder, Path):
         return source
-    checksums = _checksums(folder)
+    checksums = _saved_checksums(folder)
     if isinstance(source, str):
-        return _find(folder, source, checksums)
-    return tuple(_find(folder, name, checksums) for name in source)
+        return _locate_source(folder, source, checksums)
+    return tuple(_locate_source(folder, name, checksums) for name in source)
 
 
-def _find(folder: Path, source: str, checksums: set[str]) -> str:
+def _locate_source(folder: Path, source: str, checksums: set[str]) -> str:
     if source == "stdlib" or Path(source).is_absolute() or not isinstance(place(source), Path):
         return source
     above = [*folder.absolute().parents, *folder.resolve().parents]
     there = {(x / source).resolve() for x in above if (x / source / "train.tokens").is_file()}
     here = Path(source)
     if checksums:
-        there = set() if _checksum(here) in checksums else {x for x in there if _checksum(x) in checksums}
+        there = (
+            set()
+            if _read_checksum(here) in checksums
+            else {x for x in there if _read_checksum(x) in checksums}
+        )
     elif (here / "train.tokens").is_file() or len(there) > 1:
         there = set()
     return str(min(there)) if there else source
 
 
-def _checksum(source: Path) -> str:
+def _read_checksum(source: Path) -> str:
     try:
         return open_tokens(source / "train.tokens", verify=False).header.checksum
     except (ValueError, OSError):
         return ""
 
 
-def _checksums(folder: Path) -> set[str]:
-    """The checksums of the token files in the newest checkpoint that can be read."""
+def _saved_checksums(folder: Path) -> set[str]:
+    """Returns the token file checksums recorded in the newest readable checkpoint."""
     for step in reversed(finished(folder)):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())

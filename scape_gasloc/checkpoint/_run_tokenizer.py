@@ -1,4 +1,4 @@
-"""The tokenizer that a run keeps in its folder, so that its model can be used without the token files."""
+"""Stores a run's tokenizer in its folder, so that the model can be used without the token files."""
 
 import hashlib
 import json
@@ -10,31 +10,28 @@ from typing import Any
 
 from scape_gasloc._files import Place
 from scape_gasloc.config import Config
-from scape_gasloc.data import _origin
+from scape_gasloc.data import _hf_metadata
 from scape_gasloc.data._downloads import tokens_here
-from scape_gasloc.data._fast_tokenizer import BESIDE, FILE, TEMPLATE
-from scape_gasloc.data._likeness import made_by, maker_of
-from scape_gasloc.data._marks import has_prompts
+from scape_gasloc.data._fast_tokenizer import FILE, SIDECARS, TEMPLATE
+from scape_gasloc.data._packing import has_prompts
+from scape_gasloc.data._tokenizer_comparison import made_by, source_tokenizer
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, tokenizer_of
 
-_GIVE_ONE = (
+_TOKENIZER_HINT = (
     "Give the tokenizer of the run's data by --tokenizer: a folder with its tokenizer.json, or its name."
 )
 
 
 def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path | None = None) -> None:
-    """Copies the tokenizer of the run's data into its folder, unless it is there.
-
-    A run can train without one; `note` then gets the reason. `origin` is that of the model which the run continues.
-    """
+    """Copies the data's tokenizer into the run's folder once, or tells `note` why not. `origin` is the base model."""
     kept, partial = folder / KEPT_FOLDER, folder / f".{KEPT_FOLDER}"
     if kept.is_dir():
         return
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
     sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
-    problem = "" if _keep_origin(sources, origin, partial, note) else _copy(sources[0], partial)
+    problem = "" if _save_prompting(sources, origin, partial, note) else _copy_tokenizer(sources[0], partial)
     if problem:
         shutil.rmtree(partial)
         note(f"the run keeps no tokenizer: {problem}. To use its model, --tokenizer will have to name one")
@@ -43,26 +40,26 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path 
 
 
 def of_run(config: Config, folder: Place) -> Tokenizer:
-    """The tokenizer that the run keeps, or for a run of an earlier version the one of its token files."""
+    """Loads the tokenizer stored with a run, or for a legacy run that of its token files."""
     if (folder / KEPT_FOLDER).is_dir():
         return get_tokenizer(str(folder / KEPT_FOLDER))
     source = tokens_here(config.data.sources[0], config.data.cache)
     if source != "stdlib" and not (Path(source) / "train.tokens").is_file():
         raise ValueError(
             f"the run in {folder} has no tokenizer, and its token files in {source}, which would name one, are gone. "
-            f"{_GIVE_ONE}"
+            f"{_TOKENIZER_HINT}"
         )
     return tokenizer_of(source)
 
 
-def _keep_origin(sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]) -> bool:
-    """Writes the run's origin, if its model is prompted otherwise than one that is new and has only seen plain documents."""
+def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]) -> bool:
+    """Saves the chat template and special tokens, unless the model is new and has only seen plain documents."""
     files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
     # The template that made the chats counts, whichever the model had before.
     chats = next((file for file in files if has_prompts(file)), None)
     try:
-        if chats is not None or (origin is None and files and _has_first_token(files[0].path.parent)):
-            tokenizer = maker_of(chats or files[0])
+        if chats is not None or (origin is None and files and _uses_bos_token(files[0].path.parent)):
+            tokenizer = source_tokenizer(chats or files[0])
         else:
             tokenizer = get_tokenizer(origin) if origin and files else None
             if tokenizer is not None and made_by(files[0], tokenizer):  # Runs may go on with other tokens.
@@ -71,18 +68,18 @@ def _keep_origin(sources: list[str], origin: Path | None, to: Path, note: Callab
         note(f"the run does not record how its model is prompted: {error}")
         return False
     if tokenizer is not None:
-        _origin.keep(origin, tokenizer, to, has_chats=chats is not None)
+        _hf_metadata.save(origin, tokenizer, to, has_chats=chats is not None)
     return tokenizer is not None
 
 
-def _has_first_token(source: Path) -> bool:
+def _uses_bos_token(source: Path) -> bool:
     try:
         return bool(json.loads((source / "manifest.json").read_bytes())["settings"]["first_token"])
     except (OSError, ValueError, KeyError, TypeError):
         return False
 
 
-def _copy(source: str, to: Path) -> str:
+def _copy_tokenizer(source: str, to: Path) -> str:
     """Writes the files of the tokenizer that made the tokens. Returns why it cannot, or ""."""
     if source != "stdlib" and (Path(source) / "manifest.json").is_file():
         return _copy_prepared(Path(source), to)
@@ -99,14 +96,11 @@ def _copy(source: str, to: Path) -> str:
 
 
 def _copy_prepared(source: Path, to: Path) -> str:
-    """Does the same for a folder of scape-gasloc prepare.
-
-    Copies the files without reading them, which may need a package that training does not.
-    """
+    """Copies the tokenizer of a prepared folder without parsing it, which may need an optional package."""
     manifest, files = source / "manifest.json", {}
     try:
         digests = json.loads(manifest.read_bytes())["tokenizer"]["blake2b"]
-        for name in (FILE, *BESIDE, TEMPLATE):
+        for name in (FILE, *SIDECARS, TEMPLATE):
             if name == FILE or name in digests:
                 files[name] = (source / name).read_bytes()
                 if hashlib.blake2b(files[name], digest_size=16).hexdigest() != digests[name]:

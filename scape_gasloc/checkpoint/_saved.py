@@ -1,11 +1,11 @@
-"""What a checkpoint says about itself, and whether it fits the run at hand. Reads no arrays."""
+"""Validates a saved checkpoint's metadata against the current run, without reading arrays."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from scape_gasloc._files import Place
-from scape_gasloc._here import quoted
-from scape_gasloc.checkpoint._leaves import as_saved, by_path, changed, differences, like, shapes
+from scape_gasloc._shell_commands import quoted
+from scape_gasloc.checkpoint._leaves import by_path, changed, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._stored_settings import completed
 
@@ -19,16 +19,10 @@ _MAY_CHANGE = ("outer.measure", "outer.evaluate_workers", "outer.leaving_drift",
 
 
 class Saved:
-    """A checkpoint without its arrays.
-
-    Args:
-      folder: RUN/checkpoints.
-      step: the step after which it was saved.
-      meta: its JSON item: step, config, leaves, data and totals.
-    """
+    """Holds the JSON metadata of checkpoint `step` in RUN/checkpoints, and checks its compatibility with a run."""
 
     def __init__(self, folder: Place, step: int, meta: Any):
-        if not _is_meta(meta):
+        if not _is_valid_metadata(meta):
             raise ValueError(
                 f"the checkpoint in {folder / str(step)} must hold its step, config, leaves, data and totals in meta/, but "
                 "does not (nothing was loaded). It is not of a run, or of another version."
@@ -39,11 +33,11 @@ class Saved:
 
     @property
     def workers(self) -> int:
-        """Number of workers with parameters of their own, or 0 if all had the same."""
+        """Returns the number of workers with local parameters, or 0 if the parameters were replicated."""
         return self.settings["mesh.worker"] if self.settings["outer.name"] != "none" else 0
 
-    def of_other_workers(self, wanted: Mapping[str, Any], config: Config) -> dict[str, Any] | None:
-        """The wanted trees with the saved shapes, if another number of workers saved the same leaves; else None."""
+    def trees_to_resize(self, wanted: Mapping[str, Any], config: Config) -> dict[str, Any] | None:
+        """Returns `wanted` with the saved shapes if only the worker count differs, or else None."""
         now, saved = dotted(config), self.meta["leaves"]
         leaves = {name: by_path(tree) for name, tree in wanted.items()}
         if all(self.settings[key] == now[key] for key in ("mesh.worker", "mesh.data")):
@@ -51,12 +45,12 @@ class Saved:
         if any(set(leaves[name]) != set(saved[name]) for name in wanted):
             return None
         return {
-            name: like(tree, {path: as_saved(x, saved[name][path]) for path, x in leaves[name].items()})
+            name: like(tree, {path: parse_leaf(x, saved[name][path]) for path, x in leaves[name].items()})
             for name, tree in wanted.items()
         }
 
     def resize_note(self, config: Config) -> str:
-        """Says what the number of workers of the run at hand changes."""
+        """Describes how the state is adapted to the current number of workers."""
         before, mesh = self.settings, config.mesh
         dropped = config.outer.leaving_drift == "drop" and mesh.worker < before["mesh.worker"]
         kept = "workers that stay keep their own" if dropped else "means over workers stay as they were"
@@ -68,10 +62,7 @@ class Saved:
     def check_leaves(
         self, wanted: Mapping[str, Any], config: Config, resized: Mapping[str, Any] | None = None
     ) -> None:
-        """Raises ValueError unless the checkpoint has the leaves of the wanted trees, or of the parameters alone.
-
-        resized: the saved trees for this number of workers, if another one saved them.
-        """
+        """Raises ValueError unless the saved leaves, or `resized` if the worker count changed, match `wanted`."""
         what, sections, advice = "model and optimizer", ("model.", "optimizer.", "outer.", "mesh."), _RESUME
         if "opt_state" not in wanted:
             what, sections = "model", ("model.",)
@@ -83,8 +74,8 @@ class Saved:
         if lines:
             settings = changed(self.meta["config"], dotted(config), sections) or ["no setting differs"]
             raise ValueError(
-                f"{self._name} must hold the state of this {what}, but differs (nothing was loaded):{_listed(lines)}\n"
-                f"settings, checkpoint -> now:{_listed(settings)}\n{advice}"
+                f"{self._name} must hold the state of this {what}, but differs (nothing was loaded):{_indent_lines(lines)}\n"
+                f"settings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
             )
 
     def check_bits(self, config: Config) -> None:
@@ -100,20 +91,19 @@ class Saved:
                 f"--checkpoint.parameters_from {quoted(self.run)}."
             )
 
-    def check_parts(self, config: Config) -> None:
-        """Raises ValueError if the state depends on the devices of a worker, and these are divided in another way.
+    def check_sharding(self, config: Config) -> None:
+        """Raises ValueError if the state depends on the sharding within a worker, and that sharding has changed.
 
-        Each device makes its own masks for scape, rows for onebit, factors for whitening, directions for bits, and residual
-        of a narrow payload.
+        SCAPE's masks, onebit's rows, whitening factors, low-rank bases and quantization residuals are all per device.
         """
-        owes = config.outer.has_residual
-        keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if owes else []))
+        has_residual = config.outer.has_residual
+        keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if has_residual else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
-        divided = max(before[:2]) > 1 or max(now[:2]) > 1
-        if before != now and divided and (owes or config.optimizer._depends_on_parts):
+        is_sharded = max(before[:2]) > 1 or max(now[:2]) > 1
+        if before != now and is_sharded and (has_residual or config.optimizer._depends_on_sharding):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
-                "devices a worker its state is of their parts. Resume with these, or start from its parameters: "
+                "devices a worker its state is of their shards. Resume with these, or start from its parameters: "
                 f"--checkpoint.parameters_from {quoted(self.run)}."
             )
 
@@ -131,7 +121,7 @@ class Saved:
             )
         if found:
             raise ValueError(
-                f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_listed(found)}\n"
+                f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_indent_lines(found)}\n"
                 f"{_RESUME}"
             )
 
@@ -150,12 +140,12 @@ class Saved:
         )
 
 
-def _listed(lines: list[str]) -> str:
+def _indent_lines(lines: list[str]) -> str:
     return "".join(f"\n  {line}" for line in lines)
 
 
-def _is_meta(meta: Any) -> bool:
-    """Whether the JSON item has all its parts. Their content is compared with the run at hand."""
+def _is_valid_metadata(meta: Any) -> bool:
+    """Returns whether checkpoint metadata has all required fields, with the right types."""
     if not isinstance(meta, Mapping) or not isinstance(meta.get("step"), int):
         return False
     if not all(isinstance(meta.get(name), Mapping) for name in ("config", "leaves", "data", "totals")):

@@ -13,12 +13,11 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, Sharding
 
 from scape_gasloc._available_memory import available_bytes
-from scape_gasloc.distributed._texts import of_all
+from scape_gasloc.distributed._kv_store import of_all
 
 
 class Snapshot:
-    """One copy of a run's arrays in pinned host memory. Each process copies a part once, however many of its devices hold
-    it.
+    """Holds a copy of a run's arrays in pinned host memory, with each shard stored once per process.
 
     On CPU devices later copies reuse the memory of the first one, since asking the system for new pages takes longer than
     filling them. Accelerators have a memory pool and copy by themselves, so `take` does not wait for them.
@@ -33,8 +32,8 @@ class Snapshot:
     def take(self, leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """Returns copies of the arrays, which are valid until the next `take`. Communicates nothing."""
         sources = without_replicas(leaves)
-        places = {path: _on_host(source.sharding) for path, source in sources.items()}
-        shapes = {path: _shape(source, places[path]) for path, source in sources.items()}
+        places = {path: _pinned_host_sharding(source.sharding) for path, source in sources.items()}
+        shapes = {path: _abstract_array(source, places[path]) for path, source in sources.items()}
         if self._refills and shapes == self._shapes:
             for paths, refill in self._refills:
                 copies = refill([self._copies[path] for path in paths], [sources[path] for path in paths])
@@ -43,11 +42,11 @@ class Snapshot:
         copied: dict[str, jax.Array] = jax.device_put(sources, places, may_alias=False)
         if all(device.platform == "cpu" for leaf in sources.values() for device in leaf.devices()):
             self._copies, self._shapes, self._refills = dict(copied), shapes, []
-            originals = {path: _shape(source, source.sharding) for path, source in sources.items()}
-            threading.Thread(target=self._prepare, args=(shapes, originals), name="copy").start()
+            originals = {path: _abstract_array(source, source.sharding) for path, source in sources.items()}
+            threading.Thread(target=self._compile_refills, args=(shapes, originals), name="copy").start()
         return copied
 
-    def _prepare(
+    def _compile_refills(
         self, copies: dict[str, jax.ShapeDtypeStruct], sources: Mapping[str, jax.ShapeDtypeStruct]
     ) -> None:
         """Compiles the programs that refill the copies, while the run goes on."""
@@ -65,35 +64,35 @@ class Snapshot:
 
 
 def without_replicas(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-    """The arrays as a Snapshot holds them, but in their own memory."""
-    return {path: _once(leaf) for path, leaf in leaves.items()}
+    """Returns views of the arrays with duplicate local replicas dropped. Nothing is copied."""
+    return {path: _dedupe(leaf) for path, leaf in leaves.items()}
 
 
 def has_room_for_copies(arrays: Collection[jax.Array]) -> bool:
-    """False if the arrays lie in the hosts' memory, and copies of them would take over half of what is free on any host.
+    """Returns whether a copy of CPU arrays fits in half the free memory of every host. It is True on accelerators.
 
     The other half is for the next step, which may have given back its working memory. All processes call it, and get the
     same answer: one that went on would take those that wait for their writing to be hanging.
     """
     if any(device.platform != "cpu" for array in arrays for device in array.devices()):
         return True  # they pass through the host's memory in any case
-    size = sum(shard.data.nbytes for array in arrays for shard in _once(array).addressable_shards)
-    told = [json.loads(x) for x in of_all("room", json.dumps([_machine(), size, available_bytes()]))]
+    size = sum(shard.data.nbytes for array in arrays for shard in _dedupe(array).addressable_shards)
+    reports = [json.loads(x) for x in of_all("room", json.dumps([_machine_id(), size, available_bytes()]))]
     needed: collections.Counter[str] = collections.Counter()
-    for machine, size, _ in told:
+    for machine, size, _ in reports:
         needed[machine] += size
-    return all(2 * needed[machine] <= available for machine, _, available in told)
+    return all(2 * needed[machine] <= available for machine, _, available in reports)
 
 
-def _machine() -> str:
-    """The same for processes that share their memory, also if each has a host name of its own."""
+def _machine_id() -> str:
+    """Returns an ID shared by all processes on one machine, even if their host names differ."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text()
     except OSError:
         return socket.gethostname()
 
 
-def _shape(array: jax.Array, sharding: Sharding) -> jax.ShapeDtypeStruct:
+def _abstract_array(array: jax.Array, sharding: Sharding) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(array.shape, array.dtype, sharding=sharding)
 
 
@@ -103,13 +102,13 @@ def _copy(old: list[jax.Array], new: list[jax.Array]) -> list[jax.Array]:
 
 
 @functools.cache
-def _on_host(sharding: Sharding) -> Sharding:
+def _pinned_host_sharding(sharding: Sharding) -> Sharding:
     return sharding.with_memory_kind("pinned_host")
 
 
-def _once(array: jax.Array) -> jax.Array:
-    """The array without replicas on further devices of the same process."""
-    cut = _cut(array.sharding)
+def _dedupe(array: jax.Array) -> jax.Array:
+    """Returns a view of the array without duplicate replicas within a process."""
+    cut = _deduplicate_sharding(array.sharding)
     if cut == array.sharding:
         return array
     if array.is_fully_replicated:
@@ -120,8 +119,8 @@ def _once(array: jax.Array) -> jax.Array:
 
 
 @functools.cache
-def _cut(sharding: Sharding) -> Sharding:
-    """The sharding without replicas along mesh axes that divide nothing, as far as every process keeps a device."""
+def _deduplicate_sharding(sharding: Sharding) -> Sharding:
+    """Shrinks a sharding's replicated mesh axes as far as possible while every process keeps a device."""
     if not isinstance(sharding, NamedSharding):
         return sharding
     devices, names = sharding.mesh.devices, sharding.mesh.axis_names

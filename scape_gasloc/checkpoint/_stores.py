@@ -1,7 +1,7 @@
-"""Where a run's checkpoints lie, and how the parts that its processes wrote become one that counts.
+"""Stores checkpoints in a folder or a bucket, and commits the per-process files atomically.
 
-In a folder a checkpoint counts once it has its step as its name. A bucket cannot rename: there it counts once it has its
-checksums, which are written last. The files are the same in both, so a run can be copied from one to the other.
+A folder commits by renaming. A bucket cannot rename, so it commits by writing the checksums last. The files are the same in
+both, so a run can be copied from one to the other.
 """
 
 import contextlib
@@ -15,25 +15,24 @@ from pathlib import Path
 
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, write_whole
-from scape_gasloc.checkpoint import _arrays, _integrity, _sight
-from scape_gasloc.checkpoint._holding import scratch
+from scape_gasloc.checkpoint import _arrays, _integrity, _shared_fs
 from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
+from scape_gasloc.checkpoint._run_lock import scratch_dir
 
 _UNFINISHED = "unfinished-"
-_AT_ONCE = 4  # uploads; one connection does not fill a link in a data centre
+_PARALLEL_UPLOADS = 4  # one connection does not saturate a data centre link
 
 
-class InFolder:
-    """The checkpoints in RUN/checkpoints, a folder that all processes see.
+class FolderStore:
+    """Stores checkpoints in RUN/checkpoints on a file system that all processes share.
 
-    attempt: a new word, the same in all processes, for the names of their parts. A host may remember a name that was used
-      before as taken, or as missing.
+    attempt: a fresh token, equal on all ranks, for staging folder names. A host may have cached a name used before.
     """
 
     def __init__(self, folder: Path, attempt: str = ""):
         self.folder, self._attempt = folder, attempt
 
-    def finished(self) -> list[int]:
+    def committed_steps(self) -> list[int]:
         try:  # a glob would find nothing in a folder that may not be read
             return sorted(int(name) for name in os.listdir(self.folder) if name.isdecimal())
         except (FileNotFoundError, NotADirectoryError):
@@ -44,26 +43,26 @@ class InFolder:
             if path.name.startswith(_UNFINISHED) or ".orbax-checkpoint-tmp" in path.name:
                 shutil.rmtree(path, ignore_errors=True)
 
-    def part(self, step: int, process: int) -> Path:
-        """The folder into which a process writes."""
+    def staging_dir(self, step: int, process: int) -> Path:
+        """Returns the folder in which a process stages its shards."""
         return self.folder / f"{_UNFINISHED}{step}-{self._attempt}-{process}"
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
-        """Puts these files of a process's part where the first process finds them."""
+        """Makes a process's staged files available to rank 0."""
 
     def commit(self, step: int, parts: Sequence[Sums]) -> None:
-        """Makes the checkpoint of the files that all processes have delivered; in the first process."""
-        whole = self.part(step, 0)
+        """Merges the files of all processes into a committed checkpoint. It runs on rank 0."""
+        target = self.staging_dir(step, 0)
         for process, sums in list(enumerate(parts))[1:]:
-            part = self.part(step, process)
-            missing = _sight.unseen(part, {name: size for name, (size, _) in sums.items()})
+            part = self.staging_dir(step, process)
+            missing = _shared_fs.wait_for_files(part, {name: size for name, (size, _) in sums.items()})
             if missing is not None:
                 raise FileNotFoundError(f"process {process} wrote {missing}, which process 0 does not see")
             for database in {"/".join(name.split("/")[:2]) for name in sums}:
-                (part / database).rename(whole / database)
+                (part / database).rename(target / database)
             shutil.rmtree(part, ignore_errors=True)
-        _finish(whole, parts)
-        whole.rename(self.folder / str(step))
+        _finalize(target, parts)
+        target.rename(self.folder / str(step))
 
     def remove(self, step: int) -> None:
         gone = self.folder / f"{_UNFINISHED}{step}"  # so that no half of it is left under its name
@@ -72,7 +71,7 @@ class InFolder:
         shutil.rmtree(gone, ignore_errors=True)
 
     def move(self, step: int, aside: str) -> None:
-        """Moves a checkpoint into that folder of the run."""
+        """Moves a checkpoint into the run's subfolder `aside`."""
         folder = self.folder.parent / aside
         folder.mkdir(exist_ok=True)
         free = next(n for n in itertools.count(1) if not os.path.lexists(folder / f"{step}-{n}"))
@@ -83,17 +82,17 @@ class InFolder:
         pass
 
 
-class InBucket:
-    """The same in a bucket. Each process writes its part into a temporary folder on its own disk, and uploads it."""
+class BucketStore:
+    """Stores checkpoints in a bucket. Each process stages its shards on its local disk and uploads them."""
 
     def __init__(self, folder: BucketPath):
         self.folder = folder
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
 
-    def finished(self) -> list[int]:
-        return sorted(step for step, names in self._listed().items() if _integrity.FILE in names)
+    def committed_steps(self) -> list[int]:
+        return sorted(step for step, names in self._files_by_step().items() if _integrity.FILE in names)
 
-    def _listed(self) -> dict[int, set[str]]:
+    def _files_by_step(self) -> dict[int, set[str]]:
         found: dict[int, set[str]] = {}
         for name in self.folder.names():
             step, _, inside = name.partition("/")
@@ -103,31 +102,31 @@ class InBucket:
 
     def remove_unfinished(self) -> None:
         # With Orbax's mark alone it was copied here from a run that ended before it could write the checksums.
-        for step, names in self._listed().items():
+        for step, names in self._files_by_step().items():
             if not names & {_integrity.FILE, ORBAX_DONE}:
                 self.remove(step)
 
-    def part(self, step: int, process: int) -> Path:
-        self._scratch = self._scratch or scratch(self.folder.parent)
+    def staging_dir(self, step: int, process: int) -> Path:
+        self._scratch = self._scratch or scratch_dir(self.folder.parent)
         return Path(self._scratch.name) / f"{_UNFINISHED}{step}-{process}"
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
-        part, whole = self.part(step, process), self.folder / str(step)
+        part, target = self.staging_dir(step, process), self.folder / str(step)
         names = [name for name in sums if name != ORBAX_DONE]
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            list(pool.map(lambda name: (whole / name).write_bytes((part / name).read_bytes()), names))
+        with ThreadPoolExecutor(_PARALLEL_UPLOADS) as pool:
+            list(pool.map(lambda name: (target / name).write_bytes((part / name).read_bytes()), names))
         if process:
             shutil.rmtree(part)
 
     def commit(self, step: int, parts: Sequence[Sums]) -> None:
-        part = self.part(step, 0)
+        part = self.staging_dir(step, 0)
         last = {name: (part / name).read_bytes() for name in parts[0] if name == ORBAX_DONE}
         shutil.rmtree(part)
-        whole = self.folder / str(step)
-        missing = {name for sums in parts for name in sums} - {*whole.names(), *last}
+        target = self.folder / str(step)
+        missing = {name for sums in parts for name in sums} - {*target.names(), *last}
         if missing:
-            raise FileNotFoundError(f"{whole / min(missing)} was uploaded, and is gone")
-        _finish(whole, parts, last)
+            raise FileNotFoundError(f"{target / min(missing)} was uploaded, and is gone")
+        _finalize(target, parts, last)
 
     def remove(self, step: int) -> None:
         folder = self.folder / str(step)
@@ -147,12 +146,12 @@ class InBucket:
             self._scratch.cleanup()
 
 
-def store_at(folder: Place, attempt: str = "") -> InFolder | InBucket:
-    """The checkpoints in RUN/checkpoints."""
-    return InBucket(folder) if isinstance(folder, BucketPath) else InFolder(folder, attempt)
+def open_store(folder: Place, attempt: str = "") -> FolderStore | BucketStore:
+    """Returns the checkpoint store for a local or bucket folder."""
+    return BucketStore(folder) if isinstance(folder, BucketPath) else FolderStore(folder, attempt)
 
 
-def _finish(folder: Place, parts: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:
+def _finalize(folder: Place, parts: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:
     """Adds the index of each item, then the files `last`, then the checksums of everything."""
     sums = {name: pair for part in parts for name, pair in part.items()}
     files: dict[str, bytes] = {}
@@ -161,5 +160,5 @@ def _finish(folder: Place, parts: Sequence[Sums], last: Mapping[str, bytes] | No
         files |= {f"{item}/{name}": data for name, data in _arrays.index_files(folder / item, inside).items()}
     for name, data in (files | dict(last or {})).items():
         write_whole(folder / name, data)
-        sums[name] = _integrity.sum_of(data)
-    _integrity.write(folder, sums)
+        sums[name] = _integrity.checksum_bytes(data)
+    _integrity.write_checksums(folder, sums)

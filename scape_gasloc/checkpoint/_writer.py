@@ -1,8 +1,7 @@
-"""Writes checkpoints while the run goes on, one at a time, and reports clearly what cannot be written.
+"""Writes checkpoints asynchronously, one at a time, and explains write failures.
 
-In a thread, each process writes its part (`_part`) and delivers it with its checksums. Once all have done so, the first one
-makes the checkpoint count (`_stores`) and removes older ones. The processes wait for one another through JAX's coordination
-service, since the devices are busy with the exchanges of the run.
+Each process writes its shards in a thread. Rank 0 then commits the checkpoint (`_stores`) and removes older ones. The
+processes synchronize through JAX's coordination service, since the devices are busy with the run's collectives.
 """
 
 import contextlib
@@ -25,23 +24,23 @@ import jax
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below
-from scape_gasloc._here import quoted
-from scape_gasloc.checkpoint import _integrity, _part
+from scape_gasloc._shell_commands import quoted
+from scape_gasloc.checkpoint import _integrity, _local_shards
 from scape_gasloc.checkpoint._arrays import PART
-from scape_gasloc.checkpoint._holding import Held, TakenOver
-from scape_gasloc.checkpoint._stores import store_at
-from scape_gasloc.distributed._lost import LostPeer, lost_peer
-from scape_gasloc.distributed._processes import from_first, is_first
-from scape_gasloc.distributed._texts import to_all, to_first
+from scape_gasloc.checkpoint._run_lock import LockedFolder, TakenOver
+from scape_gasloc.checkpoint._stores import open_store
+from scape_gasloc.distributed._host_collectives import from_first, is_first
+from scape_gasloc.distributed._kv_store import broadcast_text, gather_text
+from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
-_LOOK_SECS = 0.05
+_POLL_SECS = 0.05
 
 
 class NotWritten(OSError):
     """The run's folder cannot be written. What it held before is undamaged."""
 
 
-def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> NotWritten | LostPeer:
+def explain_save_error(folder: Place, steps: Sequence[int], error: BaseException) -> NotWritten | LostPeer:
     """Turns any error of a save into a clear one. `steps` are those of the checkpoints in the folder."""
     if isinstance(error, NotWritten | LostPeer):
         return error
@@ -58,18 +57,17 @@ def not_written(folder: Place, steps: Sequence[int], error: BaseException) -> No
     if isinstance(error, TakenOver):
         return NotWritten(f"this process no longer trains in {folder}: {text}.")
     if isinstance(error, BucketError):
-        return NotWritten(f"the run cannot be saved: {error}. {last}; see to the bucket, {resume}")
+        return NotWritten(f"the run cannot be saved: {error}. {last}; check the bucket, {resume}")
     what = f"the run's folder {folder}"
     if isinstance(folder, BucketPath):
         what = f"the temporary folder {tempfile.gettempdir()} (TMPDIR), through which files go to {folder},"
     return NotWritten(f"{what} cannot be written: {text}. {last}; {advice}, {resume}")
 
 
-class _Errors(logging.Filter):
+class _OrbaxErrorFilter(logging.Filter):
     """Catches the errors that orbax logs in its own threads.
 
-    Orbax raises them only once all writes of that save have ended, which on a full disk may be never. Writes that are still
-    under way then outlive their event loop, for which Python would print a traceback each.
+    Orbax raises them only after all writes end, which on a full disk may be never. Orphaned writes' tracebacks are hidden.
     """
 
     def __init__(self) -> None:
@@ -84,17 +82,17 @@ class _Errors(logging.Filter):
             self.first = None
         if not self._users:
             logging.getLogger("absl").addFilter(self)
-            self._previous_hook, sys.unraisablehook = sys.unraisablehook, self._unraisable
+            self._previous_hook, sys.unraisablehook = sys.unraisablehook, self._unraisable_hook
         self._users += 1
 
     def end(self) -> None:
-        """Reverts one `begin`."""
+        """Stops catching Orbax's errors once every `begin` has been matched."""
         self._users -= 1
         if not self._users:
             logging.getLogger("absl").removeFilter(self)
             sys.unraisablehook = self._previous_hook
 
-    def _unraisable(self, unraisable: Any) -> None:
+    def _unraisable_hook(self, unraisable: Any) -> None:
         if str(unraisable.exc_value) != "Event loop is closed":
             self._previous_hook(unraisable)
 
@@ -105,7 +103,7 @@ class _Errors(logging.Filter):
         return False  # `Writer.check` reports it in one line
 
 
-_ERRORS = _Errors()
+_ERRORS = _OrbaxErrorFilter()
 
 
 class Writer:
@@ -127,29 +125,29 @@ class Writer:
         keep: int,
         keep_every: int,
         own: bool,
-        held: Held | None = None,
+        held: LockedFolder | None = None,
     ):
         self._folder, self._steps, self._held = folder, steps, held
         self._keep, self._keep_every = keep, keep_every
         self._marker: Path | None = None  # if it vanishes, another folder has taken the run's name
         if isinstance(folder, BucketPath):
-            folder = dataclasses.replace(folder, patience=self._patience)
+            folder = dataclasses.replace(folder, patience=self._retry_timeout)
         elif (folder.parent / "config.json").is_file():
             self._marker = folder.parent / "config.json"
-        self._store = store_at(folder, from_first(lambda: secrets.token_hex(4)))
+        self._store = open_store(folder, from_first(lambda: secrets.token_hex(4)))
         self._thread: threading.Thread | None = None
         self._unfinished: int | None = None
         self._is_awaited = False
         self._error: BaseException | None = None
         _ERRORS.begin(forget=own)
 
-    def _patience(self) -> float:
-        """While the run goes on, a save waits for the bucket however long that is away."""
+    def _retry_timeout(self) -> float:
+        """Returns how long to retry through a bucket outage: forever, unless training is waiting for the save."""
         return _buckets.PATIENCE_SECS if self._is_awaited else math.inf
 
     @property
     def is_busy(self) -> bool:
-        """Whether a save is under way."""
+        """Returns whether a save is in progress."""
         return self._thread is not None and self._thread.is_alive()
 
     def begin(
@@ -166,40 +164,41 @@ class Writer:
         self._unfinished, self._is_awaited = step, False
         # A daemon, since in a folder that vanished it may never end, and must not keep the process alive.
         self._thread = threading.Thread(
-            target=self._write, args=(step, arrays, meta, also_keep), name="checkpoint", daemon=True
+            target=self._save, args=(step, arrays, meta, also_keep), name="checkpoint", daemon=True
         )
         self._thread.start()
 
-    def _write(
+    def _save(
         self,
         step: int,
         arrays: Mapping[str, Mapping[str, jax.Array]],
         meta: Mapping[str, Any],
         also_keep: Collection[int],
     ) -> None:
+        """Writes this process's shards in the background thread. Rank 0 then commits them and prunes old checkpoints."""
         store, process = self._store, jax.process_index()
         try:
-            part = store.part(step, process)
-            _part.write(part, arrays, meta)
+            part = store.staging_dir(step, process)
+            _local_shards.write(part, arrays, meta)
             names = (name for name in names_below(part) if not process or f"/{PART}" in name)
-            sums = _integrity.sums_of(part, names)
+            sums = _integrity.checksum_files(part, names)
             store.deliver(step, process, sums)
-            parts = [json.loads(text) for text in to_first("checkpoint", json.dumps(sums))]
+            parts = [json.loads(text) for text in gather_text("checkpoint", json.dumps(sums))]
             if is_first():
-                if self._held is not None:  # a run that goes on from here finds its metrics up to this step
-                    self._held.publish(self._patience)
+                if self._held is not None:  # a run that resumes from here finds its metrics up to this step
+                    self._held.publish(self._retry_timeout)
                 store.commit(step, parts)
                 self._unfinished = None
-                for old in store.finished()[: -self._keep]:
+                for old in store.committed_steps()[: -self._keep]:
                     if old not in also_keep and (not self._keep_every or old % self._keep_every):
                         store.remove(old)
-            to_all("checkpoint", "counts")
+            broadcast_text("checkpoint", "counts")
             self._unfinished = None
         except BaseException as error:  # `check` raises it in the run's own thread
             self._error = error
 
     def check(self) -> None:
-        """Raises NotWritten if a save has failed, or cannot end well. Does not wait."""
+        """Raises NotWritten if a save has failed or is bound to. Does not block."""
         with self.clearly():
             error = self._error or _ERRORS.first
             if error is not None:
@@ -215,11 +214,11 @@ class Writer:
         self._is_awaited = True
         while self.is_busy:
             self.check()
-            time.sleep(_LOOK_SECS)
+            time.sleep(_POLL_SECS)
         self.check()
 
     def wait_for_sums(self) -> None:
-        """Kept for earlier programs: the checksums are now written with the checkpoint."""
+        """Calls `wait`. This is a legacy method, since checksums are now written with the checkpoint."""
         self.wait()
 
     @contextlib.contextmanager
@@ -229,12 +228,12 @@ class Writer:
             yield
         except Exception as error:
             unknown = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
-            whole = [
+            intact = [
                 step
                 for step in self._steps()
                 if step != self._unfinished and (unknown or (self._folder / str(step)).is_dir())
             ]
-            raise not_written(self._folder.parent, whole, error) from error
+            raise explain_save_error(self._folder.parent, intact, error) from error
 
     def close(self) -> None:
         """Waits for the save that is under way, however it ends."""

@@ -1,4 +1,4 @@
-"""The folders of runs: makes a new one for each run, and finds the newest one to go on from."""
+"""Creates run folders, and finds the newest run to resume."""
 
 import contextlib
 import dataclasses
@@ -11,12 +11,12 @@ from typing import Any
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
-from scape_gasloc._here import here, quoted
+from scape_gasloc._shell_commands import here, quoted
 from scape_gasloc.checkpoint import _run_data
-from scape_gasloc.checkpoint._about import CPU_DEVICES, about
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
-from scape_gasloc.checkpoint._holding import LOCK_FILE
-from scape_gasloc.checkpoint._holding import held as held
+from scape_gasloc.checkpoint._provenance import CPU_DEVICES, about
+from scape_gasloc.checkpoint._run_lock import LOCK_FILE
+from scape_gasloc.checkpoint._run_lock import held as held
 from scape_gasloc.config import Config, _stored_settings, to_dict, update
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.report import CONFIG_FILE
@@ -38,7 +38,7 @@ def new_folder(config: Config) -> Place:
             )
         if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
             raise ValueError(
-                f"run.folder must be a folder, but {folder} is {_kind(folder)}. Name another, or remove it."
+                f"run.folder must be a folder, but {folder} is {_describe_non_folder(folder)}. Name another, or remove it."
             )
         if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
             raise ValueError(
@@ -50,7 +50,7 @@ def new_folder(config: Config) -> Place:
                 f"{folder} already has a folder {KEPT_FOLDER}/, which a new run would overwrite. Name another --run.folder."
             )
     else:
-        folder = _numbered(config.run.name)
+        folder = _create_numbered_folder(config.run.name)
     save_config(config, folder)
     return folder
 
@@ -66,7 +66,7 @@ def discard(folder: Place) -> None:
             path.rmdir()
 
 
-def _kind(path: Path) -> str:
+def _describe_non_folder(path: Path) -> str:
     return f"a link to {path.readlink()}, which is not there" if path.is_symlink() else "a file"
 
 
@@ -85,14 +85,14 @@ def save_config(config: Config, folder: Place) -> None:
 
 
 def cpu_devices(folder: Place) -> int | None:
-    """The number of virtual devices that a run had; None if it ran on others, or does not say."""
+    """Returns a run's number of virtual CPU devices, or None if it had none or did not record it."""
     try:
         return max(1, int(json.loads((folder / CONFIG_FILE).read_bytes())[ABOUT][CPU_DEVICES]))
     except (ValueError, KeyError, TypeError):
         return None
 
 
-def _numbered(name: str) -> Path:
+def _create_numbered_folder(name: str) -> Path:
     number = 1
     while True:
         folder = ROOT / f"{name}-{number}"
@@ -104,7 +104,7 @@ def _numbered(name: str) -> Path:
 
 
 def latest(note: Callable[[str], Any] = print) -> Path:
-    """The folder in runs/ whose newest checkpoint was written last. `note` gets each newer run without a checkpoint."""
+    """Returns the most recently checkpointed folder in runs/. `note` is told of newer runs without a checkpoint."""
     saved = (path for path in ROOT.glob(f"*/{CHECKPOINT_FOLDER}/*") if path.name.isdecimal())
     found = sorted(saved, key=lambda path: path.stat().st_mtime)
     if not found:
@@ -120,7 +120,7 @@ def latest(note: Callable[[str], Any] = print) -> Path:
 
 
 def load_config(folder: str | Place) -> Config:
-    """The settings that a run started with, adapted to where its folder and data are now."""
+    """Loads a run's settings, updated for the current location of its folder and data."""
     folder = place(folder)
     if not (folder / CONFIG_FILE).is_file():
         if isinstance(folder, BucketPath):

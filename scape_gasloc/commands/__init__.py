@@ -1,4 +1,4 @@
-"""The commands: `scape-gasloc NAME`, or `python scripts/FILE.py` in a checkout.
+"""Implements the commands, which run as `scape-gasloc NAME`, or `python scripts/FILE.py` in a checkout.
 
 Each module parses its flags and leaves the work to the folders below it (docs/architecture.md).
 """
@@ -11,8 +11,8 @@ import signal
 import sys
 from typing import NoReturn
 
-from scape_gasloc._here import NAMES
-from scape_gasloc._pipes import until_closed
+from scape_gasloc._broken_pipe import until_closed
+from scape_gasloc._shell_commands import NAMES
 
 _MODULES = {name: f"{__name__}.{file}" for file, name in NAMES.items()}
 
@@ -20,9 +20,9 @@ _MODULES = {name: f"{__name__}.{file}" for file, name in NAMES.items()}
 def run(name: str) -> NoReturn:
     """Runs a command with the arguments of this process, which ends with its exit code."""
     # Set before the imports, which take seconds: an exception there would end in a traceback, or be caught.
-    signal.signal(signal.SIGINT, _end_at_once)
+    signal.signal(signal.SIGINT, _exit_immediately)
     if name == "train":
-        signal.signal(signal.SIGTERM, _end_at_once)
+        signal.signal(signal.SIGTERM, _exit_immediately)
     # What imports make lives to the end; searching it for garbage again and again takes a fifth of their time.
     gc.disable()
     command = importlib.import_module(_MODULES[name]).command
@@ -45,7 +45,7 @@ def as_script(module: str, name: str) -> None:
     sys.modules[module] = importlib.import_module(_MODULES[name])
 
 
-def _end_at_once(number: int, frame: object) -> None:
+def _exit_immediately(number: int, frame: object) -> None:
     """Ends this process and those that train with it: outside the training loop there is nothing to save."""
     with contextlib.suppress(OSError):  # Ctrl-C also ends the reader of a pipe
         print("\nstopped; nothing more was saved", file=sys.stderr, flush=True)

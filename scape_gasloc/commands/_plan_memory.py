@@ -1,4 +1,4 @@
-"""Whether a planned run fits into the memory of its devices, and settings with which it would."""
+"""Checks whether a planned run fits in device memory, and suggests settings with which it would."""
 
 import contextlib
 import dataclasses
@@ -8,7 +8,7 @@ from typing import Any
 from scape_gasloc.config import Config, OptimizerConfig
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device, usable_share
-from scape_gasloc.train._memory import _TRUSTED, _needed_bytes, as_flags, what_fits
+from scape_gasloc.train._memory import _BUDGET, _needed_bytes, as_flags, what_fits
 
 Changes = dict[str, Any]
 _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}
@@ -18,7 +18,7 @@ _ONEBIT = {"optimizer.name": "onebit", "optimizer.bits": 0, "optimizer.density":
 
 
 def has_room(config: Config, gpu: Device, name: str, bits: int) -> bool:
-    """Whether the run could fit with this optimizer and these bits, by micro-batches and recomputation."""
+    """Returns whether the run could fit with this optimizer and bit width, using micro-batches and rematerialization."""
     optimizer: Any = {"name": name, "bits": bits}
     other = dataclasses.replace(config, optimizer=OptimizerConfig(**optimizer))
     return what_fits(other, usable_share() * gpu.memory_bytes, gpu) is not None
@@ -27,7 +27,7 @@ def has_room(config: Config, gpu: Device, name: str, bits: int) -> bool:
 def advice(
     config: Config, gpu: Device, room: float, run_with: Callable[[Changes], tuple[Config, Changes]]
 ) -> str:
-    """What to change in a run that needs more than `room` bytes on a device.
+    """Suggests flags for a run that needs more than `room` bytes per device.
 
     run_with: gives the run that further flags make, with its own picks, and all the flags that `train` needs for it.
     """
@@ -39,7 +39,7 @@ def advice(
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
             if _needed_bytes(run, gpu) > room:
-                split = what_fits(run, _TRUSTED * room, gpu) or what_fits(run, room, gpu)
+                split = what_fits(run, _BUDGET * room, gpu) or what_fits(run, room, gpu)
                 run, flags = run_with(changes | split) if split else (run, flags)
             if (needed := _needed_bytes(run, gpu)) <= room:
                 devices = f" on each of {run.mesh.devices} devices" * ("mesh.fsdp" in changes)

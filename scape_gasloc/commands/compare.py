@@ -14,8 +14,8 @@ from rich.table import Table
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc._files import on_disk
-from scape_gasloc._here import here
-from scape_gasloc.commands._command import print_anywhere
+from scape_gasloc._shell_commands import here
+from scape_gasloc.commands._cli import print_anywhere
 from scape_gasloc.report import compare, read_run
 from scape_gasloc.report._terminal import console_on
 

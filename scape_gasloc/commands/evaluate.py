@@ -32,8 +32,8 @@ from rich.table import Table
 from scape_gasloc import _json
 from scape_gasloc._files import place, write_whole
 from scape_gasloc._files import replace_atomically as replace_atomically  # Earlier versions had it here.
-from scape_gasloc._here import install
-from scape_gasloc.commands._command import run
+from scape_gasloc._shell_commands import install
+from scape_gasloc.commands._cli import run
 from scape_gasloc.evaluate import trained
 from scape_gasloc.evaluate.held_out import score_tokens
 from scape_gasloc.report._terminal import console_on
@@ -43,14 +43,14 @@ SCAPE16 = (
     "arc_challenge", "arc_easy", "hellaswag", "lambada_openai", "mmlu", "openbookqa", "piqa", "winogrande",
     "boolq", "wic", "sglue_rte", "cb", "record", "wsc", "multirc", "copa",
 )  # fmt: skip
-_SHARES = ("acc_norm", "acc", "exact_match", "em", "f1")  # of right answers
+_ACCURACY_METRICS = ("acc_norm", "acc", "exact_match", "em", "f1")
 # The table shows the first of these that a task has.
-METRICS = (*_SHARES, "bits_per_byte", "word_perplexity")
+METRICS = (*_ACCURACY_METRICS, "bits_per_byte", "word_perplexity")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Models, and what to score them on."""
+    """Selects the models and what to score them on."""
 
     in_buckets: ClassVar[tuple[str, ...]] = ("models",)
 
@@ -107,14 +107,14 @@ def main(settings: Settings) -> dict[str, Any]:
     settings.check()
     results: dict[str, Any] = {}
     try:
-        _score(settings, results)
+        _score_models(settings, results)
     finally:  # An error in a later model, or in writing --out, must not cost the scores so far.
         if any(entry["scores"] for entry in results.values()):
             console_on().print(table(results))
     return results
 
 
-def _score(settings: Settings, results: dict[str, Any]) -> None:
+def _score_models(settings: Settings, results: dict[str, Any]) -> None:
     """Adds each model to `results`, and to --out, as soon as it is scored."""
     mesh, console = make_mesh(jax.device_count()), console_on()
     replicated = NamedSharding(mesh, PartitionSpec())
@@ -146,7 +146,7 @@ def _score(settings: Settings, results: dict[str, Any]) -> None:
 
 
 class _Tasks:
-    """Tasks of lm-eval, looked up once for all models."""
+    """Looks up lm-eval tasks once, and scores models on them."""
 
     def __init__(self, settings: Settings, folder: Path):
         try:
@@ -176,7 +176,7 @@ class _Tasks:
             )
 
     def score(self, model: trained.Trained, mesh: jax.sharding.Mesh) -> dict[str, dict[str, float]]:
-        """The scores of each task by name of the metric. A tag, or a group without scores, stands for its members."""
+        """Returns each task's metrics. Tags, and groups without metrics, are expanded into their members."""
         import lm_eval
 
         from scape_gasloc.evaluate.lm_harness import Harness
@@ -192,7 +192,7 @@ class _Tasks:
         )
         members = results.get("group_subtasks", {})
 
-        def scored(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
+        def task_metrics(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
             for name in names:
                 scores: dict[str, Any] = {
                     metric.removesuffix(",none"): value
@@ -200,14 +200,16 @@ class _Tasks:
                     if isinstance(value, numbers.Real)
                 }
                 is_heading = members.get(name) and not main_metric(scores)
-                yield from scored(members[name]) if is_heading else [(name, scores)]
+                yield from task_metrics(members[name]) if is_heading else [(name, scores)]
 
         tops = results["results"].keys() - {name for names in members.values() for name in names}
-        return dict(scored([name for name in self.names if name in tops] + sorted(tops - {*self.names})))
+        return dict(
+            task_metrics([name for name in self.names if name in tops] + sorted(tops - {*self.names}))
+        )
 
 
 def main_metric(scores: dict[str, float]) -> str:
-    """The metric that the table shows for a task, as NAME or NAME,FILTER; empty if it has none."""
+    """Returns the metric that the table shows for a task, as NAME or NAME,FILTER, or "" if it has none."""
     metrics = [metric for metric in scores if metric != "sample_len"]  # which counts the questions
     preferred = [metric for name in METRICS for metric in metrics if metric.partition(",")[0] == name]
     return [*preferred, *metrics, ""][0]
@@ -226,7 +228,7 @@ def table(results: dict[str, Any]) -> Table:
         metric, of_models = main_metric(scores), [column.get(name, {}) for column in columns]
         kind = metric.partition(",")[0]
         # Some tasks give per cent, and the last model may have failed before this task.
-        if kind in _SHARES and all(metric in x and not x[metric] > 1 for x in of_models):
+        if kind in _ACCURACY_METRICS and all(metric in x and not x[metric] > 1 for x in of_models):
             counted.append([x[metric] for x in of_models])
         shown = [other for other in scores if other.partition(",")[0] == kind] or [""]  # with each filter
         for other in shown + ["perplexity", "loss"] * ("tokens" in scores):  # of --tokens

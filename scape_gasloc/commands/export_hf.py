@@ -3,12 +3,12 @@
     scape-gasloc export runs/demo-1 --out exported
     scape-gasloc export runs/gasloc-demo-1 --out exported --worker 3 --dtype bfloat16
 
-Takes the run's newest whole checkpoint, and from a run in rounds the mean of its workers, or one of them. The folder then
+Takes the run's newest intact checkpoint, and from a run in rounds the mean of its workers, or one of them. The folder then
 holds config.json, generation_config.json, model.safetensors and the tokenizer's files:
 
     transformers.AutoModelForCausalLM.from_pretrained("exported"), transformers.AutoTokenizer.from_pretrained("exported")
 
-A model that was continued keeps its chat template, stop tokens and settings of sampling.
+A fine-tuned model keeps its chat template, stop tokens and sampling settings.
 """
 
 import dataclasses
@@ -21,15 +21,15 @@ import tyro
 from scape_gasloc import models
 from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
 from scape_gasloc._files import Place, names_below, place
-from scape_gasloc.commands._command import run
-from scape_gasloc.data import _origin
+from scape_gasloc.commands._cli import run
+from scape_gasloc.data import _hf_metadata
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report.progress import amount
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, and the format to write."""
+    """Selects the model and the export format."""
 
     in_buckets: ClassVar[tuple[str, ...]] = ("run", "out")
 
@@ -67,18 +67,18 @@ def check_out(out: Place, flag: str) -> None:
 def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"]) -> None:
     """Writes a model with its tokenizer, and says so."""
     out = place(out)
-    size = _upload(model, out, dtype) if isinstance(out, BucketPath) else _save(model, out, dtype)
+    size = _upload_model(model, out, dtype) if isinstance(out, BucketPath) else _save_model(model, out, dtype)
     print(f"{model.told}: {models.num_params(model.config):,} parameters in {dtype}, {amount(size)} in {out}")
 
 
-def _save(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> int:
-    """Returns the bytes in the folder."""
+def _save_model(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> int:
+    """Exports a model and its tokenizer, and returns the folder's size in bytes."""
     models.export_hf(model.config, model.params, out, dtype, end_of_text=model.tokenizer.end_of_text)
-    _origin.export(model.origin, model.tokenizer, out)
+    _hf_metadata.export(model.origin, model.tokenizer, out)
     return sum(path.stat().st_size for path in out.iterdir())
 
 
-def _upload(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "bfloat16"]) -> int:
+def _upload_model(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "bfloat16"]) -> int:
     size = models.num_params(model.config) * (4 if dtype == "float32" else 2)
     if out.scheme == "s3" and size > MAX_S3_BYTES:
         raise ValueError(
@@ -87,7 +87,7 @@ def _upload(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "
         )
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        size = _save(model, folder, dtype)
+        size = _save_model(model, folder, dtype)
         # The weights come last, since they make the folder a model.
         for file in sorted(names_below(folder), key=lambda file: file.endswith(".safetensors")):
             (out / file).write_bytes((folder / file).read_bytes())

@@ -23,7 +23,7 @@ import tyro
 
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands._command import run
+from scape_gasloc.commands._cli import run
 from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.distributed.programs import PROGRAMS, keep_programs
@@ -34,7 +34,7 @@ _CODE, _PROSE = "def main(", "The "
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, and how to draw tokens from it."""
+    """Selects the model and the sampling settings."""
 
     in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
 
@@ -108,14 +108,16 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
         worker=settings.worker,
         tokenizer=settings.tokenizer,
         dtype=settings.dtype,
-        note=_note,
+        note=_print_to_stderr,
     )
-    tokenizer, stops = model.tokenizer, model._stops
+    tokenizer, stops = model.tokenizer, model._stop_tokens
     prompt = settings.prompt
     if prompt is None:  # models with the byte tokenizer were trained on source code
         prompt = _CODE if tokenizer.name == "byte" else _PROSE
-    context = _as_chat(model, prompt) if settings.chat else model._encode(prompt) or [tokenizer.end_of_text]
-    _note(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
+    context = (
+        _encode_chat(model, prompt) if settings.chat else model._encode(prompt) or [tokenizer.end_of_text]
+    )
+    _print_to_stderr(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
     printer = TokenPrinter(tokenizer, out)
     printer.add([] if settings.chat else model._encode(prompt, begin=False))
     started, times = time.perf_counter(), []
@@ -132,12 +134,14 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     out.write("\n")
     if len(times) > 1:
         rate = (len(times) - 1) / (times[-1] - times[0])
-        _note(f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
+        _print_to_stderr(
+            f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second"
+        )
     return printer.text
 
 
-def _as_chat(model: trained.Trained, prompt: str) -> list[int]:
-    """The ids of a chat in which the assistant is about to answer. The template writes the first token itself."""
+def _encode_chat(model: trained.Trained, prompt: str) -> list[int]:
+    """Tokenizes a prompt as the user's turn of a chat. The template adds the BOS token itself."""
     template = getattr(model.tokenizer, "template", None)
     if template is None:
         raise ValueError(
@@ -153,7 +157,7 @@ def _as_chat(model: trained.Trained, prompt: str) -> list[int]:
     return model._encode(text, begin=False)
 
 
-def _note(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     """Prints on standard error, since the generated text may go to a file."""
     print(text, file=sys.stderr, flush=True)
 

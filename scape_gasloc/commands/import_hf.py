@@ -20,8 +20,8 @@ from rich.table import Table
 
 from scape_gasloc import models
 from scape_gasloc._files import place
-from scape_gasloc._here import here, quoted
-from scape_gasloc.commands._command import run
+from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc.commands._cli import run
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report._terminal import console_on
@@ -29,7 +29,7 @@ from scape_gasloc.report._terminal import console_on
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model to check."""
+    """Selects the model to check."""
 
     in_buckets: ClassVar[tuple[str, ...]] = ("folder",)
 

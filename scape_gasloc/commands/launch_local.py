@@ -18,12 +18,12 @@ import signal
 import sys
 import threading
 
-from scape_gasloc._here import here
+from scape_gasloc._shell_commands import here
 from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.launch import Cluster
 
 
-def _link(text: str) -> tuple[int, str]:
+def _parse_link_flag(text: str) -> tuple[int, str]:
     worker, equals, bandwidth = text.partition("=")
     if not (worker.isdecimal() and equals and bandwidth):
         raise ValueError(f"--link must be WORKER=BANDWIDTH, got {text!r}. Write for example 3=10mbit.")
@@ -62,13 +62,13 @@ def main(arguments: list[str] | None = None) -> int:
     running: list[Cluster] = []
     starting = threading.Lock()
 
-    def pass_on(number: int) -> None:
+    def forward_signal(number: int) -> None:
         with starting, contextlib.suppress(RuntimeError):  # the cluster may have just ended
             for cluster in running:
                 cluster.signal(number)
 
     # A second signal ends this process, and the workers with it.
-    with StopSignals(pass_on) as stop:
+    with StopSignals(forward_signal) as stop:
         try:
             if not command:
                 raise ValueError(
@@ -79,7 +79,7 @@ def main(arguments: list[str] | None = None) -> int:
             cluster = Cluster(
                 options.workers,
                 bandwidth=options.bandwidth,
-                links=dict(map(_link, options.link)),
+                links=dict(map(_parse_link_flag, options.link)),
                 latency=options.latency,
                 loopback=options.loopback,
             )

@@ -32,13 +32,13 @@ from _scape_common.mesh.shared_mesh import largest_divisor
 from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc._here import here
-from scape_gasloc._pipes import exit_if_closed
-from scape_gasloc.commands import _continuing, _settings, pretrain
-from scape_gasloc.commands._command import print_anywhere, program, with_paths
+from scape_gasloc._broken_pipe import exit_if_closed
+from scape_gasloc._shell_commands import here
+from scape_gasloc.commands import _finetuning, _settings, pretrain
+from scape_gasloc.commands._cli import print_anywhere, program, with_paths
+from scape_gasloc.commands._flag_values import respelled
 from scape_gasloc.commands._plan_memory import Changes, advice, has_room
-from scape_gasloc.commands._spelling import respelled
-from scape_gasloc.config._words import idle_words
+from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.launch._bandwidth import parse_latency
@@ -56,7 +56,7 @@ from scape_gasloc.train._memory import as_flags, estimate_memory
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Workers, links and devices of the run."""
+    """Describes the workers, links and devices of the planned run."""
 
     workers: int | None = None
     """Number of workers: --mesh.data, or in rounds --mesh.worker. The default is that of the settings."""
@@ -104,16 +104,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.curve:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
-        own, alternatives = plan.predict_own(), [plan.predict(method) for method in methods]
-        memory = list(_memory(arguments, options, config, added))
+        own, alternatives = plan.predict_configured(), [plan.predict(method) for method in methods]
+        memory = list(_memory_text(arguments, options, config, added))
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)
         print(f"error: {error}", file=sys.stderr)
         return 2
     for warning in idle_words(config):
         console.print(f"WARNING: {warning}", soft_wrap=True)
-    room_for = functools.partial(has_room, config, _card(options) or DEVICES["gh200"])
-    chosen, reason = planning.advice(alternatives, config.optimizer, room_for)
+    room_for = functools.partial(has_room, config, _gpu_spec(options) or DEVICES["gh200"])
+    chosen, reason = planning.recommend(alternatives, config.optimizer, room_for)
     devices = f" on {config.mesh.devices} devices" * (config.mesh.devices != plan.workers)
     name = config.checkpoint.parameters_from or config.model.preset
     text = (
@@ -140,15 +140,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _memory(flags: list[str], options: Settings, config: settings.Config, added: Changes) -> Iterator[str]:
-    """Lines on the memory of a device, whether the run fits, and what to change if it does not."""
+def _memory_text(
+    flags: list[str], options: Settings, config: settings.Config, added: Changes
+) -> Iterator[str]:
+    """Yields lines that give the memory per device, whether the run fits, and what to change if not."""
 
     def run_with(changes: Changes) -> tuple[settings.Config, Changes]:
         with contextlib.redirect_stdout(io.StringIO()):
             _, run, more = _parse([*flags, *as_flags(changes).split()])
         return run, more | changes
 
-    gpu, estimate = _card(options), estimate_memory(config, on_gpu=True)
+    gpu, estimate = _gpu_spec(options), estimate_memory(config, on_gpu=True)
     flags_for_train = f" For this run, also give train {as_flags(added)}." * bool(added)
     yield f"Memory as configured: {estimate}.{flags_for_train}"
     if gpu is None:
@@ -166,8 +168,8 @@ def _memory(flags: list[str], options: Settings, config: settings.Config, added:
         yield f"It does not fit {has} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
 
 
-def _card(options: Settings) -> Device | None:
-    """None for one that is not known, which will do if its speed was measured."""
+def _gpu_spec(options: Settings) -> Device | None:
+    """Looks up the GPU named by --device. An unknown one gives None if its speed was measured."""
     try:
         return device_of(options.device)
     except ValueError:
@@ -182,7 +184,7 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
 
 
 def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes]:
-    """The run is the one that `train` makes of the arguments and of some further flags, which are also returned."""
+    """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
     options, rest = tyro.cli(
         Settings, args=respelled(Settings, arguments), prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}. Devices: {', '.join(DEVICES)}.",
@@ -191,11 +193,11 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
         raise ValueError(f"--workers must be at least 1, got {options.workers}. One worker sends nothing.")
     if not any(word.startswith(("--config", "--resume")) for word in rest):
         rest = ["--config", "llama1p8b", *rest]
-    gpu, added = _card(options) or DEVICES["gh200"], Changes()
+    gpu, added = _gpu_spec(options) or DEVICES["gh200"], Changes()
 
-    def for_workers(base: settings.Config, flags: list[str]) -> list[str]:
-        """The batch is fitted to the workers, unless `finetune` has yet to pick it."""
-        now, chosen = lambda key: _settings.given(base, flags, key), _settings.chosen_by(flags, {})
+    def worker_flags(base: settings.Config, flags: list[str]) -> list[str]:
+        """Returns flags that set the worker count and fit the batch to it, unless `finetune` has yet to pick the batch."""
+        now, chosen = lambda key: _settings.peek_setting(base, flags, key), _settings.explicit_keys(flags, {})
         key, other = ("mesh.data", "mesh.worker")[:: 1 if now("outer.name") == "none" else -1]
         workers = options.workers or now(key)
         wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
@@ -207,20 +209,20 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
         parts = max(1, workers * wanted[other] * now("mesh.fsdp"))
         parts *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
         rows = -(-now("data.global_batch") // parts)
-        if rows > 0 and now("data.global_batch") != _settings._ANY_WORKERS:
+        if rows > 0 and now("data.global_batch") != _settings._PLACEHOLDER_BATCH:
             wanted["data.global_batch"] = rows * parts
         if "data.accumulate" not in chosen:
             wanted["data.accumulate"] = largest_divisor(max(rows, 1), base.data.accumulate)
         added.update({name: value for name, value in wanted.items() if value != now(name)})
         return as_flags({key: workers} | added).split()  # or `finetune` would count the GPUs of this machine
 
-    config, resumed, chosen = pretrain._parse(rest, for_workers)
+    config, resumed, chosen = pretrain._parse(rest, worker_flags)
     is_old = gpu.capability < MIN_CAPABILITY
     if is_old and config.optimizer.implementation != "xla":  # No kernel runs there.
         added |= {} if config.optimizer.implementation == "auto" else {"optimizer.implementation": "xla"}
         config = settings.update(config, {"optimizer.implementation": "xla"})
     if not resumed:
-        config = _continuing.with_devices(_continuing.before_devices(config, chosen, 1, gpu), chosen, gpu)
+        config = _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1, gpu), chosen, gpu)
     if is_old and config.model.build().dtype != "float32":
         added["model.dtype"] = "float32"
     return with_paths(options), settings.update(config, added), added
@@ -228,10 +230,10 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
 
 def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan, str]:
     """Returns the plan, and a description of what it assumes about compute and links."""
-    usual = 30 if config.outer.name == "none" else config.outer.steps_per_round
-    local_steps = usual if options.local_steps is None else options.local_steps
+    default_steps = 30 if config.outer.name == "none" else config.outer.steps_per_round
+    local_steps = default_steps if options.local_steps is None else options.local_steps
     device, workers = None, options.workers or config.linked_workers
-    _check(options, workers, local_steps, config.outer.delay)
+    _validate_options(options, workers, local_steps, config.outer.delay)
     if options.tokens_per_sec is not None:
         token_secs = 1 / options.tokens_per_sec
         speed = f"{quantity(options.tokens_per_sec)} tokens/s of one worker"
@@ -256,7 +258,7 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
     return plan, f"{speed}; {links}" if options.bandwidth else speed
 
 
-def _check(options: Settings, workers: int, local_steps: int, delay: int) -> None:
+def _validate_options(options: Settings, workers: int, local_steps: int, delay: int) -> None:
     if options.bandwidth is None and (workers > 1 or options.curve):
         raise ValueError("--bandwidth must be given for several workers, for example --bandwidth 400gbit.")
     if options.curve and (not options.curve_workers or min(options.curve_workers) < 1):
@@ -297,7 +299,7 @@ def check_folder(path: pathlib.Path) -> None:
 
 
 def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
-    """Table cells that compare each cell of bench_comm.py with its prediction."""
+    """Returns table rows that compare the measurements in a comm.json with their predictions."""
     wanted = f"--measured must be a comm.json of scripts/bench/comm.py, got {path}"
     if not path.is_file():
         raise ValueError(f"{wanted}, which is not there.")

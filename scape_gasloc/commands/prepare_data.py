@@ -26,13 +26,13 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
-from scape_gasloc._here import here, quoted
-from scape_gasloc.commands import _command
-from scape_gasloc.data._example import example
+from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc.commands import _cli
 from scape_gasloc.data._hub import is_hub_name
+from scape_gasloc.data._preview import example
 from scape_gasloc.prepare import Settings, State, prepare, told
+from scape_gasloc.prepare._diagnostics import lost_text, warnings
 from scape_gasloc.prepare._documents import TOO_LONG, WARNED
-from scape_gasloc.prepare._left_out import lost_text, warnings
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, duration, quantity
 from scape_gasloc.text._sources import Source
@@ -48,14 +48,14 @@ class ProgressLine:
         self._bar = Progress(*columns, console=console)
         self._console = console
         self._task: TaskID | None = None
-        self._doing, self._start, self._last = "", (0.0, 0, 0), 0.0
+        self._phase, self._start, self._last = "", (0.0, 0, 0), 0.0
         self.speed = ""
 
     def __call__(self, doing: str, state: State, source: Source) -> None:
         now, text_bytes = time.monotonic(), sum(state.text_bytes.values())
-        if doing != self._doing:
+        if doing != self._phase:
             # The speed excludes the work of an earlier call, and the first block, which includes the start of processes.
-            self._doing, self._start, self._last = doing, (now, text_bytes, state.read), now
+            self._phase, self._start, self._last = doing, (now, text_bytes, state.read), now
             if self._task is not None:
                 self._bar.remove_task(self._task)
             self._task = self._bar.add_task(doing, total=source.total, text="")
@@ -144,4 +144,4 @@ def main(settings: Settings) -> int:
 
 
 def command() -> int:
-    return _command.run(main, Settings, __doc__)
+    return _cli.run(main, Settings, __doc__)

@@ -37,25 +37,25 @@ from rich.table import Table
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc import config as settings
+from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place, place
-from scape_gasloc._here import here
-from scape_gasloc._pipes import exit_if_closed
+from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _continuing, _settings
-from scape_gasloc.commands._command import print_anywhere, program
+from scape_gasloc.commands import _finetuning, _settings
+from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._join import call_off
-from scape_gasloc.distributed._lost import Missing, lost_peer
+from scape_gasloc.distributed._peer_errors import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
-from scape_gasloc.distributed._processes import from_first, is_first
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
-from scape_gasloc.train import NOT_WRITTEN, Outcome, _instead, build, preflight, prepare_for, train
-from scape_gasloc.train._connections import connect
+from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
+from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.summary import worse_warning
 
@@ -89,15 +89,15 @@ def main(arguments: list[str] | None = None) -> int:
         keep_heap_for(config)  # before the threads that join the processes
         processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
         if not resumed:
-            config = _continuing.before_devices(config, chosen, processes)
+            config = _finetuning.set_up_data(config, chosen, processes)
         else:
-            config = _continuing.resumed(config, resumed)
+            config = _finetuning.configure_resume(config, resumed)
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
-            _keep_output_to_python()
+            _silence_native_stdout()
         require_same_devices()
         if not resumed:
-            config = _continuing.with_devices(config, chosen)
+            config = _finetuning.fit_to_devices(config, chosen)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -107,7 +107,7 @@ def main(arguments: list[str] | None = None) -> int:
         except preflight.LacksMemoryOrData as error:
             if resumed or processes > 1:
                 raise
-            raise ValueError(f"{error}\n{_instead.commands(config, rest)}".rstrip()) from None
+            raise ValueError(f"{error}\n{_suggestions.commands(config, rest)}".rstrip()) from None
         # First, since it waits for hosts that still download them.
         preflight.require_same_tokens(config, setup.data)
         connect(setup, peers())
@@ -121,7 +121,7 @@ def main(arguments: list[str] | None = None) -> int:
         _print_error(f"error: {error}")
         return EXIT_CODE if isinstance(error, Missing) else 2
     if outcome.exit_code == NOT_WRITTEN:
-        _wait_for_report_of_loss()
+        _wait_for_lost_peer_report()
     if outcome.failure and (is_first() or outcome.exit_code == NOT_WRITTEN):
         _print_error(f"error: {outcome.failure}")
     if outcome.summary is not None:
@@ -139,10 +139,7 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
 def _parse(
     arguments: list[str], more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: []
 ) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Also returns, for a run whose other settings are still to be picked, the names of those that the user gave.
-
-    more: gives further flags, from the configuration and the user's flags.
-    """
+    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
     first.add_argument("--config-file")
@@ -156,28 +153,25 @@ def _parse(
         folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
         base = runs.load_config(folder)
     else:
-        base = _settings.base_of(name, rest, in_file)
-    base = _settings.with_file(base, in_file, rest)
+        base = _settings.base_config(name, rest, in_file)
+    base = _settings.apply_file(base, in_file, rest)
     rest += more(base, rest)
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
     for_help = {"prog": program(), "description": description}
     if folder is not None:
-        return _settings.with_flags(base, rest, **for_help), folder, None
+        return _settings.apply_flags(base, rest, **for_help), folder, None
     picks = name == _settings.FINETUNE
     # The model's shape comes first, so that flags can change it.
-    source = _settings.given(base, rest, "checkpoint.parameters_from")
-    config = _settings.with_flags(_continuing.with_model(base, source, picks), rest, **for_help)
-    chosen = _settings.chosen_by(rest, in_file) if picks else None
-    return _settings.finished(name, config, rest, in_file), None, chosen
+    source = _settings.peek_setting(base, rest, "checkpoint.parameters_from")
+    config = _settings.apply_flags(_finetuning.with_model(base, source, picks), rest, **for_help)
+    chosen = _settings.explicit_keys(rest, in_file) if picks else None
+    return _settings.tune_defaults(name, config, rest, in_file), None, chosen
 
 
-def _keep_output_to_python() -> None:
-    """Discards what is printed below Python: for each group of devices gloo prints a line, often inside another one.
-
-    Only for CPUs: on GPUs, NCCL writes its warnings there.
-    """
+def _silence_native_stdout() -> None:
+    """Discards native code's stdout, which gloo clutters. Use it on CPUs only, since NCCL prints warnings there."""
     sys.stdout.flush()
     python_output = os.dup(sys.stdout.fileno())
     with open(os.devnull, "w") as nowhere:
@@ -201,11 +195,8 @@ def _print_error(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
 
-def _wait_for_report_of_loss() -> None:
-    """Gives another thread time to report a lost process, and to end this one.
-
-    Such a loss may be why an exchange or a save failed here, and is what the user has to know.
-    """
+def _wait_for_lost_peer_report() -> None:
+    """Gives another thread time to report a lost process and exit, since that may be the real cause of a failure."""
     others = peers()
     if others is not None and others.lost.wait(_LOST_SECS):
         time.sleep(_LOST_SECS)
@@ -225,9 +216,9 @@ def command() -> int:
         others, problem = peers(), lost_peer(error)
         if others is None:
             raise
-        _wait_for_report_of_loss()
+        _wait_for_lost_peer_report()
         if problem is not None:
-            others.declare(f"an exchange between the processes failed: {problem}")
+            others.abort_run(f"an exchange between the processes failed: {problem}")
             time.sleep(_LOST_SECS)  # another thread may be ending this process
         _print_error(traceback.format_exc())
         reason, code_of_others = f"{type(error).__name__}: {str(error)[:300]}", EXIT_CODE

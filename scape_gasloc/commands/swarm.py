@@ -23,7 +23,7 @@ import gasloc_jax
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._relay import relay
 from scape_gasloc import models
-from scape_gasloc.commands._command import run
+from scape_gasloc.commands._cli import run
 from scape_gasloc.commands.export_hf import check_out, write
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._swarm_section import read_password
@@ -35,7 +35,7 @@ from scape_gasloc.report._terminal import console_on
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The swarm, and what to do with it."""
+    """Selects the swarm and what to do with it."""
 
     in_buckets: ClassVar[tuple[str, ...]] = ("export",)
 
@@ -54,7 +54,7 @@ class Settings:
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the exported numbers."""
     tokenizer: str = ""
-    """Name or folder of the swarm's tokenizer, for the export. Needed unless that is bytes. For a swarm that continues a
+    """Name or folder of the swarm's tokenizer, for the export. Needed unless that is bytes. For a swarm that fine-tunes a
     model, name that model: the export then keeps its chat template and stop tokens."""
 
 
@@ -86,20 +86,20 @@ def main(settings: Settings) -> None:
 
 
 def be_relay(settings: Settings) -> None:
-    """Until Ctrl-C."""
+    """Relays messages between swarm members until Ctrl-C."""
     if settings.export is not None or settings.once:
         raise ValueError(
             "--relay must come without --export and --once, got both. Give these in a second command."
         )
-    access, told = Access(read_password(settings.password_file), settings.certificates), 0
+    access, reported = Access(read_password(settings.password_file), settings.certificates), 0
     with relay(access, settings.address) as connections, contextlib.suppress(KeyboardInterrupt):
         print(
             f"relaying at {settings.address}; members give this machine's address to --swarm.join", flush=True
         )
         while True:
             time.sleep(1)
-            if told != (told := connections()):
-                print(f"{time.strftime('%H:%M:%S')}  connections: {told}", flush=True)
+            if reported != (reported := connections()):
+                print(f"{time.strftime('%H:%M:%S')}  connections: {reported}", flush=True)
 
 
 def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
@@ -107,7 +107,7 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
     about = swarm.about()
     if not isinstance(about, dict) or "model" not in about:
         raise ValueError(
-            "an export needs a swarm of this trainer, got one of somebody's own loop. Use gasloc_jax.Onlooker.mean_params."
+            "an export needs a swarm of this trainer, got one with a custom loop. Use gasloc_jax.Onlooker.mean_params."
         )
     model = update(Config(), {"model": about["model"], "data.length": 1}).model.build()
     wanted = about.get("tokenizer")
@@ -118,8 +118,8 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
             "member's run."
         )
     params, senders = swarm.mean_params(models.abstract_params(model))
-    told = f"the mean of {', '.join(x.name for x in senders)} in round {max(x.round for x in senders)}"
-    return Trained(model, params, found, told, origin=origin_in(tokenizer) if tokenizer else None)
+    description = f"the mean of {', '.join(x.name for x in senders)} in round {max(x.round for x in senders)}"
+    return Trained(model, params, found, description, origin=origin_in(tokenizer) if tokenizer else None)
 
 
 def command() -> None:

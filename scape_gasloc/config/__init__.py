@@ -1,4 +1,4 @@
-"""Settings of a run, their checks, and presets."""
+"""Defines and validates the settings of a run, and provides presets."""
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc.config._config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS, Config, division_of
@@ -7,7 +7,6 @@ from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
 from scape_gasloc.config._outer_section import OuterConfig
-from scape_gasloc.config._problems import gathered
 from scape_gasloc.config._sections import (
     CheckpointConfig,
     DataConfig,
@@ -19,6 +18,7 @@ from scape_gasloc.config._sections import (
 )
 from scape_gasloc.config._settings_file import read_values
 from scape_gasloc.config._swarm_section import SwarmConfig
+from scape_gasloc.config._validation_errors import gathered
 from scape_gasloc.config.presets import preset
 
 __getattr__ = legacy_getattr(__name__)

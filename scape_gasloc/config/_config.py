@@ -1,4 +1,4 @@
-"""The settings of a run: one tree of frozen dataclasses, checked at construction, written next to the results.
+"""Defines a run's settings as a tree of frozen dataclasses that are validated at construction.
 
     config = scape_gasloc.config.preset("demo")                          # scape_gasloc/config/presets.py
     config = scape_gasloc.config.update(config, {"optimizer.density": 0.01})
@@ -21,7 +21,6 @@ from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._outer_section import OuterConfig
-from scape_gasloc.config._problems import require
 from scape_gasloc.config._sections import (
     CheckpointConfig,
     DataConfig,
@@ -33,6 +32,7 @@ from scape_gasloc.config._sections import (
 )
 from scape_gasloc.config._settings_file import read_values
 from scape_gasloc.config._swarm_section import SwarmConfig
+from scape_gasloc.config._validation_errors import require
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
@@ -41,7 +41,7 @@ FSDP_AXIS, TENSOR_AXIS = "fsdp", "tensor"  # inside a worker of AXIS_NAME
 
 @dataclasses.dataclass(frozen=True)
 class Config(Settings):
-    """All settings of a run."""
+    """Holds all settings of a run."""
 
     run: RunConfig = dataclasses.field(default_factory=RunConfig)
     model: ModelConfig = dataclasses.field(default_factory=ModelConfig)
@@ -156,12 +156,12 @@ class Config(Settings):
 
     @property
     def linked_workers(self) -> int:
-        """Number of workers that the slow links join; in rounds each is an island."""
+        """Returns the number of workers connected by slow links. With an outer optimizer, each is an island."""
         return self.mesh.data if self.outer.name == "none" else self.mesh.worker
 
     @property
     def _bits(self) -> int:
-        """`optimizer.bits`, or 0 in islands of one worker, which send nothing inside and so need no residual.
+        """Returns `optimizer.bits`, or 0 for single-worker islands, which send nothing internally and need no residual.
 
         A single worker without rounds keeps one, so that a run can shrink to it and grow again.
         """
@@ -181,7 +181,7 @@ class Config(Settings):
 
 
 def division_of(config: Config) -> models.Division | None:
-    """How the model is divided over the devices of a worker; None if it has only one."""
+    """Returns how the model is sharded over a worker's devices, or None if a worker has one device."""
     mesh = config.mesh
     if mesh.devices_of_worker == 1:
         return None

@@ -1,7 +1,6 @@
-"""Settings that check themselves: types by annotation, ranges by `check`, unknown keys by the nearest name.
+"""Coerces and validates the fields of settings dataclasses, and suggests corrections for unknown keys.
 
-Every value passes through `coerce`, whether it comes from a preset, the command line, or a JSON or YAML file. So the text
-"3e-4" of a YAML file becomes a float, and the text "False" never becomes a true flag.
+Every value passes through `coerce`, so YAML's string "3e-4" becomes a float, and "False" never becomes a true flag.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Any, ClassVar, Literal, TypeVar, Union
 
 from scape_gasloc import _json
 from scape_gasloc._files import expand
-from scape_gasloc.config._problems import did_you_mean, gathered, note, require
+from scape_gasloc.config._validation_errors import did_you_mean, gathered, record_problem, require
 
 T = TypeVar("T")
 
@@ -48,19 +47,21 @@ def coerce(value: Any, annotation: Any, name: str) -> Any:
         if value in allowed:
             return value
         hint = did_you_mean(value, allowed) or " Use one of these."
-        raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {_shown(value)}.{hint}")
+        raise ValueError(
+            f"{name} must be one of {', '.join(map(str, allowed))}, got {_short_repr(value)}.{hint}"
+        )
     if origin is tuple:
         item_type = typing.get_args(annotation)[0]
         if isinstance(value, str) or not isinstance(value, Sequence):
             raise ValueError(
-                f"{name} must be a list of {item_type.__name__}, got {_shown(value)}. Write it as [a, b]."
+                f"{name} must be a list of {item_type.__name__}, got {_short_repr(value)}. Write it as [a, b]."
             )
         return tuple(coerce(item, item_type, f"{name}[{i}]") for i, item in enumerate(value))
     if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
         if isinstance(value, annotation):
             return value
         raise ValueError(
-            f"{name} must be a section of settings, got {_shown(value)}. Write its keys under it."
+            f"{name} must be a section of settings, got {_short_repr(value)}. Write its keys under it."
         )
     if annotation is bool:
         return _coerce_bool(value, name)
@@ -68,22 +69,21 @@ def coerce(value: Any, annotation: Any, name: str) -> Any:
         return _coerce_int(value, name)
     if annotation is float:
         if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-            raise ValueError(f"{name} must be a number, got {_shown(value)}. Write one such as 3e-4.")
+            raise ValueError(f"{name} must be a number, got {_short_repr(value)}. Write one such as 3e-4.")
         try:
             return float(value)
         except (ValueError, OverflowError):
             raise ValueError(
-                f"{name} must be a number such as 3e-4, got the text {_shown(value)}. Write digits."
+                f"{name} must be a number such as 3e-4, got the text {_short_repr(value)}. Write digits."
             ) from None
     if annotation is str:
         if isinstance(value, str):
             return value
-        raise ValueError(f"{name} must be text, got {_shown(value)}. Put it in quotes.")
+        raise ValueError(f"{name} must be text, got {_short_repr(value)}. Put it in quotes.")
     raise TypeError(f"{name} is annotated {annotation}, which settings do not support.")
 
 
-def _shown(value: Any) -> str:
-    """A wrong value for an error, which a long list would bury."""
+def _short_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."
 
@@ -94,7 +94,7 @@ def _coerce_bool(value: Any, name: str) -> bool:
     text = str(value).lower() if isinstance(value, (str, int)) else ""
     if text in _TRUE or text in _FALSE:
         return text in _TRUE
-    raise ValueError(f"{name} must be True or False, got {_shown(value)}. Write one of the two.")
+    raise ValueError(f"{name} must be True or False, got {_short_repr(value)}. Write one of the two.")
 
 
 def _coerce_int(value: Any, name: str) -> int:
@@ -106,16 +106,18 @@ def _coerce_int(value: Any, name: str) -> int:
                 value = float(value)
             except ValueError:
                 raise ValueError(
-                    f"{name} must be a whole number, got the text {_shown(value)}. Write digits."
+                    f"{name} must be a whole number, got the text {_short_repr(value)}. Write digits."
                 ) from None
     if isinstance(value, bool) or not isinstance(value, (int, float)) or value % 1 != 0:  # inf % 1 is NaN
-        raise ValueError(f"{name} must be a whole number, got {_shown(value)}. Write one without a fraction.")
+        raise ValueError(
+            f"{name} must be a whole number, got {_short_repr(value)}. Write one without a fraction."
+        )
     return int(value)
 
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """Base of all sections. Converts every field at construction, calls `check`, and reports all problems together."""
+    """Coerces and validates a section's fields at construction, and reports all problems together."""
 
     section: ClassVar[str] = ""  # before the names of the fields in messages
     paths: ClassVar[tuple[str, ...]] = ()  # fields with paths, in which ~ is the home folder
@@ -127,7 +129,7 @@ class Settings:
             sound = True
             for field in dataclasses.fields(self):
                 try:
-                    value = coerce(getattr(self, field.name), hints[field.name], self._name(field.name))
+                    value = coerce(getattr(self, field.name), hints[field.name], self._full_name(field.name))
                 except ValueError as error:
                     sound = require(False, str(error))
                 else:
@@ -141,34 +143,32 @@ class Settings:
     def check(self) -> None:
         """Notes values out of range. Sections override it."""
 
-    def _name(self, key: str) -> str:
+    def _full_name(self, key: str) -> str:
         return f"{self.section}.{key}" if self.section else key
 
-    def _at_least(self, minimum: int, **advice: str) -> None:
+    def _require_min(self, minimum: int, **advice: str) -> None:
         """Requires each setting that is named to be finite and at least `minimum`; else says what to do."""
         for key, text in advice.items():
             value = getattr(self, key)
             finite = "finite and " if isinstance(value, float) else ""
             require(
                 minimum <= value < math.inf,
-                f"{self._name(key)} must be {finite}at least {minimum}, got {value}. {text}",
+                f"{self._full_name(key)} must be {finite}at least {minimum}, got {value}. {text}",
             )
 
-    def _fractions(self, *keys: str) -> None:
+    def _require_fractions(self, *keys: str) -> None:
         """Requires that these settings are fractions of the run."""
         for key in keys:
             value = getattr(self, key)
             require(
                 0 <= value <= 1,
-                f"{self._name(key)} must be a fraction of the run in [0, 1], got {value}. 0.1 is a tenth of run.steps.",
+                f"{self._full_name(key)} must be a fraction of the run in [0, 1], got {value}. 0.1 is a tenth of run.steps.",
             )
 
-    def _accepted_by(self, build: Callable[..., Any], *keys: str, when: str = "") -> None:
-        """Requires that a library's function accepts these settings as its arguments, which it checks itself.
+    def _validate_with(self, build: Callable[..., Any], *keys: str, when: str = "") -> None:
+        """Validates settings by passing them to the library function `build` and recording its errors.
 
-        It raises for one at a time, which is then left out to find the next one.
-
-        when: under which other setting this has to hold.
+        Each rejected setting is dropped to find the next. `when` names the condition under which the check applies.
         """
         arguments = {key: value for key in keys if (value := getattr(self, key)) is not None}
         while True:
@@ -176,18 +176,18 @@ class Settings:
                 build(**arguments)
                 return
             except ValueError as error:
-                note(self._name(str(error).replace(", got", f"{when}, got", 1)))
+                record_problem(self._full_name(str(error).replace(", got", f"{when}, got", 1)))
                 if arguments.pop(str(error).split()[0], None) is None:
                     return
 
 
 def to_dict(settings: Settings) -> dict[str, Any]:
-    """Plain nested dicts and lists, ready for strict JSON: an infinite number is a text, which `update` takes."""
+    """Converts settings to nested dicts for strict JSON. Infinities become strings, which `update` accepts."""
     return json.loads(_json.dumps(dataclasses.asdict(settings)))
 
 
 def dotted(settings: Settings, prefix: str = "") -> dict[str, Any]:
-    """All leaves as {"section.key": value}."""
+    """Flattens settings into {"section.key": value}."""
     flat: dict[str, Any] = {}
     for field in dataclasses.fields(settings):
         value = getattr(settings, field.name)
@@ -207,7 +207,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
     known = known or tuple(dotted(settings))  # type: ignore[arg-type]
     if not isinstance(values, Mapping):
         raise ValueError(
-            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {_shown(values)}. Write key: value."
+            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {_short_repr(values)}. Write key: value."
         )
     names = {field.name for field in dataclasses.fields(settings)}  # type: ignore[arg-type]
     sections: dict[str, dict[str, Any]] = {}
@@ -216,7 +216,9 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
         for key, value in values.items():
             head, _, tail = str(key).partition(".")
             if head not in names:
-                note(f"unknown setting {prefix + str(key)!r}. {_known_instead(f'{prefix}{key}', known)}")
+                record_problem(
+                    f"unknown setting {prefix + str(key)!r}. {_suggest_key(f'{prefix}{key}', known)}"
+                )
             elif isinstance(getattr(settings, head), Settings):
                 entries = {tail: value} if tail else value
                 if entries is None:  # a section whose lines are all comments
@@ -224,10 +226,12 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
                 if isinstance(entries, Mapping):
                     sections.setdefault(head, {}).update(entries)
                 else:
-                    note(f"{prefix}{head} is a section, got {_shown(entries)}. Write its keys under it.")
+                    record_problem(
+                        f"{prefix}{head} is a section, got {_short_repr(entries)}. Write its keys under it."
+                    )
             elif tail:
                 full = f"{prefix}{head}"
-                note(
+                record_problem(
                     f"unknown setting {prefix + str(key)!r}. {full} has no keys of its own; write {full}: value."
                 )
             else:
@@ -237,7 +241,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
         return dataclasses.replace(settings, **plain)  # type: ignore[type-var]
 
 
-def _known_instead(name: str, known: Sequence[str]) -> str:
+def _suggest_key(name: str, known: Sequence[str]) -> str:
     """Offers the known name most similar to `name` in the same section, or all names of that section if none is near."""
     section, _, last = name.rpartition(".")
     pool = [k for k in known if k.rpartition(".")[0] == section] or list(known)

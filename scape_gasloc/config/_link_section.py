@@ -1,4 +1,4 @@
-"""The settings of a simulated network."""
+"""Defines the `link` settings, which describe a simulated network."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import math
 from typing import ClassVar
 
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._problems import require
+from scape_gasloc.config._validation_errors import require
 from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
 
 
 @dataclasses.dataclass(frozen=True)
 class LinkConfig(Settings):
-    """Links between the workers over which the time of the run is simulated. Training does not change, and does not wait."""
+    """Describes the links over which the run's time is simulated. Training itself is neither changed nor delayed."""
 
     section: ClassVar[str] = "link"
 

@@ -1,4 +1,4 @@
-"""The section of the model: a preset of `models`, and what is changed in it."""
+"""Defines the `model` settings: a preset and its overrides."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Literal
 
 from scape_gasloc import models
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._problems import did_you_mean, note, require
+from scape_gasloc.config._validation_errors import did_you_mean, record_problem, require
 
 _FIELD = {"tie_embeddings": "tied_head"}  # settings with another name in the models library
 _SCALING = ("factor", "low_freq_factor", "high_freq_factor")
@@ -19,7 +19,7 @@ _LEAVE_OUT = "Leave it out to keep the preset's own."
 
 @dataclasses.dataclass(frozen=True)
 class ModelConfig(Settings):
-    """A preset of `models` and what to change in it. None keeps the preset's own value."""
+    """Selects a model preset and overrides its fields. None keeps the preset's value."""
 
     section: ClassVar[str] = "model"
 
@@ -40,7 +40,7 @@ class ModelConfig(Settings):
     ff_width: int | None = None
     """Width of the feed-forward part."""
     head_dim: int | None = None
-    """Entries of a head. None: width / n_heads, or the preset's own if it also has these two."""
+    """Size of a head. None: width / n_heads, or the preset's own if it also has these two."""
     norm_eps: float | None = None
     """Added to the variance in every norm."""
     rope_theta: float | None = None
@@ -64,7 +64,7 @@ class ModelConfig(Settings):
     """Tokens that each one attends to, itself included (mistral, qwen2 and qwen3 only). None: all before it."""
 
     def check(self) -> None:
-        base = self._preset()
+        base = self._lookup_preset()
         if base is None:
             return
         known = {field.name for field in dataclasses.fields(base)}
@@ -80,7 +80,7 @@ class ModelConfig(Settings):
             f"model.sliding_window must be left out for a Llama, got {self.sliding_window}. Add --model.family mistral, "
             "which is a Llama with a window.",
         )
-        for key, value in self._changes().items():
+        for key, value in self._overrides().items():
             valid &= require(
                 _FIELD.get(key, key) in known,
                 f"model.{key} must be left out for {self.preset}, got {value}. A {base.family.upper()} has no such "
@@ -92,11 +92,11 @@ class ModelConfig(Settings):
             try:
                 self.build()
             except ValueError as error:  # names the library's class, which the trainer's user does not know
-                note(re.sub(r"\b\w+Config\.", "model.", str(error)))
+                record_problem(re.sub(r"\b\w+Config\.", "model.", str(error)))
 
     def build(self) -> models.Config:
-        """The model's configuration. Raises ValueError if its numbers do not fit together."""
-        replaced: dict[str, Any] = {_FIELD.get(key, key): value for key, value in self._changes().items()}
+        """Builds the model's configuration. Raises ValueError if its dimensions are inconsistent."""
+        replaced: dict[str, Any] = {_FIELD.get(key, key): value for key, value in self._overrides().items()}
         if {"width", "n_heads"} & set(replaced):
             replaced.setdefault("head_dim")  # None derives it from these two, rather than keep the preset's
         if "rope_scaling" in replaced:
@@ -109,30 +109,30 @@ class ModelConfig(Settings):
             return model
         # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile,
         # which the slow steps of a wide model repay sooner.
-        most = 32 if model.width >= 512 else 12 if model.width >= 128 else 0
-        unrolls = model.dtype == "float32" and not model.remat and model.n_layers <= most
+        max_unrolled = 32 if model.width >= 512 else 12 if model.width >= 128 else 0
+        unrolls = model.dtype == "float32" and not model.remat and model.n_layers <= max_unrolled
         # Never in part, as demo's four layers would have it: with layers left over, XLA holds all activations twice.
         return dataclasses.replace(model, scan_unroll=model.n_layers if unrolls else 1)
 
     def shape(self) -> models.Config | None:
-        """The same as `build`, or None if that raises an error, which `check` notes."""
+        """Returns the result of `build`, or None on an error, which `check` reports."""
         try:
             return self.build() if self.sound else None
         except (ValueError, TypeError):
             return None
 
-    def _preset(self) -> models.Config | None:
+    def _lookup_preset(self) -> models.Config | None:
         known = self.preset in models.PRESETS
         hint = did_you_mean(self.preset, models.PRESETS) or " Use one of these."
         require(known, f"model.preset must be one of {', '.join(models.PRESETS)}, got {self.preset!r}.{hint}")
         return models.preset(self.preset) if known else None
 
-    def _changes(self) -> dict[str, Any]:
+    def _overrides(self) -> dict[str, Any]:
         return {k: v for k, v in dataclasses.asdict(self).items() if k != "preset" and v is not None}
 
 
 def section_for(model: models.Config, near: str) -> dict[str, Any]:
-    """The section's values that build a model of this shape, without how it computes (dtype, remat, ...).
+    """Returns the `model` settings that reproduce an architecture, without compute options such as dtype and remat.
 
     near: preset to start from; a GPT is replaced for any other model, and any other for a GPT.
     """

@@ -1,4 +1,4 @@
-"""optax's Muon for the trainer's models, behind a dense all-reduce."""
+"""Applies optax's Muon to the trainer's models after a dense all-reduce."""
 
 import functools
 import inspect
@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 import optax
+from jax.typing import DTypeLike
 
 import scape_jax
 from scape_jax._core.chain import make_optimizer
@@ -15,7 +16,7 @@ from scape_jax._core.checks import check_hyperparameters
 _UPDATE_RMS = 0.2
 
 
-def muon_with(
+def make_muon(
     momentum: Any,
     nesterov: bool,
     learning_rate: optax.ScalarOrSchedule,
@@ -27,11 +28,11 @@ def muon_with(
     weight_decay_mask: Any = None,
     clip_norm: float | None = 1.0,
     axis_name: str | None = None,
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike = "float32",
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> scape_jax.Optimizer:
-    """Muon with this momentum for the layers' matrices, and AdamW with `b1` and `b2` for the rest."""
+    """Builds an optimizer that uses Muon for the layers' matrices, and AdamW with `b1` and `b2` for the rest."""
     check_hyperparameters(b1, b2, eps)
     if "consistent_rms" not in inspect.signature(optax.contrib.muon).parameters:
         raise ValueError(f"name muon needs a newer optax than {optax.__version__}. Run pip install -U optax.")
@@ -43,7 +44,7 @@ def muon_with(
         eps=eps,
         adam_b1=b1,
         adam_b2=b2,
-        muon_weight_dimension_numbers=_matrices,
+        muon_weight_dimension_numbers=_muon_dimension_numbers,
         consistent_rms=_UPDATE_RMS,
     )
     mean = scape_jax.all_reduce_gradients(axis_name, clip_norm, payload_dtype, skip_nonfinite, skip_spike)
@@ -53,10 +54,10 @@ def muon_with(
     )
 
 
-muon = functools.partial(muon_with, 0.95, True)
+muon = functools.partial(make_muon, 0.95, True)
 
 
-def _matrices(params: Any) -> Any:
-    """Only the matrices of the stacked layers have three axes: (layer, input, output)."""
+def _muon_dimension_numbers(params: Any) -> Any:
+    """Selects the stacked layer matrices for Muon. They are the only leaves with three axes: (layer, input, output)."""
     of_layers = optax.contrib.MuonDimensionNumbers(reduction_axis=1, output_axis=2)
     return jax.tree.map(lambda x: of_layers if x.ndim == 3 else None, params)

@@ -1,4 +1,4 @@
-"""The section of the optimizer and its exchange."""
+"""Defines the `optimizer` settings."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._optimizers import OPTIMIZERS, Kind, names_taking
-from scape_gasloc.config._problems import require
+from scape_gasloc.config._optimizers import OPTIMIZERS, Spec, names_taking
+from scape_gasloc.config._validation_errors import require
 from scape_jax._compress.layout import BITS
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ else:
 
 @dataclasses.dataclass(frozen=True)
 class OptimizerConfig(Settings):
-    """The optimizer and its exchange; `scape_jax.scape` explains each argument."""
+    """Configures the optimizer and its communication. `scape_jax.scape` explains each argument."""
 
     section: ClassVar[str] = "optimizer"
 
@@ -51,7 +51,7 @@ class OptimizerConfig(Settings):
     """Whether SCAPE selects the top entries in each block, or in each worker's share of a parameter array as the paper
     does."""
     block_size: int = 4096
-    """Entries in a block, the unit in which entries are selected or rotated. Smaller parameter arrays are sent whole."""
+    """Entries in a block, the unit in which entries are selected or rotated. Smaller parameter arrays are sent dense."""
     codec: Literal["auto", "bitmap", "index"] = "auto"
     """Encoding of the masks. auto takes the smaller one."""
     payload_dtype: Literal["float32", "bfloat16"] = "float32"
@@ -79,12 +79,12 @@ class OptimizerConfig(Settings):
     """How scape and onebit compute their update: xla is plain JAX, pallas and triton are GPU kernels, and auto uses GPU or
     CPU kernels where they fit. With bits, only xla and auto can be chosen."""
     sharded: bool = False
-    """Divide SCAPE's float32 parameters and moments among the workers, and give every worker a bfloat16 copy."""
+    """Shard SCAPE's float32 parameters and moments over the workers, and give every worker a bfloat16 copy."""
     offload: Literal["off", "auto", "on"] = "off"
     """Keep each worker's own optimizer state in host memory between steps, and the outer optimizer's state during local
     steps. auto does so if the devices support it."""
     dense: tuple[str, ...] = ("norm", "bias", "scale")
-    """Parameters whose path contains one of these words are always sent whole."""
+    """Parameters whose path contains one of these words are always sent uncompressed."""
     no_decay: tuple[str, ...] = ("norm", "bias", "scale")
     """Parameters whose path contains one of these words have no weight decay."""
     linger: int = 0
@@ -100,19 +100,20 @@ class OptimizerConfig(Settings):
     Their other settings stay as they are. That takes about 4.2 bytes of state per parameter. 0 disables it."""
 
     @property
-    def _kind(self) -> Kind:
+    def _spec(self) -> Spec:
         return OPTIMIZERS[self.name]
 
     @property
     def is_sparse(self) -> bool:
-        return self._kind.compresses or self.bits > 0
+        return self._spec.compresses or self.bits > 0
 
     @property
     def has_density(self) -> bool:
-        return self._kind.takes("density")
+        return self._spec.takes("density")
 
     @property
     def _title(self) -> str:
+        """Returns the optimizer's display name, such as "whitened adamw in 2 bits"."""
         return (
             "whitened " * self.whiten
             + self.name
@@ -120,17 +121,17 @@ class OptimizerConfig(Settings):
         )
 
     @property
-    def _depends_on_parts(self) -> bool:
-        """Whether the state fits only one division of the model over a worker's devices."""
-        return self._kind.has_rows or self.whiten or self.bits > 0
+    def _depends_on_sharding(self) -> bool:
+        """Returns whether the state is tied to one sharding of the model over a worker's devices."""
+        return self._spec.has_rows or self.whiten or self.bits > 0
 
     @property
     def offload_wanted(self) -> bool | Literal["auto"]:
-        """`offload` as the libraries take it."""
+        """Returns `offload` in the form that the libraries accept."""
         return "auto" if self.offload == "auto" else self.offload == "on"
 
     def decay_warning(self) -> str | None:
-        """A warning if the embedding's higher rate also speeds up its weight decay, or None."""
+        """Returns a warning if the embedding's higher learning rate also speeds up its weight decay, or None."""
         if (
             self.embedding_factor <= 1
             or not self.weight_decay
@@ -144,22 +145,22 @@ class OptimizerConfig(Settings):
 
     def check(self) -> None:
         # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
-        keys, takes = ("b1", "b2", "mask_every", "density"), self._kind.takes
+        keys, takes = ("b1", "b2", "mask_every", "density"), self._spec.takes
         own = filter(takes, (*keys, "block_size", "staleness_power"))
-        when = "" if self._kind.build is scape_jax.scape else f" with optimizer.name {self.name}"
-        self._accepted_by(functools.partial(self._kind.build, 0.0), *own, when=when)
-        self._accepted_by(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
-        if not self._kind.has_rows:
-            self._at_least(32, block_size="4096 is usual.")
+        when = "" if self._spec.build is scape_jax.scape else f" with optimizer.name {self.name}"
+        self._validate_with(functools.partial(self._spec.build, 0.0), *own, when=when)
+        self._validate_with(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
+        if not self._spec.has_rows:
+            self._require_min(32, block_size="4096 is usual.")
         if not takes("staleness_power"):
-            self._at_least(0, staleness_power="0 is usual.")
+            self._require_min(0, staleness_power="0 is usual.")
         if takes("linger"):
-            self._at_least(0, linger="0 disables it.")
+            self._require_min(0, linger="0 disables it.")
         require(
             not (takes("linger") and self.linger) or self.revision > 1,
             "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Set it to 0.",
         )
-        self._at_least(
+        self._require_min(
             0,
             weight_decay="0 disables decay.",
             clip_norm="0 disables clipping.",
@@ -178,16 +179,16 @@ class OptimizerConfig(Settings):
             f"optimizer.embedding_factor must be 1 with optimizer.sharded, got {self.embedding_factor}. Leave one of the "
             "two out.",
         )
-        self._fractions("density_warmup_fraction")
+        self._require_fractions("density_warmup_fraction")
         in_jax = self.implementation in ("auto", "xla")
         require(
-            not self.sharded or (self._kind.takes("sharded") and in_jax),
+            not self.sharded or (self._spec.takes("sharded") and in_jax),
             f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
         plain = in_jax and self.clip_order == "before" and not self.staleness_power
         require(
-            self.rule == "paper" or (self._kind.takes("rule") and plain),
+            self.rule == "paper" or (self._spec.takes("rule") and plain),
             f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, implementation auto or xla, "
             f"clip_order before and staleness_power 0, got {self.name}, {self.implementation}, {self.clip_order} and "
             f"{self.staleness_power}. Set these, or leave the rule out.",
@@ -202,7 +203,7 @@ class OptimizerConfig(Settings):
         )
         dense = " or ".join(name for name, kind in OPTIMIZERS.items() if not kind.compresses)
         require(
-            not self._kind.compresses,
+            not self._spec.compresses,
             f"optimizer.bits needs optimizer.name {dense}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
@@ -215,7 +216,7 @@ class OptimizerConfig(Settings):
 
 
 def allows_bits(chosen: Collection[str]) -> bool:
-    """Whether AdamW with `optimizer.bits` honours all these dotted names. Any other asks for a preset's own method."""
+    """Returns whether AdamW with `optimizer.bits` supports all the `chosen` settings."""
     keys = {key.removeprefix("optimizer.") for key in chosen if key.startswith("optimizer.")}
     of_trainer = ("bits", "offload", "no_decay", "embedding_factor")
     return "payload_dtype" not in keys and all(

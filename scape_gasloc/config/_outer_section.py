@@ -1,4 +1,4 @@
-"""The section of what happens between islands: rounds of local steps, and the outer optimizer that joins them."""
+"""Defines the `outer` settings: rounds of local steps, and the outer optimizer that synchronizes the islands."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 
 import gasloc_jax
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._problems import require
+from scape_gasloc.config._validation_errors import require
 
 OuterName = Literal["none", "gasloc", "diloco", "local_sgd", "local_gossip", "dadam", "local_dadam", "noloco"]
 _ALL_TO_ALL = ("diloco", "local_sgd")  # defined on the complete graph only
@@ -21,7 +21,7 @@ _RATIO_OF_ONE_STEP = 2.0  # the largest rate / (1 - momentum) at H = 1; 1.3 cost
 
 @dataclasses.dataclass(frozen=True)
 class OuterConfig(Settings):
-    """Rounds of mesh.worker islands; gasloc_jax explains each method. none: one island, with an exchange in every step.
+    """Configures rounds of local steps on mesh.worker islands. With none, one island communicates in every step.
 
     run.steps counts nominal inner steps, and a round is `local_steps` of them (the largest of a list). A run that ends
     within a round takes the remaining steps as its last round, and says so. Evaluations and checkpoints come at the first
@@ -70,33 +70,33 @@ class OuterConfig(Settings):
 
     @property
     def momentum_in_use(self) -> float:
-        """The given momentum, or the method's own."""
+        """Returns the configured momentum, or the method's default."""
         if self.momentum is None or self.name in WITHOUT_STEP:
             return _MOMENTUM.get(self.name, 0.0)
         return self.momentum
 
     @property
     def has_residual(self) -> bool:
-        """Whether messages leave something to be sent later."""
+        """Returns whether messages are compressed, and so need an error-feedback residual."""
         return self.payload_dtype != "float32" or self.payload_density < 1
 
     @property
     def steps_per_round(self) -> int:
-        """H in nominal steps; no worker takes more in a round."""
+        """Returns H, the largest number of local steps that any worker takes in a round."""
         return self.local_steps if isinstance(self.local_steps, int) else max(self.local_steps)
 
     def steps_of_each(self, workers: int) -> list[int]:
-        """H of every worker, as set."""
+        """Returns the configured number of local steps for each worker."""
         return [self.local_steps] * workers if isinstance(self.local_steps, int) else list(self.local_steps)
 
     @property
     def measures(self) -> bool:
-        """Whether the two halves of a round are timed."""
+        """Returns whether the local steps and the exchange of a round are timed separately."""
         return self.adapt or (self.delay == 0 if self.measure is None else self.measure)
 
     @property
     def _step_is_preset(self) -> bool:
-        """Whether rate and momentum may be a configuration's, so that a single flag can change the method."""
+        """Returns whether the outer rate and momentum are a preset's, which must not block a change of method."""
         return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP)
 
     def check(self) -> None:
@@ -106,7 +106,7 @@ class OuterConfig(Settings):
             f"outer.local_steps must be at least 1 for every worker, got {self.local_steps}. 4 to 30 are usual.",
         ):
             self._check_steps(steps)
-        self._accepted_by(gasloc_jax.diloco, "learning_rate", "momentum")
+        self._validate_with(gasloc_jax.diloco, "learning_rate", "momentum")
         if self.name in WITHOUT_STEP:
             require(
                 self._step_is_preset,
@@ -119,8 +119,8 @@ class OuterConfig(Settings):
                 f"outer.topology must be complete for {self.name}, got {self.topology}. Give --outer.topology complete, "
                 "or use gasloc or local_gossip.",
             )
-        self._accepted_by(gasloc_jax.random_ring, "peers")
-        self._accepted_by(gasloc_jax.gasloc, "payload_density")
+        self._validate_with(gasloc_jax.random_ring, "peers")
+        self._validate_with(gasloc_jax.gasloc, "payload_density")
         require(
             self.peers == 2 or self.topology == "random_ring",
             f"outer.topology must be random_ring with outer.peers {self.peers}, got {self.topology}. Give it, or leave the "
@@ -136,7 +136,7 @@ class OuterConfig(Settings):
             f"outer.payload_dtype must not be {self.payload_dtype} where workers send each other parameters, as "
             f"{self.name} does with {self.topology or 'random_pairs'}. Use int8, or --outer.name diloco.",
         )
-        self._at_least(1, fragments="1 exchanges the whole model in every round.")
+        self._require_min(1, fragments="1 exchanges the whole model in every round.")
         require(
             self.drift_weight == "uniform" or (self.fragments == 1 and self.delay == 0),
             f"outer.drift_weight must be uniform with fragments or a delay, got {self.drift_weight}, {self.fragments} "
@@ -182,7 +182,7 @@ class OuterConfig(Settings):
     given_in_vain = ignored_settings  # its name in the first release
 
     def step_warning(self) -> str | None:
-        """A warning if rounds of one step have the outer step of long rounds, or None."""
+        """Returns a warning if rounds of one step have the outer step of long rounds, or None."""
         if self.name not in ("gasloc", "diloco") or self.steps_per_round * self.fragments > 1:
             return None
         ratio = self.learning_rate / (1 - self.momentum_in_use)

@@ -1,4 +1,4 @@
-"""The sections of a run's settings. Model, optimizer and outer optimizer have files of their own."""
+"""Defines the run, data, schedule, mesh, eval, checkpoint and log settings."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import math
 from typing import ClassVar, Literal
 
 from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._problems import require
+from scape_gasloc.config._validation_errors import require
 
 
 @dataclasses.dataclass(frozen=True)
 class RunConfig(Settings):
-    """What is run, for how long, and where its results go."""
+    """Sets the run's name, length, output folder and failure handling."""
 
     section: ClassVar[str] = "run"
     paths: ClassVar[tuple[str, ...]] = ("folder",)
@@ -42,8 +42,8 @@ class RunConfig(Settings):
     """On CPUs, keep freed memory for the next step instead of giving it back to the system: faster, and larger."""
 
     def check(self) -> None:
-        self._at_least(1, steps="Give the steps to train.")
-        self._at_least(
+        self._require_min(1, steps="Give the steps to train.")
+        self._require_min(
             0,
             compare_every="0 disables the comparison.",
             most_skipped="0 allows any number.",
@@ -64,14 +64,14 @@ class RunConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class DataConfig(Settings):
-    """The training data and the size of a batch."""
+    """Selects the training data and the batch size."""
 
     section: ClassVar[str] = "data"
     paths: ClassVar[tuple[str, ...]] = ("source", "cache")
 
     source: str | tuple[str, ...] = "stdlib"
     """"stdlib" (the running Python's own sources), or a folder with train.tokens and validation.tokens. Several folders are
-    mixed. A run that continues a model also takes text or chats, which it prepares with the model's tokenizer."""
+    mixed. A run that fine-tunes a model also takes text or chats, which it prepares with the model's tokenizer."""
     weights: tuple[float, ...] = ()
     """Share of each of several sources, in any unit. Empty reads as much of each as it has."""
     mask_documents: bool = False
@@ -108,7 +108,7 @@ class DataConfig(Settings):
             self.shuffle_near == 0 or self.shuffle_near > 1,
             f"data.shuffle_near must be 0 or at least 2, got {self.shuffle_near}. 0 shuffles among all.",
         )
-        self._at_least(
+        self._require_min(
             1,
             global_batch="Give the sequences of all workers together.",
             accumulate="1 takes the batch in one go.",
@@ -118,7 +118,7 @@ class DataConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class ScheduleConfig(Settings):
-    """The learning rate over the run, in fractions of its steps, so that a shorter run keeps its shape."""
+    """Sets the learning rate schedule, in fractions of the run so that a shorter run keeps its shape."""
 
     section: ClassVar[str] = "schedule"
 
@@ -151,8 +151,8 @@ class ScheduleConfig(Settings):
                 f"schedule.end_learning_rate must be in [0, learning_rate = {peak}], got {end}. A tenth of the "
                 f"peak, {peak / 10:g}, is usual.",
             )
-        self._fractions("warmup_fraction", "decay_fraction", "warmup_from")
-        self._at_least(0, start_step="0 begins with the run.")
+        self._require_fractions("warmup_fraction", "decay_fraction", "warmup_from")
+        self._require_min(0, start_step="0 begins with the run.")
         require(
             self.end_step == 0 or self.end_step > max(0, self.start_step),
             f"schedule.end_step must be 0 or above schedule.start_step = {self.start_step}, got {self.end_step}. 0 ends "
@@ -162,7 +162,7 @@ class ScheduleConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class MeshConfig(Settings):
-    """The workers and their devices."""
+    """Lays out the workers and their devices."""
 
     section: ClassVar[str] = "mesh"
 
@@ -194,25 +194,25 @@ class MeshConfig(Settings):
 
     @property
     def devices(self) -> int:
-        """Number of devices if no workers share one."""
+        """Returns the number of devices needed if no workers share one."""
         return self.workers * self.devices_of_worker
 
     @property
     def batch_parts(self) -> int:
-        """Number of parts into which a batch is divided."""
+        """Returns the number of shards of a global batch."""
         return self.worker * self.data * self.fsdp
 
     def check(self) -> None:
-        whole = "1 keeps a worker's parameters whole."
-        self._at_least(
+        whole = "1 leaves a worker's parameters unsharded."
+        self._require_min(
             1, data="1 is a single worker.", worker="1 is a single island.", fsdp=whole, tensor=whole
         )
-        self._at_least(0, workers_per_device="0 chooses by the devices at hand.")
+        self._require_min(0, workers_per_device="0 chooses by the devices at hand.")
 
 
 @dataclasses.dataclass(frozen=True)
 class EvalConfig(Settings):
-    """Validation loss during the run; it is always measured at the end."""
+    """Schedules validation during the run. The loss is always measured at the end."""
 
     section: ClassVar[str] = "eval"
 
@@ -225,12 +225,14 @@ class EvalConfig(Settings):
 
     def check(self) -> None:
         everything = "0 takes all held-out text."
-        self._at_least(0, every="0 evaluates only at the end.", batches=everything, final_batches=everything)
+        self._require_min(
+            0, every="0 evaluates only at the end.", batches=everything, final_batches=everything
+        )
 
 
 @dataclasses.dataclass(frozen=True)
 class CheckpointConfig(Settings):
-    """Checkpoints, and the parameters that a run starts from."""
+    """Configures checkpoints, and the parameters that a run starts from."""
 
     section: ClassVar[str] = "checkpoint"
     paths: ClassVar[tuple[str, ...]] = ("parameters_from",)
@@ -248,13 +250,13 @@ class CheckpointConfig(Settings):
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 
     def check(self) -> None:
-        self._at_least(
+        self._require_min(
             0, every="0 saves only at the end and on a signal.", keep_every="0 keeps only the newest."
         )
-        self._at_least(1, keep="1 keeps only the newest.")
+        self._require_min(1, keep="1 keeps only the newest.")
         worker = self.parameters_worker
         if worker is not None:
-            self._at_least(0, parameters_worker="Count the workers from 0.")
+            self._require_min(0, parameters_worker="Count the workers from 0.")
             require(
                 worker < 0 or bool(self.parameters_from),
                 f"checkpoint.parameters_worker must come with checkpoint.parameters_from, got {worker} alone. Name the "
@@ -264,7 +266,7 @@ class CheckpointConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class LogConfig(Settings):
-    """Metrics and where they go."""
+    """Configures which metrics are logged, and where."""
 
     section: ClassVar[str] = "log"
 
@@ -278,4 +280,4 @@ class LogConfig(Settings):
     """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for one of your own."""
 
     def check(self) -> None:
-        self._at_least(1, every="1 writes a record for each step.")
+        self._require_min(1, every="1 writes a record for each step.")

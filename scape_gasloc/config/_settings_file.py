@@ -22,7 +22,7 @@ _NO_BREAK = re.compile(r"^[ \u00a0]+|:\u00a0+", re.MULTILINE)  # spaces of web p
 
 
 def read_values(path: str | Place) -> dict[str, Any]:
-    """The settings in a .json, .yaml or .yml file."""
+    """Reads the settings in a .json, .yaml or .yml file."""
     path = place(path)
     if not path.is_file():
         raise ValueError(f"no settings file at {path}. Give --config-file a .json or .yaml file that exists.")
@@ -55,20 +55,20 @@ def _parse_json(text: str) -> Any:
     if not text.strip():
         raise ValueError("an empty file")
     try:
-        return json.loads(text, object_pairs_hook=_unique)
+        return json.loads(text, object_pairs_hook=_dict_without_duplicates)
     except json.JSONDecodeError as error:
         try:
             import json5  # only for files that the standard library refuses, since it is slow
         except ImportError:
             raise error from None
     try:
-        return json5.loads(text, object_pairs_hook=_unique)
+        return json5.loads(text, object_pairs_hook=_dict_without_duplicates)
     except ValueError as error:
         raise ValueError(_JSON5_ERROR.sub(r"an unexpected \2 in line \1, column \3", str(error))) from None
 
 
-def _unique(items: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Returns an object's keys and values, and refuses a key that stands twice in it."""
+def _dict_without_duplicates(items: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Builds a dict from a JSON object's pairs, rejecting duplicate keys."""
     values: dict[str, Any] = {}
     for name, value in items:
         if name in values:
@@ -85,7 +85,7 @@ def _parse_yaml(text: str) -> Any:
         except yaml.YAMLError:
             if "\t" not in text:
                 raise
-            text = _without_tabs(text)
+            text = _expand_tabs(text)
             root = yaml.compose(text)
         if root is not None:
             _expanded_size(root, _MAX_GROWTH * len(text) + _FREE_SIZE, {})
@@ -114,7 +114,7 @@ def _expanded_size(node: Any, limit: int, sizes: dict[int, int]) -> int:
 
 
 def _check_unique(node: Any) -> None:
-    """Refuses a key that stands twice in a section, since YAML would ignore the first one."""
+    """Rejects duplicate keys in a YAML mapping, where the parser would silently drop the first."""
     if node is None or node.id != "mapping":
         return
     lines: dict[str, int] = {}
@@ -125,7 +125,7 @@ def _check_unique(node: Any) -> None:
         _check_unique(value)
 
 
-def _without_tabs(text: str) -> str:
+def _expand_tabs(text: str) -> str:
     """Replaces tabs, which YAML refuses outside of quotes; their meaning is clear if all lines are indented by them."""
     indents = list(_INDENT.finditer(text))
     tabs, blanks = ([match for match in indents if sign in match[0]] for sign in "\t ")

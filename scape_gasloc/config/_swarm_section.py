@@ -1,4 +1,4 @@
-"""The section that makes a run a member of a swarm."""
+"""Defines the `swarm` settings, which make a run a member of a swarm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import gasloc_jax
 from gasloc_jax.swarm._access import parse_address
 from scape_gasloc.config._fields import Settings
 from scape_gasloc.config._outer_section import FEW_BITS, OuterConfig
-from scape_gasloc.config._problems import note, require
+from scape_gasloc.config._validation_errors import record_problem, require
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"
 _NUMBERS = ("wait_for", "max_age", "patience", "wait_secs", "round_secs", "join_secs")
@@ -20,7 +20,7 @@ _OUTERS = ("gasloc", "diloco", "local_sgd", "local_gossip")
 
 @dataclasses.dataclass(frozen=True)
 class SwarmConfig(Settings):
-    """Train with other runs, which join and leave at any time (docs/swarm.md). `join` or `listen` turns this on.
+    """Trains with other runs, which join and leave at any time (docs/swarm.md). `join` or `listen` turns this on.
 
     The run with all its workers is one member. data.global_batch is its own batch, and run.steps counts the swarm's steps.
     """
@@ -55,7 +55,7 @@ class SwarmConfig(Settings):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Those of `join`."""
+        """Returns the addresses in `join` as a tuple."""
         return tuple(filter(None, (self.join,) if isinstance(self.join, str) else self.join))
 
     @property
@@ -63,14 +63,14 @@ class SwarmConfig(Settings):
         return bool(self.addresses or self.listen)
 
     def check(self) -> None:
-        """Leaves out the secrets, without which a stored run must open too."""
+        """Validates everything except the secrets, since a stored run must load without them."""
         for key, texts in (("join", self.addresses), ("listen", filter(None, [self.listen]))):
             for text in texts:
                 try:
                     parse_address(text, f"swarm.{key}")
                 except ValueError as error:
-                    note(str(error))
-        self._accepted_by(gasloc_jax.Swarm, *_NUMBERS, *(["name"] if self.name else []))
+                    record_problem(str(error))
+        self._validate_with(gasloc_jax.Swarm, *_NUMBERS, *(["name"] if self.name else []))
 
     def check_rounds(self, outer: OuterConfig, rollbacks: int) -> None:
         """Notes the settings that members cannot follow independently."""
@@ -81,7 +81,7 @@ class SwarmConfig(Settings):
         )
         require(
             outer.payload_dtype not in FEW_BITS,
-            f"outer.payload_dtype must not be {outer.payload_dtype} in a swarm: a member that missed such a drift would "
+            f"outer.payload_dtype must not be {outer.payload_dtype} in a swarm: a member that missed such an update would "
             "differ for ever. Use int8, with an outer.payload_density for still fewer bytes.",
         )
         for name, value, instead in (
@@ -92,14 +92,14 @@ class SwarmConfig(Settings):
             require(not value, f"{name} must be left out in a swarm, got {value}: {instead}.")
 
     def arguments(self) -> dict[str, Any]:
-        """Those of `gasloc_jax.Swarm`, with the password."""
+        """Returns the keyword arguments of `gasloc_jax.Swarm`, including the password."""
         texts = {key: getattr(self, key) or None for key in ("listen", "name", "certificates")}
         same = {key: getattr(self, key) for key in (*_NUMBERS, "adapt")}
         return {"join": self.addresses, "password": read_password(self.password_file), **texts, **same}
 
 
 def read_password(file: str | Path | None) -> str | None:
-    """The password in a file, or else in the environment; None if there is none. Blanks around it do not count."""
+    """Reads the password from a file or else the environment, stripped of whitespace. Returns None if there is none."""
     if not file:
         return os.environ.get(PASSWORD_VARIABLE, "").strip() or None
     try:

@@ -1,4 +1,4 @@
-"""Named configurations: the papers' runs, the demonstrations, and a tiny one for tests.
+"""Defines the named configurations: the papers' runs, the demos, and a tiny one for tests.
 
 gpt345m, llama500m and llama1p8b are the runs of SCAPE (arXiv 2607.01678), gasloc134m and gasloc551m those of GASLoC (arXiv
 2606.11081). docs/reproduce.md says which of their settings the papers leave open.
@@ -13,7 +13,6 @@ from scape_gasloc.config._fields import update
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
 from scape_gasloc.config._outer_section import PUBLISHED_STEP, OuterConfig
-from scape_gasloc.config._problems import did_you_mean
 from scape_gasloc.config._sections import (
     CheckpointConfig,
     DataConfig,
@@ -23,7 +22,8 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
-from scape_gasloc.config._tuned import tuned
+from scape_gasloc.config._tuned_defaults import tuned
+from scape_gasloc.config._validation_errors import did_you_mean
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
@@ -40,12 +40,12 @@ def demo() -> Config:
 
     The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
     """
-    return tuned(_demo())
+    return tuned(_untuned_demo())
 
 
 def scape_demo() -> Config:
-    """The same with whitened SCAPE, at density 0.1."""
-    return tuned(_scape_demo())
+    """Returns the demo with whitened SCAPE at density 0.1."""
+    return tuned(_untuned_scape_demo())
 
 
 def gasloc_demo() -> Config:
@@ -54,7 +54,7 @@ def gasloc_demo() -> Config:
     The command line makes the rounds shorter and whitens the gradients, where its flags allow that (docs/gossip.md).
     """
     return dataclasses.replace(
-        _scape_demo(),
+        _untuned_scape_demo(),
         run=RunConfig(name="gasloc-demo", steps=1000),
         optimizer=OptimizerConfig(name="adamw"),
         outer=OuterConfig(name="gasloc", local_steps=10),
@@ -62,7 +62,7 @@ def gasloc_demo() -> Config:
     )
 
 
-def _demo() -> Config:
+def _untuned_demo() -> Config:
     return Config(
         run=RunConfig(name="demo", steps=1000),
         model=ModelConfig(preset="demo"),
@@ -76,9 +76,9 @@ def _demo() -> Config:
     )
 
 
-def _scape_demo() -> Config:
+def _untuned_scape_demo() -> Config:
     return update(
-        _demo(),
+        _untuned_demo(),
         {
             "run.name": "scape-demo",
             "optimizer": {"name": "scape", "density": 0.1, "density_warmup_fraction": 0.1},
@@ -88,7 +88,7 @@ def _scape_demo() -> Config:
 
 
 def tiny() -> Config:
-    """Takes seconds: for tests and for trying an option."""
+    """Returns a run that takes seconds, for tests and for trying an option."""
     return Config(
         run=RunConfig(name="tiny", steps=20),
         model=ModelConfig(preset="tiny", vocab_size=257),
@@ -103,7 +103,7 @@ def tiny() -> Config:
 
 
 def finetune() -> Config:
-    """Continues the model of checkpoint.parameters_from. The command line fits the run to model, text and machine."""
+    """Fine-tunes the model in checkpoint.parameters_from. The command line adapts the run to model, text and machine."""
     return Config(
         run=RunConfig(name="finetune", steps=300),
         data=DataConfig(global_batch=8, length=128),
@@ -113,10 +113,10 @@ def finetune() -> Config:
 
 
 def gpt345m() -> Config:
-    """GPT-2 medium on OpenWebText."""
+    """Trains GPT-2 medium on OpenWebText."""
     data = DataConfig(source="data/openwebtext-gpt2", global_batch=512, accumulate=8, length=1024)
     return update(
-        _of_scape("gpt345m", data),
+        _scape_paper_config("gpt345m", data),
         {
             "optimizer": {"b2": 0.999, "weight_decay": 0.01},
             "schedule": {"learning_rate": 1.5e-4, "end_learning_rate": 1e-5, "warmup_fraction": 0.05},
@@ -125,31 +125,31 @@ def gpt345m() -> Config:
 
 
 def llama500m() -> Config:
-    """H2O-Danube3-500M shape on SlimPajama-6B."""
-    return _of_scape("llama500m", _slimpajama_data(4096))
+    """Trains the H2O-Danube3-500M architecture on SlimPajama-6B."""
+    return _scape_paper_config("llama500m", _slimpajama_data(4096))
 
 
 def llama500m_whitened() -> Config:
-    """The same by whitened SCAPE."""
-    return tuned(_llama500m_whitened())
+    """Returns `llama500m` with whitened SCAPE."""
+    return tuned(_untuned_llama500m_whitened())
 
 
 def llama500m_onebit() -> Config:
-    """The same by whitened onebit."""
-    return tuned(_llama500m_onebit())
+    """Returns `llama500m` with whitened onebit."""
+    return tuned(_untuned_llama500m_onebit())
 
 
 def llama500m_compressed() -> Config:
-    """The same by AdamW, with gradients in two bits."""
+    """Returns `llama500m` with AdamW and gradients quantized to two bits."""
     optimizer = {"name": "adamw", "bits": 2, "density_warmup_fraction": 0.0}
     return update(llama500m(), {"run.name": "llama500m-compressed", "optimizer": optimizer})
 
 
-def _llama500m_whitened() -> Config:
+def _untuned_llama500m_whitened() -> Config:
     return update(llama500m(), {"run.name": "llama500m-whitened"})
 
 
-def _llama500m_onebit() -> Config:
+def _untuned_llama500m_onebit() -> Config:
     return update(
         llama500m(),
         {
@@ -161,34 +161,34 @@ def _llama500m_onebit() -> Config:
 
 
 def llama1p8b() -> Config:
-    """H2O-Danube-1.8B shape on SlimPajama-6B."""
-    return _of_scape("llama1p8b", _slimpajama_data(2048))
+    """Trains the H2O-Danube-1.8B architecture on SlimPajama-6B."""
+    return _scape_paper_config("llama1p8b", _slimpajama_data(2048))
 
 
 def llama134m() -> Config:
-    """Llama-3-style decoder of 134 M parameters on FineWeb, by SCAPE; of no paper."""
-    return _large("llama134m", _fineweb_data())
+    """Trains a 134 M Llama-3-style decoder on FineWeb with SCAPE. It is from neither paper."""
+    return _large_run_config("llama134m", _fineweb_data())
 
 
 def llama551m() -> Config:
-    """Llama-3-style decoder of 551 M parameters on FineWeb, by SCAPE; of no paper."""
-    return _large("llama551m", _fineweb_data())
+    """Trains a 551 M Llama-3-style decoder on FineWeb with SCAPE. It is from neither paper."""
+    return _large_run_config("llama551m", _fineweb_data())
 
 
 def gasloc134m() -> Config:
-    """GASLoC's smaller model on 2.7 B tokens of FineWeb: eight workers that meet in random pairs every 30 steps."""
-    return _of_gasloc("gasloc134m", steps=1278, learning_rate=3e-3)
+    """Trains GASLoC's smaller model on 2.7 B tokens of FineWeb: eight workers gossip in random pairs every 30 steps."""
+    return _gasloc_paper_config("gasloc134m", steps=1278, learning_rate=3e-3)
 
 
 def gasloc551m() -> Config:
-    """GASLoC's larger model on 11 B tokens."""
-    return _of_gasloc("gasloc551m", steps=5255, learning_rate=2e-3)
+    """Trains GASLoC's larger model on 11 B tokens."""
+    return _gasloc_paper_config("gasloc551m", steps=5255, learning_rate=2e-3)
 
 
-def _of_gasloc(name: str, steps: int, learning_rate: float) -> Config:
+def _gasloc_paper_config(name: str, steps: int, learning_rate: float) -> Config:
     outer_rate, momentum = PUBLISHED_STEP
     return update(
-        _large(name, _fineweb_data()),
+        _large_run_config(name, _fineweb_data()),
         {
             "run.steps": steps,
             "data.global_batch": 1024,
@@ -203,8 +203,8 @@ def _of_gasloc(name: str, steps: int, learning_rate: float) -> Config:
     )
 
 
-def _of_scape(name: str, data: DataConfig) -> Config:
-    return update(_large(name, data), {"optimizer.density_warmup_fraction": 0.1})
+def _scape_paper_config(name: str, data: DataConfig) -> Config:
+    return update(_large_run_config(name, data), {"optimizer.density_warmup_fraction": 0.1})
 
 
 def _slimpajama_data(length: int) -> DataConfig:
@@ -215,7 +215,7 @@ def _fineweb_data() -> DataConfig:
     return DataConfig(source="data/fineweb-llama", global_batch=512, accumulate=16, length=2048)
 
 
-def _large(name: str, data: DataConfig) -> Config:
+def _large_run_config(name: str, data: DataConfig) -> Config:
     return Config(
         run=RunConfig(name=name, steps=100_000),
         model=ModelConfig(preset=name),
@@ -247,15 +247,15 @@ _ALL = (
 PRESETS = {f.__name__.replace("_", "-"): f for f in _ALL}
 # The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
 _UNTUNED = {
-    "demo": _demo,
-    "scape-demo": _scape_demo,
-    "llama500m-whitened": _llama500m_whitened,
-    "llama500m-onebit": _llama500m_onebit,
+    "demo": _untuned_demo,
+    "scape-demo": _untuned_scape_demo,
+    "llama500m-whitened": _untuned_llama500m_whitened,
+    "llama500m-onebit": _untuned_llama500m_onebit,
 }
 
 
 def preset(name: str) -> Config:
-    """A named configuration, one of `PRESETS`."""
+    """Returns the configuration with this name in `PRESETS`."""
     if name not in PRESETS:
         hint = did_you_mean(name, tuple(PRESETS)) or " Use one of these."
         raise ValueError(f"--config must be one of {', '.join(PRESETS)}, got {name!r}.{hint}")

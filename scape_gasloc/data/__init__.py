@@ -1,4 +1,4 @@
-"""Token files and tokenizers, and batches read from them."""
+"""Provides token files, tokenizers and batch loaders."""
 
 from typing import TYPE_CHECKING
 

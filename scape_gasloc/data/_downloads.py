@@ -1,4 +1,4 @@
-"""Copies on this machine of token files, tokenizers and models that lie in a bucket: these are read from a disk."""
+"""Downloads token files, tokenizers and models from a bucket into a local cache."""
 
 import contextlib
 import hashlib
@@ -17,8 +17,8 @@ from scape_gasloc.data.token_file import TOKENS_OFFSET, bytes_of_file
 
 _VERSIONS = ".versions.json"
 _PIECE_BYTES = 1 << 25
-_AT_ONCE = 8
-_OF_TOKENS = re.compile(r"(train|validation)\.(tokens|documents|prompts)")
+_PARALLEL_READS = 8
+_TOKEN_FILE = re.compile(r"(train|validation)\.(tokens|documents|prompts)")
 
 
 def default_cache_folder() -> Path:
@@ -32,21 +32,23 @@ def is_of_tokenizer(name: str) -> bool:
 
 
 def tokens_here(source: str, cache: str = "") -> str:
-    """A source of token files as it is, or if it is in a bucket the folder of its copy."""
+    """Returns a local folder for a token source, downloading it first if it is in a bucket."""
     folder = place(source)
     if not isinstance(folder, BucketPath):
         return source
-    return str(copy_of(folder, lambda name: bool(_OF_TOKENS.fullmatch(name)) or is_of_tokenizer(name), cache))
+    return str(
+        copy_of(folder, lambda name: bool(_TOKEN_FILE.fullmatch(name)) or is_of_tokenizer(name), cache)
+    )
 
 
 def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:
-    """A folder in the cache with the wanted files of `folder` itself. Downloads those that are missing or have changed."""
+    """Syncs the wanted top-level files of a bucket folder into the cache, and returns the local folder."""
     digest = hashlib.sha256(str(folder).encode()).hexdigest()[:8]
     name = re.sub(r"[^\w.-]", "_", folder.name)[:40]
     copy = on_disk(cache or default_cache_folder(), "data.cache") / "buckets" / f"{name}-{digest}"
     names = [name for name in folder.names() if "/" not in name and name[0] != "." and is_wanted(name)]
     copy.mkdir(parents=True, exist_ok=True)
-    with alone_in(copy):
+    with lock_folder(copy):
         try:
             versions = json.loads((copy / _VERSIONS).read_bytes())
         except (OSError, ValueError):
@@ -65,8 +67,8 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
 
 
 @contextlib.contextmanager
-def alone_in(folder: Path) -> Iterator[None]:
-    """Lets the processes that share a cache download once."""
+def lock_folder(folder: Path) -> Iterator[None]:
+    """Holds an exclusive lock on a cache folder, so that processes sharing it download only once."""
     with open(folder / ".lock", "a") as file:
         with contextlib.suppress(ImportError, OSError):  # Windows, or a file system without locks
             import fcntl
@@ -89,9 +91,9 @@ def _download(source: BucketPath, to: Path, version: str) -> None:
     if size > _PIECE_BYTES:
         print(f"downloading {source} ({size / 1e9:.2f} GB) to {to.parent}", file=sys.stderr, flush=True)
     starts = range(0, size, _PIECE_BYTES)
-    with replace_atomically(to) as file, ThreadPoolExecutor(_AT_ONCE) as pool:
-        for first in range(0, len(starts), _AT_ONCE):
-            some = starts[first : first + _AT_ONCE]
+    with replace_atomically(to) as file, ThreadPoolExecutor(_PARALLEL_READS) as pool:
+        for first in range(0, len(starts), _PARALLEL_READS):
+            some = starts[first : first + _PARALLEL_READS]
             file.writelines(pool.map(lambda x: source.read_bytes(x, min(x + _PIECE_BYTES, size)), some))
         if source.version() != version:
             raise ValueError(f"{source} was replaced while it was downloaded. Start again.")

@@ -1,4 +1,4 @@
-"""Hugging Face tokenizers, from a folder, a file or the hub, or trained from text. They need the package `tokenizers`.
+"""Loads Hugging Face tokenizers from a folder, a file or the hub, or trains one. It needs the package `tokenizers`.
 
 A tokenizer keeps the bytes of its files, so that saving one gives the files that were loaded. Its name contains a digest of
 them. Code that comes with a tokenizer is never run.
@@ -15,21 +15,21 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from scape_gasloc._here import install
+from scape_gasloc._shell_commands import install
 from scape_gasloc.data import _hub
-from scape_gasloc.data._byte_level import ByteLevelEncoder, byte_level_encoder
-from scape_gasloc.data._chat import ChatTemplate, Span
+from scape_gasloc.data._chat_template import ChatTemplate, Span
 from scape_gasloc.data._hub import TOOL_USE
-from scape_gasloc.data._jinja import with_tools
+from scape_gasloc.data._jinja import merge_templates
 from scape_gasloc.data._lost_text import LostText
-from scape_gasloc.data._special_tokens import ENDS, SpecialTokens, content_of
-from scape_gasloc.data._windows import WINDOW, in_windows
+from scape_gasloc.data._special_tokens import ENDS, SpecialTokens, token_string
+from scape_gasloc.data._tiktoken_bpe import ByteLevelEncoder, byte_level_encoder
+from scape_gasloc.data._windowed_encoding import WINDOW, encode_in_windows
 from scape_gasloc.data.token_file import check_ids, one_sequence, token_dtype
 
 FILE, CONFIG = "tokenizer.json", "tokenizer_config.json"
-BESIDE = (CONFIG, "special_tokens_map.json")
+SIDECARS = (CONFIG, "special_tokens_map.json")
 TEMPLATE = "chat_template.jinja"
-NAMED = "scape_gasloc_tokenizer_name"
+NAME_KEY = "scape_gasloc_tokenizer_name"
 """A key of an exported tokenizer_config.json: the digest of the changed tokenizer -> the name that it had before."""
 # The two files of a GPT-2 tokenizer by their names at OpenAI (which tiktoken fetches) and at Hugging Face.
 _PAIRS = (("vocab.json", "merges.txt"), ("encoder.json", "vocab.bpe"))
@@ -49,17 +49,12 @@ def replace_surrogates(text: str) -> str:
 
 
 class FastTokenizer:
-    """Converts text to ids and back. The string of a special token stands for that token, as in transformers.
-
-    Args:
-      files: name -> content of tokenizer.json and the other files that transformers reads.
-      source: what errors call the tokenizer.
-    """
+    """Wraps a Hugging Face tokenizer, given its files' contents by name. Special tokens parse as in transformers."""
 
     def __init__(self, files: Mapping[str, bytes], source: str):
         self._files, self._source = dict(files), source
         text = self._files[FILE].decode("utf-8", "replace")
-        self._tokenizer = _parse(text, source)
+        self._tokenizer = _parse_tokenizer_json(text, source)
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self._tokenizer.encode_special_tokens = True
@@ -72,14 +67,14 @@ class FastTokenizer:
         kind = str(json.loads(text)["model"].get("type") or "bpe").lower()
         checksum = digest(self._files[FILE], end)
         # An export changes the file but not the ids, so the tokenizer keeps its name.
-        names = json.loads(self._files.get(CONFIG, b"{}")).get(NAMED) or {}
+        names = json.loads(self._files.get(CONFIG, b"{}")).get(NAME_KEY) or {}
         self.name = str(names.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
         self._files.setdefault(CONFIG, config_of(end))
         # tokenizer_config.json comes last: it overrides the others.
         settings = {
-            k: v for name in BESIDE[::-1] for k, v in json.loads(self._files.get(name, b"{}")).items()
+            k: v for name in SIDECARS[::-1] for k, v in json.loads(self._files.get(name, b"{}")).items()
         }
-        template = _template_in(self._files.get(TEMPLATE, b""))
+        template = _decode_template(self._files.get(TEMPLATE, b""))
         self._special = SpecialTokens(self._tokenizer, settings, template, end, source)
 
     def __repr__(self) -> str:
@@ -94,17 +89,17 @@ class FastTokenizer:
 
     @property
     def model(self) -> dict[str, Any]:
-        """The part of tokenizer.json that cuts words into tokens."""
+        """Returns the "model" section of tokenizer.json."""
         return json.loads(self._files[FILE])["model"]
 
     @property
     def template(self) -> ChatTemplate | None:
-        """The chat template, if the tokenizer has one."""
+        """Returns the chat template, if the tokenizer has one."""
         return self._special.template
 
     @property
     def unknown(self) -> int | None:
-        """The token for text that has no other."""
+        """Returns the id of the unknown token, if there is one."""
         return self._lost_text.unknown
 
     @functools.cached_property
@@ -117,15 +112,15 @@ class FastTokenizer:
 
     @property
     def is_fast(self) -> bool:
-        """Whether tiktoken encodes, which takes byte-level BPE as of GPT-2, Llama 3 and most others since."""
+        """Returns whether tiktoken does the encoding, which requires byte-level BPE as in GPT-2 and Llama 3."""
         return self._byte_level is not None
 
     @property
     def beginning(self) -> tuple[int, ...]:
-        """The tokens that transformers puts before a text, which a model of the hub saw there in training."""
+        """Returns the BOS tokens that transformers prepends to a text."""
         config = json.loads(self._files[CONFIG])
         if config.get("add_bos_token") is not None:  # It overrides tokenizer.json.
-            id = self._tokenizer.token_to_id(str(content_of(config.get("bos_token"))))
+            id = self._tokenizer.token_to_id(str(token_string(config.get("bos_token"))))
             return (id,) if config["add_bos_token"] and id is not None else ()
         encoded = self._tokenizer.encode("a")
         return tuple(encoded.ids[: encoded.special_tokens_mask.index(0)])
@@ -145,17 +140,17 @@ class FastTokenizer:
         tokenizer = tokenizer or self._tokenizer
         if len(text) <= WINDOW:  # without the time for the offsets
             return np.array(tokenizer.encode(text, add_special_tokens=False).ids, self._dtype)
-        return np.concatenate([x[0].astype(self._dtype) for x in in_windows(tokenizer, text)])
+        return np.concatenate([x[0].astype(self._dtype) for x in encode_in_windows(tokenizer, text)])
 
     def spells_end(self, text: str) -> bool:
-        """Whether `encode` spells out the end-of-text token's string, `end`, in this document."""
+        """Returns whether this document contains the end-of-text string and `encode` treats it as plain text."""
         return self._special.spells_end(text)
 
     def encode_chat(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         """Returns the ids of a chat's text, and for each whether it reaches into one of the spans of characters."""
         firsts, lasts = np.array([*sorted(spans), (len(text) + 1, len(text) + 1)]).T
         ids, inside = [], []
-        for found, starts, ends in in_windows(self._special.with_all, text):
+        for found, starts, ends in encode_in_windows(self._special.full_tokenizer, text):
             first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
             ids.append(found.astype(self._dtype))
             # The offsets of mere blanks may be trimmed to nothing.
@@ -192,7 +187,7 @@ def digest(file: bytes, end: str) -> str:
     return hashlib.blake2b(file + b"\0" + end.encode(), digest_size=8).hexdigest()
 
 
-def _library() -> Any:
+def _import_tokenizers() -> Any:
     try:
         import tokenizers
     except ImportError as error:
@@ -202,9 +197,9 @@ def _library() -> Any:
     return tokenizers
 
 
-def _parse(text: str, source: str) -> Any:
+def _parse_tokenizer_json(text: str, source: str) -> Any:
     try:
-        return _library().Tokenizer.from_str(text)
+        return _import_tokenizers().Tokenizer.from_str(text)
     except ImportError:
         raise
     except Exception as error:  # the library raises plain Exception
@@ -216,9 +211,9 @@ def _parse(text: str, source: str) -> Any:
 
 def _end_of_text(files: Mapping[str, bytes], vocabulary: Mapping[str, int], source: str) -> str:
     """Returns the string of the token that ends a document: the one that the files name, or the first common one."""
-    for name in BESIDE:
+    for name in SIDECARS:
         try:
-            end = content_of(json.loads(files.get(name, b"{}")).get("eos_token"))
+            end = token_string(json.loads(files.get(name, b"{}")).get("eos_token"))
         except (ValueError, AttributeError) as error:
             raise ValueError(
                 f"{name} of {source} must be a JSON object, got something else. Save it again."
@@ -254,16 +249,16 @@ def load(path: pathlib.Path) -> FastTokenizer:
     """Loads the tokenizer of a folder, or of a tokenizer.json and the settings next to it."""
     folder = path if path.is_dir() else path.parent
     settings = {
-        name: (folder / name).read_bytes() for name in (*BESIDE, TEMPLATE) if (folder / name).is_file()
+        name: (folder / name).read_bytes() for name in (*SIDECARS, TEMPLATE) if (folder / name).is_file()
     }
     if TEMPLATE in settings and (folder / TOOL_USE).is_file():
-        settings[TEMPLATE] = _with_tool_use(settings[TEMPLATE], (folder / TOOL_USE).read_bytes())
+        settings[TEMPLATE] = _merge_template_files(settings[TEMPLATE], (folder / TOOL_USE).read_bytes())
     file = folder / FILE if path.is_dir() else path
     if file.is_file():
         return FastTokenizer({FILE: file.read_bytes()} | settings, str(file))
     for vocabulary, merges in _PAIRS:
         if (folder / vocabulary).is_file() and (folder / merges).is_file():
-            text = _from_pair(folder / vocabulary, folder / merges)
+            text = _json_from_vocab_and_merges(folder / vocabulary, folder / merges)
             return FastTokenizer({FILE: text.encode()} | settings, str(folder))
     raise ValueError(
         f"there is no tokenizer in {folder}: it has neither {FILE} nor vocab.json and merges.txt. Save a fast "
@@ -271,46 +266,46 @@ def load(path: pathlib.Path) -> FastTokenizer:
     )
 
 
-def _with_tool_use(*templates: bytes) -> bytes:
-    """One file serves for both, so that token files, runs and exports need no second one."""
-    return with_tools(*map(_template_in, templates)).encode()
+def _merge_template_files(*templates: bytes) -> bytes:
+    """Merges the default and tool-use chat templates, so that only one file has to be stored."""
+    return merge_templates(*map(_decode_template, templates)).encode()
 
 
-def _template_in(file: bytes) -> str:
+def _decode_template(file: bytes) -> str:
     return file.decode("utf-8-sig", "replace").replace("\r\n", "\n")
 
 
 def from_hub(name: str) -> FastTokenizer:
     """Loads the tokenizer of a model on the hub, or in the hub's cache on this machine."""
-    _library()
+    _import_tokenizers()
     from huggingface_hub import hf_hub_download  # which tokenizers itself needs
 
     files: dict[str, bytes] = {}
     # In this order, the cache never holds the tokenizer without its settings.
-    for file in (*BESIDE, TEMPLATE, TOOL_USE, FILE):
+    for file in (*SIDECARS, TEMPLATE, TOOL_USE, FILE):
         if file == TOOL_USE and TEMPLATE not in files:
             continue
         try:
             files[file] = pathlib.Path(hf_hub_download(name, file)).read_bytes()
         except Exception as error:  # No network, no such model, no permission and no cache have a class each.
-            cause = _hub.cause(error)
+            cause = _hub.describe_error(error)
             if file == FILE or not (cause == "HTTP status 404" or _hub.is_known_to_lack(name, file)):
                 raise ValueError(
                     f"tokenizer {name!r} must be on the hub or in its cache, got {cause} for its {file}. {_hub.ADVICE}"
                 ) from error
     if TOOL_USE in files:
-        files[TEMPLATE] = _with_tool_use(files[TEMPLATE], files.pop(TOOL_USE))
+        files[TEMPLATE] = _merge_template_files(files[TEMPLATE], files.pop(TOOL_USE))
     return FastTokenizer(files, name)
 
 
 def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
     """Trains a byte-level BPE like GPT-2's, whose token 0 is <|endoftext|>."""
-    library = _library()
+    library = _import_tokenizers()
     if not 257 <= vocab_size <= 2**20:
         raise ValueError(
             f"a trained vocabulary must have 257 (bytes and end of text) to 2**20 ids, got {vocab_size}. Use 32000."
         )
-    tokenizer = _byte_level(library, library.models.BPE())
+    tokenizer = _make_bpe(library, library.models.BPE())
     tokenizer.train_from_iterator(
         # The time for a word grows with the square of its length: one of a million characters would take hours.
         (_LONG_SPACE.sub("\n", _LONG_WORD.sub(r"\g<0>\n", text)) for text in texts),
@@ -324,10 +319,10 @@ def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
     return FastTokenizer({FILE: tokenizer.to_str().encode()}, "training")
 
 
-def _from_pair(vocabulary: pathlib.Path, merges: pathlib.Path) -> str:
-    library = _library()
+def _json_from_vocab_and_merges(vocabulary: pathlib.Path, merges: pathlib.Path) -> str:
+    library = _import_tokenizers()
     try:
-        tokenizer = _byte_level(library, library.models.BPE.from_file(str(vocabulary), str(merges)))
+        tokenizer = _make_bpe(library, library.models.BPE.from_file(str(vocabulary), str(merges)))
     except Exception as error:
         raise ValueError(
             f"{vocabulary} and {merges} must be the files of a GPT-2 tokenizer, got {error}. Download both again."
@@ -336,7 +331,7 @@ def _from_pair(vocabulary: pathlib.Path, merges: pathlib.Path) -> str:
     return tokenizer.to_str()
 
 
-def _byte_level(library: Any, model: Any) -> Any:
+def _make_bpe(library: Any, model: Any) -> Any:
     tokenizer = library.Tokenizer(model)
     tokenizer.pre_tokenizer = library.pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = library.decoders.ByteLevel()

@@ -1,4 +1,4 @@
-"""Models on the Hugging Face hub, which are read from its cache on this machine."""
+"""Fetches models from the Hugging Face hub into its local cache."""
 
 import difflib
 import functools
@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from scape_gasloc._here import install
+from scape_gasloc._shell_commands import install
 
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
@@ -18,36 +18,36 @@ ADVICE = (
     "Check the name, or try again later. A gated model needs `hf auth login`. Without a network, give a folder, or set "
     "HF_HUB_OFFLINE=1 to take the cache as it is."
 )
-_SLIP = 0.75  # the similarity of "data" and "dtaa"
+_TYPO_SIMILARITY = 0.75  # the similarity of "data" and "dtaa"
 
 
 def is_hub_name(text: str) -> bool:
-    """Whether a name means a model on the hub. A mistyped path is not sent there.
+    """Returns whether a name refers to a model on the hub, rather than to a possibly mistyped path.
 
-    A path begins with a folder on this machine, ends like a model's file, or is there but for a slip in its folder's name.
+    A path starts with a local folder, ends like a model file, or exists except for a typo in its folder's name.
     """
     owner, _, rest = text.partition("/")
     if not _NAME.fullmatch(text) or owner in _OUR_FOLDERS or os.path.lexists(owner) or text.endswith(_FILES):
         return False
-    return not rest or not any(os.path.lexists(Path(folder, rest)) for folder in similar_here(owner))
+    return not rest or not any(os.path.lexists(Path(folder, rest)) for folder in similar_local_names(owner))
 
 
-def similar_here(name: str) -> list[str]:
-    """The files and folders in the working folder that a slip of the finger may have turned into `name`."""
+def similar_local_names(name: str) -> list[str]:
+    """Returns the entries of the working directory for which `name` could be a typo."""
     try:
-        return difflib.get_close_matches(name, os.listdir(), cutoff=_SLIP)
+        return difflib.get_close_matches(name, os.listdir(), cutoff=_TYPO_SIMILARITY)
     except OSError:
         return []
 
 
-def cause(error: Exception) -> str:
-    """The status with which the hub answered, or else the kind of error."""
+def describe_error(error: Exception) -> str:
+    """Returns the HTTP status of a hub error, or else its type name."""
     responses = (getattr(x, "response", None) for x in (error, error.__cause__))
     return next((f"HTTP status {x.status_code}" for x in responses if x is not None), type(error).__name__)
 
 
 def is_known_to_lack(name: str, file: str) -> bool:
-    """Whether the cache knows that a model has no such file. With HF_HUB_OFFLINE it need not know."""
+    """Returns whether the cache records that a model lacks a file. With HF_HUB_OFFLINE, no record is needed."""
     import huggingface_hub as hub
 
     try:
@@ -58,7 +58,7 @@ def is_known_to_lack(name: str, file: str) -> bool:
 
 @functools.cache
 def fetch(name: str, *, weights: bool) -> Path:
-    """Returns a folder with the settings and the tokenizer of a model, and with `weights` also with those."""
+    """Downloads a model's settings, tokenizer and optionally weights, and returns their folder."""
     try:
         from huggingface_hub import snapshot_download
         from huggingface_hub.utils import tqdm
@@ -67,8 +67,8 @@ def fetch(name: str, *, weights: bool) -> Path:
             f"there is no folder {name}, and models of the hub need the package huggingface-hub: {install('data')}"
         ) from error
 
-    class Late(tqdm):
-        """No bar for a model that is in the cache."""
+    class DelayedBar(tqdm):
+        """Delays the progress bar, so that cached models show none."""
 
         def __init__(self, *args: Any, **options: Any):
             super().__init__(*args, **options | {"delay": 3.0})
@@ -77,14 +77,14 @@ def fetch(name: str, *, weights: bool) -> Path:
     wanted = ["*.json", "*.jinja", "merges.txt", *["model*.safetensors"] * weights]
     try:
         folder = Path(
-            snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=Late)
+            snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=DelayedBar)
         )
         if (folder / "chat_template.jinja").is_file():
-            snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=Late)
+            snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=DelayedBar)
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(
             f"there is no folder {name}, and no model of that name could be fetched from the hub "
-            f"({cause(error)}). {ADVICE}"
+            f"({describe_error(error)}). {ADVICE}"
         ) from error
     for file in _SETTINGS:  # If the hub refuses, its library returns whatever the cache holds.
         if not (folder / file).is_file() and not is_known_to_lack(name, file):

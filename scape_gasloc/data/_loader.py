@@ -1,4 +1,4 @@
-"""Batches of token windows: a deterministic, resumable grain pipeline for training, and fixed windows for evaluation.
+"""Loads batches of token windows: a deterministic, resumable grain pipeline for training, and fixed ones for evaluation.
 
 A token file of N tokens is cut into (N - 1) // L windows of L + 1 tokens. Neighbours share a token, the last target of one
 and the first input of the next, so every token but the first is a target once per epoch. Each epoch reads the windows in a
@@ -17,9 +17,9 @@ import grain
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._marks import Marks
 from scape_gasloc.data._mixture import Mixture, mixture
-from scape_gasloc.data._order import Order
+from scape_gasloc.data._packing import RowLayout
+from scape_gasloc.data._shuffle import Order
 from scape_gasloc.data.token_file import TokenFile
 
 _log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ def make_loader(
       num_threads: the number of threads that read ahead. 0 reads on demand.
     """
     rows = _process_rows(global_batch, length, num_workers, process_index, process_count)
-    text = _checked_mixture(tokens, vocab_size)
+    text = _validate_mixture(tokens, vocab_size)
     if seed < 0 or start_step < 0:
         raise ValueError(
             f"seed and start_step must be >= 0, got seed={seed} and start_step={start_step}. Use 0."
@@ -83,7 +83,7 @@ def make_loader(
         raise ValueError(
             f"shuffle_near must be 0 or at least 2, got {shuffle_near}. 0 shuffles among all sequences."
         )
-    sizes = Marks(text.files, length, None).sizes(short_rows=False)
+    sizes = RowLayout(text.files, length, None).sizes(short_rows=False)
     # A file of a mixture may be small and repeat often. A single file must fill a batch.
     for file, windows in zip(text.files, sizes, strict=True):
         if windows < (global_batch if len(sizes) == 1 else 1):
@@ -108,7 +108,7 @@ def make_loader(
 
 
 class BatchLoader(Iterator[Batch]):
-    """The iterator of `make_loader`. To end its threads early, close it or use it in a `with` statement."""
+    """Iterates over training batches. To stop its threads early, close it or use it in a `with` statement."""
 
     def __init__(
         self,
@@ -122,8 +122,8 @@ class BatchLoader(Iterator[Batch]):
         num_threads: int,
     ):
         length, global_batch = identity["length"], identity["global_batch"]
-        marks = Marks(text.files, length, end_of_text)
-        self.sequences = sum(marks.sizes(short_rows=False))
+        layout = RowLayout(text.files, length, end_of_text)
+        self.sequences = sum(layout.sizes(short_rows=False))
         self.batches_per_epoch = self.sequences // global_batch
         self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
         self._identity = identity
@@ -131,8 +131,8 @@ class BatchLoader(Iterator[Batch]):
         def read(batch: int) -> Batch:
             files, windows = order(batch)
             files, windows = files[rows], windows[rows]
-            tokens = text.read_windows(files, marks.starts(files, windows), length + 1)
-            return {"tokens": tokens, **marks(tokens, files, windows)}
+            tokens = text.read_windows(files, layout.starts(files, windows), length + 1)
+            return {"tokens": tokens, **layout(tokens, files, windows)}
 
         # grain reads ahead. It only sees the numbers of the batches.
         dataset = grain.MapDataset.range(_ENDLESS).map(read)
@@ -147,12 +147,12 @@ class BatchLoader(Iterator[Batch]):
 
     @property
     def step(self) -> int:
-        """The number of batches returned so far, including those before `start_step`."""
+        """Returns the number of batches consumed so far, including those before `start_step`."""
         return self._step
 
     @property
     def epoch(self) -> int:
-        """The epoch of the next batch. For a mixture, an epoch is as many sequences as all files have together."""
+        """Returns the epoch of the next batch. A mixture's epoch has as many sequences as all its files together."""
         return self._step // max(1, self.batches_per_epoch)
 
     def __next__(self) -> Batch:
@@ -230,7 +230,7 @@ def eval_batches(
     N - 1. With it, that many full batches are spread evenly over the file, or over the files of a mixture by their shares.
     """
     rows = _process_rows(global_batch, length, num_workers, process_index, process_count)
-    text = _checked_mixture(tokens, vocab_size)
+    text = _validate_mixture(tokens, vocab_size)
     if max_batches is not None and max_batches < 1:
         raise ValueError(f"max_batches must be >= 1, got {max_batches}. Leave it out to use the whole file.")
     for file in text.files:
@@ -244,7 +244,7 @@ def eval_batches(
 
 @dataclasses.dataclass(frozen=True)
 class EvalBatches:
-    """The batches of `eval_batches`, which can be iterated over any number of times."""
+    """Yields the same evaluation batches on every iteration."""
 
     text: Mixture
     global_batch: int
@@ -255,7 +255,7 @@ class EvalBatches:
 
     def _windows(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Returns the file and the number of each window."""
-        sizes = Marks(self.text.files, self.length, None).sizes(short_rows=True)
+        sizes = RowLayout(self.text.files, self.length, None).sizes(short_rows=True)
         counts = sizes
         if self.max_batches is not None:
             total = min(sum(sizes), self.max_batches * self.global_batch)
@@ -269,8 +269,8 @@ class EvalBatches:
 
     def __iter__(self) -> Iterator[Batch]:
         all_files, all_windows = self._windows()
-        marks = Marks(self.text.files, self.length, self.end_of_text)
-        all_starts = marks.starts(all_files, all_windows)
+        layout = RowLayout(self.text.files, self.length, self.end_of_text)
+        all_starts = layout.starts(all_files, all_windows)
         sizes = np.array([len(file) for file in self.text.files])
         # Each file counts by its share, however many of its tokens are read.
         file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
@@ -286,8 +286,8 @@ class EvalBatches:
                 rows = np.flatnonzero(targets == count)
                 tokens[rows, : count + 1] = self.text.read_windows(files[rows], starts[rows], count + 1)
                 weight[rows, :count] = file_weights[files[rows], None]
-            marked = marks(tokens, files, windows)
-            yield {"tokens": tokens, **marked, "weight": weight * marked.get("weight", np.float32(1))}
+            masks = layout(tokens, files, windows)
+            yield {"tokens": tokens, **masks, "weight": weight * masks.get("weight", np.float32(1))}
 
 
 def _process_rows(
@@ -317,7 +317,7 @@ def _process_rows(
     return slice(process_index * size, (process_index + 1) * size)
 
 
-def _checked_mixture(tokens: TokenFile | Mixture, vocab_size: int | None) -> Mixture:
+def _validate_mixture(tokens: TokenFile | Mixture, vocab_size: int | None) -> Mixture:
     """Returns the tokens as a mixture. Raises ValueError if the model's vocabulary does not cover them."""
     text = mixture([tokens]) if isinstance(tokens, TokenFile) else tokens
     if vocab_size is not None and text.vocab_size > vocab_size:

@@ -8,12 +8,7 @@ from numpy.typing import NDArray
 
 
 class LostText:
-    """Counts for one tokenizer.
-
-    Args:
-      tokenizer: the `tokenizers.Tokenizer`.
-      model: the part "model" of its tokenizer.json.
-    """
+    """Counts the bytes that a `tokenizers.Tokenizer` cannot encode. `model` is that section of its tokenizer.json."""
 
     def __init__(self, tokenizer: Any, model: dict[str, Any]):
         self._tokenizer = tokenizer
@@ -36,7 +31,7 @@ class LostText:
         return sum(len(text[start:end].encode()) for start, end in spans)
 
     def _drops(self, character: str) -> bool:
-        """Whether a BPE without an unknown token skips the character, or one of its bytes."""
+        """Returns whether a BPE without an unknown token skips the character or one of its bytes."""
         if character not in self._is_dropped:
             tokenizer, normalizer = self._tokenizer, self._tokenizer.normalizer
             text = normalizer.normalize_str(character) if normalizer else character

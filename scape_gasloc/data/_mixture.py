@@ -1,4 +1,4 @@
-"""A mixture of token files, each of which gives its share of the training sequences."""
+"""Mixes several token files, each of which supplies a share of the training sequences."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -6,13 +6,13 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._likeness import are_alike
+from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.token_file import TokenFile
 
 
 @dataclasses.dataclass(frozen=True)
 class Mixture:
-    """One or more token files of the same tokenizer.
+    """Holds one or more token files that share a tokenizer, with their sampling weights.
 
     Attributes:
       files: the token files.
@@ -36,7 +36,7 @@ class Mixture:
 
     @property
     def checksum(self) -> str:
-        """The checksums of all files, in their order."""
+        """Returns the checksums of all files, in order."""
         return " ".join(file.header.checksum for file in self.files)
 
     def __str__(self) -> str:

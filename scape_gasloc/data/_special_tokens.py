@@ -1,4 +1,4 @@
-"""The special tokens of a Hugging Face tokenizer: where their strings stand for them, and the chat template that uses them.
+"""Decides when the strings of a Hugging Face tokenizer's special tokens are encoded as those tokens.
 
 They are single ids, as in transformers. Only the end-of-text token in a plain document is text, so that it cannot cut it.
 """
@@ -9,14 +9,14 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from scape_gasloc.data._chat import ChatTemplate
-from scape_gasloc.data._jinja import with_tools
+from scape_gasloc.data._chat_template import ChatTemplate
+from scape_gasloc.data._jinja import merge_templates
 
 ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|eos|>", "[SEP]")
 """The common strings of the token that ends a document."""
 
 
-def content_of(token: Any) -> Any:
+def token_string(token: Any) -> Any:
     """Returns the string of a token, which a settings file may wrap into an object."""
     return token.get("content") if isinstance(token, dict) else token
 
@@ -24,12 +24,8 @@ def content_of(token: Any) -> Any:
 class SpecialTokens:
     """Chooses the `tokenizers.Tokenizer` that encodes a text.
 
-    Args:
-      tokenizer: the one that takes all special tokens as text.
-      settings: those of tokenizer_config.json.
-      template: the content of chat_template.jinja, which overrides the settings' template, or "".
-      end: the string of the end-of-text token.
-      origin: what errors call the tokenizer.
+    `tokenizer` treats all special tokens as text, and `settings` is its tokenizer_config.json. A non-empty `template`
+    overrides the one in there. `end` is the end-of-text string, and `origin` names the tokenizer in errors.
     """
 
     def __init__(self, tokenizer: Any, settings: Mapping[str, Any], template: str, end: str, origin: str):
@@ -40,21 +36,21 @@ class SpecialTokens:
         self._others = re.compile("|".join(map(re.escape, self._all - {end})) or "(?!)")
 
     def tokenizer_for(self, text: str, is_prompt: bool) -> Any:
-        """Returns None if the text has no special tokens."""
+        """Returns the tokenizer variant that parses the special tokens in `text`, or None if it has none."""
         if self._end in text and (is_prompt or self._is_chat(text)):
-            return self.with_all
-        return self._without_end if self._others.search(text) else None
+            return self.full_tokenizer
+        return self._tokenizer_without_eos if self._others.search(text) else None
 
     def spells_end(self, text: str) -> bool:
-        """Whether the string of the end-of-text token stands in a document as text."""
+        """Returns whether a document contains the end-of-text string as plain text."""
         return self._end in text and not self._is_chat(text)
 
     def _is_chat(self, text: str) -> bool:
-        """Whether a document carries a chat template, whose turns may end with the end-of-text token."""
+        """Returns whether a document is a rendered chat, whose turns may end with the end-of-text token."""
         if self._end not in ENDS and self._others.search(text):  # such as <|im_start|> and <|im_end|>
             return True
         template = self.template
-        return template is not None and bool(template.turn_change) and template.turn_change in text
+        return template is not None and bool(template.turn_separator) and template.turn_separator in text
 
     @functools.cached_property
     def template(self) -> ChatTemplate | None:
@@ -62,21 +58,23 @@ class SpecialTokens:
         if isinstance(source, list):
             by_name = {entry["name"]: entry["template"] for entry in source}
             source = by_name.get("default")
-            source = with_tools(source, by_name["tool_use"]) if source and "tool_use" in by_name else source
-        named = {key: content_of(value) for key, value in self._settings.items() if key.endswith("_token")}
+            source = (
+                merge_templates(source, by_name["tool_use"]) if source and "tool_use" in by_name else source
+            )
+        named = {key: token_string(value) for key, value in self._settings.items() if key.endswith("_token")}
         names = {"eos_token": self._end} | {key: x for key, x in named.items() if isinstance(x, str)}
         return ChatTemplate(source, names, self._all, self._origin) if source else None
 
     @functools.cached_property
-    def with_all(self) -> Any:
-        """The tokenizer as transformers has it."""
-        return self._finding(self._all)
+    def full_tokenizer(self) -> Any:
+        """Returns the tokenizer that parses all special tokens, as in transformers."""
+        return self._tokenizer_with_special(self._all)
 
     @functools.cached_property
-    def _without_end(self) -> Any:
-        return self._finding(self._all - {self._end})
+    def _tokenizer_without_eos(self) -> Any:
+        return self._tokenizer_with_special(self._all - {self._end})
 
-    def _finding(self, special: Collection[str]) -> Any:
+    def _tokenizer_with_special(self, special: Collection[str]) -> Any:
         content = json.loads(self._plain.to_str())
         for token in content["added_tokens"]:
             token["special"] &= token["content"] not in special  # Other added tokens are always found.

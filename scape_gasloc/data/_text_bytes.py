@@ -1,4 +1,4 @@
-"""The bytes of text that tokens stand for: what bits per byte are divided by, in training and in evaluation alike."""
+"""Counts the UTF-8 bytes that tokens represent, the denominator of bits per byte."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -30,14 +30,14 @@ class TextBytes:
         """Returns the bytes of each target of rows (..., L + 1)."""
         targets = tokens[..., 1:]
         for id in np.unique(targets[self._sizes[0, targets] < 0]).tolist():
-            self._sizes[:, id] = self._measured(id)
+            self._sizes[:, id] = self._measure_token_bytes(id)
         return self._sizes[np.isin(tokens[..., :-1], self._borders).astype(int), targets]
 
     def of_batches(self, batches: Iterable[Mapping[str, np.ndarray]]) -> float:
         """Returns the bytes of all targets, each with its weight."""
         return sum(float(np.sum(self.of_targets(batch["tokens"]) * batch["weight"])) for batch in batches)
 
-    def _measured(self, id: int) -> tuple[int, int]:
+    def _measure_token_bytes(self, id: int) -> tuple[int, int]:
         options = with_special_tokens(self._tokenizer)
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")

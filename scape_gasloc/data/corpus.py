@@ -1,4 +1,4 @@
-"""The built-in corpus: the source code of the running Python's standard library, as token files.
+"""Builds the built-in corpus by tokenizing the source code of Python's standard library.
 
 It is real text that every machine has, so nothing is downloaded. Documents are the `*.py` files of the standard library,
 sorted by relative path. A hash of that path decides whether a document is for validation, so the split does not depend on
@@ -43,7 +43,7 @@ _SKIPPED_PREFIXES = ("_sysconfigdata", "sitecustomize", "usercustomize")
 
 @dataclasses.dataclass
 class CorpusCounts:
-    """What `stdlib_documents` has read and skipped so far."""
+    """Counts what `stdlib_documents` has read and skipped so far."""
 
     documents: int = 0
     characters: int = 0
@@ -54,7 +54,7 @@ class CorpusCounts:
 
 @dataclasses.dataclass(frozen=True)
 class Corpus:
-    """The two token files of a prepared corpus, and the `CorpusCounts` of its preparation."""
+    """Holds the two token files of a prepared corpus, and the `CorpusCounts` of its preparation."""
 
     train: TokenFile
     validation: TokenFile
@@ -159,7 +159,7 @@ def prepare_stdlib(
     tokenizer = ByteTokenizer() if tokenizer is None else tokenizer
     source = pathlib.Path(sysconfig.get_path("stdlib") if folder is None else folder)
     root = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache")
-    cache = root / _key(source, tokenizer)
+    cache = root / _cache_key(source, tokenizer)
     try:
         return _open_corpus(cache)
     except FileNotFoundError:
@@ -181,11 +181,8 @@ def prepare_stdlib(
     return corpus
 
 
-def _key(source: pathlib.Path, tokenizer: Tokenizer) -> str:
-    """Returns the name of the folder for a corpus.
-
-    It contains a hash of the files and their sizes, because some distributions leave out Python's test suite.
-    """
+def _cache_key(source: pathlib.Path, tokenizer: Tokenizer) -> str:
+    """Names a corpus's cache folder. It hashes the file list, since some distributions omit Python's test suite."""
     files = [(relative, path.stat().st_size) for relative, path in source_files(source)]
     digest = hashlib.blake2b(json.dumps(files).encode(), digest_size=4).hexdigest()
     name = "".join(c if c.isalnum() or c in "-_." else "_" for c in f"{tokenizer.name}{tokenizer.vocab_size}")

@@ -1,4 +1,4 @@
-"""The index NAME.documents, which says where each document of NAME.tokens starts.
+"""Reads the index NAME.documents, which records where each document of NAME.tokens starts.
 
 Layout, little-endian: a header of 128 bytes (`_HEADER`, then zeros, then its CRC-32), then count + 1 numbers of 8 bytes: the
 position of the first token of each document, and the number of tokens. The header contains the checksum of the tokens, so
@@ -15,7 +15,7 @@ import zlib
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc._here import here
+from scape_gasloc._shell_commands import here
 from scape_gasloc.data.token_file import TokenFile
 
 HEADER_BYTES = 128
@@ -28,7 +28,7 @@ _CRC = struct.Struct("<I")
 
 @dataclasses.dataclass(frozen=True)
 class IndexHeader:
-    """The header of an index."""
+    """Holds the header fields of a document index."""
 
     count: int
     checksum: str

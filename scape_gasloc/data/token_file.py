@@ -1,4 +1,4 @@
-"""Token files: a fixed binary header and the token ids, which are memory-mapped for reading.
+"""Reads and writes token files, which hold a fixed binary header and memory-mapped token ids.
 
 Layout, little-endian: a header of 128 bytes (`_HEADER`, then zeros, then its CRC-32), then `count` ids of 2 or 4 bytes.
 Nothing in the file is ever executed or unpickled. Ids have 2 bytes if `vocab_size <= 65536`, else 4, so that none can wrap.
@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from scape_gasloc._files import replace_atomically
-from scape_gasloc._here import here
+from scape_gasloc._shell_commands import here
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ _MAX_VOCAB = 2**31  # Batches hold int32 ids.
 
 @dataclasses.dataclass(frozen=True)
 class TokenHeader:
-    """The header of a token file."""
+    """Holds the header fields of a token file."""
 
     tokenizer_name: str
     vocab_size: int
@@ -157,7 +157,7 @@ def write_tokens(
 
 @dataclasses.dataclass(frozen=True)
 class TokenFile:
-    """An open token file, whose `tokens` are a read-only memory map of all ids.
+    """Represents an open token file, whose `tokens` are a read-only memory map of all ids.
 
     While it is open, the file may be replaced, as `write_tokens` does, but not cut short in place.
     """
@@ -221,15 +221,16 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
 
 
 def bytes_of_file(block: bytes, path: str) -> int:
-    """The size of the token file that begins with this header. Raises ValueError if it is none."""
-    header = _unpack(block, path)
+    """Returns the size of the token file that starts with this header. Raises ValueError if the header is invalid."""
+    header = _parse_header(block, path)
     return TOKENS_OFFSET + header.count * header.dtype.itemsize
 
 
 def _read_header(path: pathlib.Path) -> TokenHeader:
     with open(path, "rb") as file:
         block = file.read(TOKENS_OFFSET)
-    header, expected, size = _unpack(block, str(path)), bytes_of_file(block, str(path)), path.stat().st_size
+    header = _parse_header(block, str(path))
+    expected, size = bytes_of_file(block, str(path)), path.stat().st_size
     if size != expected:
         raise ValueError(
             f"{path} must have {expected} bytes for its {header.count} tokens, got {size}. Write the file again."
@@ -237,7 +238,7 @@ def _read_header(path: pathlib.Path) -> TokenHeader:
     return header
 
 
-def _unpack(block: bytes, path: str) -> TokenHeader:
+def _parse_header(block: bytes, path: str) -> TokenHeader:
     if block[: len(_MAGIC)] != _MAGIC:
         raise ValueError(
             f"a token file must start with {_MAGIC!r}, got {block[: len(_MAGIC)]!r} in {path}, which is another kind of "

@@ -1,4 +1,4 @@
-"""The built-in byte tokenizer, which has a token for each byte of UTF-8 text, and `get_tokenizer` for all others.
+"""Provides the built-in byte tokenizer, and `get_tokenizer` to load any other.
 
 Any object with the members of `Tokenizer` can be used. Token files record its name, so that they are not read with another.
 """
@@ -15,21 +15,21 @@ from numpy.typing import ArrayLike, NDArray
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import expand, place
 from scape_gasloc.data import _fast_tokenizer
-from scape_gasloc.data._byte_level import byte_characters
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer, tokens_here
 from scape_gasloc.data._fast_tokenizer import CONFIG, FILE, config_of, replace_surrogates
 from scape_gasloc.data._hub import is_hub_name
+from scape_gasloc.data._tiktoken_bpe import byte_characters
 from scape_gasloc.data.token_file import one_sequence, open_tokens
 
 KEPT_FOLDER = "tokenizer"
 """The folder inside a run's folder that holds its tokenizer."""
-_OURS = "scape_gasloc_tokenizer"
+_MARKER = "scape_gasloc_tokenizer"
 """The key of tokenizer_config.json that marks the files of `ByteTokenizer.save`."""
 
 
 @runtime_checkable
 class Tokenizer(Protocol):
-    """The members that a tokenizer must have."""
+    """Defines the interface of a tokenizer."""
 
     @property
     def name(self) -> str: ...
@@ -120,7 +120,7 @@ class ByteTokenizer:
         text = json.dumps(settings, indent=1, ensure_ascii=False) + "\n"
         (folder / FILE).write_text(text, encoding="utf-8")
         # With split_special_tokens, <|endoftext|> in a text is text.
-        (folder / CONFIG).write_bytes(config_of(end, **{_OURS: self.name, "split_special_tokens": True}))
+        (folder / CONFIG).write_bytes(config_of(end, **{_MARKER: self.name, "split_special_tokens": True}))
 
 
 def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
@@ -144,11 +144,11 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
             raise ValueError(f"there is no tokenizer in {path}, which is empty. Name a folder with a {FILE}.")
         path = copy_of(kept if (kept / FILE).is_file() else path, is_of_tokenizer)
     if (path / "manifest.json").is_file():
-        return _prepared(path)
+        return _load_from_manifest(path)
     if (path / KEPT_FOLDER / "tokenizer.json").is_file() and not (path / "tokenizer.json").exists():
         path = path / KEPT_FOLDER
     if path.exists():
-        return ByteTokenizer() if _is_byte(path) else _fast_tokenizer.load(path)
+        return ByteTokenizer() if _is_byte_tokenizer(path) else _fast_tokenizer.load(path)
     if is_hub_name(spec):
         return _fast_tokenizer.from_hub(spec)
     raise ValueError(
@@ -163,7 +163,7 @@ def tokenizer_of(source: str | os.PathLike[str]) -> Tokenizer:
     if source == "stdlib":
         return ByteTokenizer()
     if (folder / "manifest.json").is_file():
-        return _prepared(folder)
+        return _load_from_manifest(folder)
     path = folder / "train.tokens"
     if not path.exists():
         raise ValueError(
@@ -173,15 +173,15 @@ def tokenizer_of(source: str | os.PathLike[str]) -> Tokenizer:
     return get_tokenizer(open_tokens(path, verify=False).tokenizer_name)
 
 
-def _is_byte(path: pathlib.Path) -> bool:
+def _is_byte_tokenizer(path: pathlib.Path) -> bool:
     """Returns whether `ByteTokenizer.save` wrote the files in a folder."""
     try:
-        return json.loads((path / CONFIG).read_bytes()).get(_OURS) == ByteTokenizer().name
+        return json.loads((path / CONFIG).read_bytes()).get(_MARKER) == ByteTokenizer().name
     except (OSError, ValueError, AttributeError):
         return False
 
 
-def _prepared(folder: pathlib.Path) -> Tokenizer:
+def _load_from_manifest(folder: pathlib.Path) -> Tokenizer:
     """Returns the tokenizer of a prepared folder, which must be the one that its manifest names."""
     try:
         recorded = json.loads((folder / "manifest.json").read_bytes())["tokenizer"]

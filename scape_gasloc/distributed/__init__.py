@@ -1,7 +1,7 @@
-"""Several processes that act as one."""
+"""Starts and coordinates multi-process runs."""
 
 from _scape_common.legacy import legacy_getattr
-from scape_gasloc.distributed._facts import gpu_models, has_cuda_plugin
+from scape_gasloc.distributed._consistency import gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._join import (
     START_TIMEOUT_SECS,
     Flags,

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from scape_gasloc.distributed._launchers import Group, Launcher, launcher_of, whole_number
+from scape_gasloc.distributed._launchers import Group, Launcher, detect_launcher, parse_int
 
 ADDRESS, COUNT, INDEX = _VARIABLES = "JAX_COORDINATOR_ADDRESS", "JAX_NUM_PROCESSES", "JAX_PROCESS_ID"
 _FLAGS = "--coordinator", "--processes", "--process"
@@ -19,7 +19,7 @@ _POD_INDEX = "JOB_COMPLETION_INDEX"
 
 @dataclasses.dataclass(frozen=True)
 class Flags:
-    """The group as the command line describes it. None means that the flag is missing."""
+    """Holds the process group flags of the command line. None means that a flag was not given."""
 
     coordinator: str | None = None
     processes: int | None = None
@@ -30,7 +30,7 @@ NO_FLAGS = Flags()
 
 
 def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
-    """The group of this process.
+    """Determines this process's rank, the process count and the coordinator's address.
 
     Three flags together override everything else. Fewer are completed by JAX's variables, and these by the scheduler's.
     Sources that give the same value must agree, except that an address may replace the one derived from a scheduler.
@@ -48,10 +48,10 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     if len(by_flags) == len(_FLAGS):
         environment = {}
     variables = {name: environment[name] for name in _VARIABLES if environment.get(name)}
-    count = whole_number(COUNT, variables.get(COUNT)) if flags.processes is None else flags.processes
+    count = parse_int(COUNT, variables.get(COUNT)) if flags.processes is None else flags.processes
     if count == 1 and not flags.process and "--coordinator" not in by_flags and ADDRESS not in variables:
         return Group()
-    launcher = _launcher(environment, is_needed=len(variables) < len(_VARIABLES))
+    launcher = _try_detect_launcher(environment, is_needed=len(variables) < len(_VARIABLES))
     if not by_flags and not variables and launcher is None:
         if _POD_INDEX in environment:
             raise ValueError(
@@ -62,37 +62,37 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
 
     # What each source says, as (name of the source, value).
     addresses = [("--coordinator", flags.coordinator), (ADDRESS, variables.get(ADDRESS))]
-    counts = [("--processes", flags.processes), (COUNT, whole_number(COUNT, variables.get(COUNT)))]
-    indices = [("--process", flags.process), (INDEX, whole_number(INDEX, variables.get(INDEX)))]
+    counts = [("--processes", flags.processes), (COUNT, parse_int(COUNT, variables.get(COUNT)))]
+    indices = [("--process", flags.process), (INDEX, parse_int(INDEX, variables.get(INDEX)))]
     if launcher is not None:
         counts.append(launcher.count)
         indices.append(launcher.index)
         if not any(value for _, value in addresses):
             addresses.append(("the address", launcher.address))
     elif all(value is None for _, value in indices):
-        indices.append((_POD_INDEX, whole_number(_POD_INDEX, environment.get(_POD_INDEX))))
-    found = _agreed(addresses), _agreed(counts), _agreed(indices)
+        indices.append((_POD_INDEX, parse_int(_POD_INDEX, environment.get(_POD_INDEX))))
+    found = _consistent_value(addresses), _consistent_value(counts), _consistent_value(indices)
     address, count_of, index_of = found
     if address is None or count_of is None or index_of is None:
-        raise ValueError(_incomplete(found, [*by_flags, *variables], launcher))
-    _check(address, count_of, index_of)
+        raise ValueError(_incomplete_group_message(found, [*by_flags, *variables], launcher))
+    _validate_group(address, count_of, index_of)
     sources = ["flags"] * bool(by_flags) + ["JAX's variables"] * bool(variables)
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
     return dataclasses.replace(group, count=count_of[1], index=index_of[1], coordinator=address[1])
 
 
-def _launcher(environment: Mapping[str, str], is_needed: bool) -> Launcher | None:
-    """The scheduler's description; one that cannot be read is ignored where JAX's variables replace it."""
+def _try_detect_launcher(environment: Mapping[str, str], is_needed: bool) -> Launcher | None:
+    """Detects the scheduler, ignoring its malformed variables if JAX's own variables replace them."""
     try:
-        return launcher_of(environment)
+        return detect_launcher(environment)
     except ValueError:
         if is_needed:
             raise
         return None
 
 
-def _agreed(given: Sequence[tuple[str, Any]]) -> tuple[str, Any] | None:
-    """The first (source, value) that has a value. Raises ValueError if another source gives another value."""
+def _consistent_value(given: Sequence[tuple[str, Any]]) -> tuple[str, Any] | None:
+    """Returns the first (source, value) that is set. Raises ValueError if another source disagrees."""
     found = [(name, value) for name, value in given if value is not None]
     for name, value in found[1:]:
         if value != found[0][1]:
@@ -103,8 +103,8 @@ def _agreed(given: Sequence[tuple[str, Any]]) -> tuple[str, Any] | None:
     return found[0] if found else None
 
 
-def _incomplete(found: Sequence[Any], given: Sequence[str], launcher: Launcher | None) -> str:
-    """Says which part of the description is missing."""
+def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launcher: Launcher | None) -> str:
+    """Formats the error for a missing coordinator address, process count or rank."""
     if launcher is not None:  # it knows number and index
         mpirun = "mpirun -x " if launcher.group.source == "Open MPI" else ""
         return (
@@ -119,7 +119,7 @@ def _incomplete(found: Sequence[Any], given: Sequence[str], launcher: Launcher |
     )
 
 
-def _check(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
+def _validate_group(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
     host, _, port = address[1].rpartition(":")
     if not _HOST.fullmatch(host) or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""The one way to start: alone, by the local launcher, Slurm, Open MPI, Kubernetes, or explicit flags.
+"""Initializes `jax.distributed` under the local launcher, Slurm, Open MPI, Kubernetes or explicit flags.
 
     count = distributed.join(settings={"density": "0.1"})
 
@@ -17,14 +17,14 @@ from collections.abc import Mapping
 
 import jax
 
-from scape_gasloc.distributed._aborts import wait_before_aborts
-from scape_gasloc.distributed._address import exchange_by
-from scape_gasloc.distributed._facts import CANNOT_START, facts_of
+from scape_gasloc.distributed._abort_handler import wait_before_aborts
+from scape_gasloc.distributed._consistency import CANNOT_START, collect_facts
+from scape_gasloc.distributed._cpu_isa import use_common_instructions
+from scape_gasloc.distributed._gloo_address import configure_gloo
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
-from scape_gasloc.distributed._lost import Missing
+from scape_gasloc.distributed._peer_errors import Missing
 from scape_gasloc.distributed._peers import Peers
-from scape_gasloc.distributed._processor import use_common_instructions
-from scape_gasloc.distributed._rendezvous import meet
+from scape_gasloc.distributed._rendezvous import rendezvous
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 START_TIMEOUT_SECS = 300.0
@@ -33,7 +33,7 @@ _peers: Peers | None = None
 
 
 def take_flags(arguments: list[str]) -> tuple[Flags, float, list[str]]:
-    """The group by --coordinator, --processes and --process, the seconds of --start-timeout, and the other arguments."""
+    """Splits the arguments into the process group flags, the --start-timeout seconds and the rest."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, prog="pretrain.py")
     parser.add_argument("--coordinator", metavar="HOST:PORT")
     parser.add_argument("--processes", type=int)
@@ -70,13 +70,13 @@ def join(
         print(
             f"waiting for {group.count} processes at {group.coordinator} (by {group.source}) ...", flush=True
         )
-    links, names = meet(group, facts_of(settings or {}), timeout_secs)
+    links, names = rendezvous(group, collect_facts(settings or {}), timeout_secs)
     global _peers
     _peers = Peers(group.index, links, names)
     wait_before_aborts(_peers)
-    _initialize(group, timeout_secs)
-    atexit.register(_leave)  # runs before JAX's own, which waits for the others
-    exchange_by(links.values())
+    _initialize_jax_distributed(group, timeout_secs)
+    atexit.register(_notify_peers_at_exit)  # runs before JAX's own, which waits for the others
+    configure_gloo(links.values())
     use_common_instructions()
     return group.count
 
@@ -86,10 +86,10 @@ def call_off(flags: Flags, problem: str, timeout_secs: float) -> None:
     with contextlib.suppress(ValueError):  # which all processes that are there get
         group = describe(os.environ, flags)
         if group.coordinator is not None:
-            meet(group, {CANNOT_START: problem}, min(timeout_secs, _CALL_OFF_SECS))
+            rendezvous(group, {CANNOT_START: problem}, min(timeout_secs, _CALL_OFF_SECS))
 
 
-def _leave() -> None:
+def _notify_peers_at_exit() -> None:
     """Tells the other processes at the end of this one whether it is done or failed."""
     assert _peers is not None
     error = getattr(sys, "last_value", None)  # set where an exception ends a program
@@ -100,7 +100,7 @@ def _leave() -> None:
 
 
 def peers() -> Peers | None:
-    """The connections to the other processes after `join`, or None for a process that trains alone."""
+    """Returns the connections to the other processes after `join`, or None for a single process."""
     return _peers
 
 
@@ -128,9 +128,9 @@ def require_same_devices() -> None:
         )
 
 
-def _initialize(group: Group, timeout_secs: float) -> None:
+def _initialize_jax_distributed(group: Group, timeout_secs: float) -> None:
     assert group.coordinator is not None
-    _no_proxy(group.coordinator.rpartition(":")[0])
+    _exempt_from_proxy(group.coordinator.rpartition(":")[0])
     # JAX waits in one long call, in which Python runs no handlers, and leaves a handler of its own for SIGTERM.
     before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
@@ -154,7 +154,7 @@ def _initialize(group: Group, timeout_secs: float) -> None:
             signal.signal(number, handler)
 
 
-def _no_proxy(host: str) -> None:
+def _exempt_from_proxy(host: str) -> None:
     """Keeps JAX's service from going through a web proxy that the environment names, where it would time out."""
     if any(name.lower() in ("http_proxy", "https_proxy", "grpc_proxy") for name in os.environ):
         spared = os.environ.get("no_grpc_proxy") or os.environ.get("no_proxy") or os.environ.get("NO_PROXY")

@@ -1,4 +1,4 @@
-"""What Slurm, Open MPI and other launchers tell each task that they start.
+"""Reads the rank, process count and coordinator from the variables of Slurm, Open MPI and other launchers.
 
 JAX's own detection (`jax.distributed.initialize`) knows fewer launchers. It also takes the number of tasks of a Slurm job
 for that of the step, and gives each task the GPU of its local index where the scheduler has already bound one.
@@ -28,7 +28,7 @@ _FIRST_PORT, _PORTS = 61440, 4096
 
 @dataclasses.dataclass(frozen=True)
 class Group:
-    """One process and those it trains with. A `count` of 1 without a coordinator is a process that trains alone."""
+    """Describes a process and its group. A `count` of 1 without a coordinator means that it trains alone."""
 
     count: int = 1
     index: int = 0
@@ -45,7 +45,7 @@ class Group:
 
 @dataclasses.dataclass(frozen=True)
 class Launcher:
-    """What a scheduler says. `count` and `index` come with the name of their variable."""
+    """Holds what a scheduler reports. `count` and `index` are paired with the names of their variables."""
 
     count: tuple[str, int]
     index: tuple[str, int]
@@ -53,22 +53,18 @@ class Launcher:
     group: Group  # the rest
 
 
-def launcher_of(environment: Mapping[str, str]) -> Launcher | None:
-    """The launcher that started this process as one of several, or None.
-
-    Raises:
-      ValueError: a launcher has started several processes, but does not say how many or where.
-    """
-    if found := _open_mpi(environment):
+def detect_launcher(environment: Mapping[str, str]) -> Launcher | None:
+    """Returns the launcher that started this process as one of several, or None. Raises ValueError if it is incomplete."""
+    if found := _detect_open_mpi(environment):
         return found
     # mpirun inside a Slurm job starts its daemons by srun, whose variables then describe these daemons. Unlike srun, the
     # mpirun of MPICH and Intel MPI also sets the index on the node.
-    hydra = _without_address(environment) if "MPI_LOCALRANKID" in environment else None
-    return hydra or _slurm(environment) or _without_address(environment)
+    hydra = _detect_generic(environment) if "MPI_LOCALRANKID" in environment else None
+    return hydra or _detect_slurm(environment) or _detect_generic(environment)
 
 
-def _slurm(environment: Mapping[str, str]) -> Launcher | None:
-    """The Slurm step of several tasks that this process belongs to.
+def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
+    """Returns the multi-task Slurm step that this process belongs to, or None.
 
     srun describes the step to each task; a batch script sees none. Which variable holds the number of tasks depends on the
     cluster and on how they were asked for.
@@ -79,19 +75,19 @@ def _slurm(environment: Mapping[str, str]) -> Launcher | None:
     counts = ("SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_NTASKS", "SLURM_NPROCS")
     name = next((name for name in counts if environment.get(name)), None)
     if name is None:
-        raise ValueError(_unreadable("a Slurm step", counts))
-    tasks = _tasks_on_nodes(environment[name]) if name == counts[1] else _number(name, environment)
-    index = _number("SLURM_PROCID", environment)
+        raise ValueError(_missing_variables_message("a Slurm step", counts))
+    tasks = _parse_task_count(environment[name]) if name == counts[1] else _int_variable(name, environment)
+    index = _int_variable("SLURM_PROCID", environment)
     if tasks < 2 and index == 0:
         return None
     missing = [n for n in ("SLURM_STEP_NODELIST", "SLURM_JOB_ID", "SLURM_LOCALID") if n not in environment]
     if missing:
-        raise ValueError(_unreadable(f"a Slurm step of {tasks} tasks", missing))
-    job, step = _number("SLURM_JOB_ID", environment), environment.get("SLURM_STEP_ID", "0")
-    hosts = hosts_of(environment["SLURM_STEP_NODELIST"])
+        raise ValueError(_missing_variables_message(f"a Slurm step of {tasks} tasks", missing))
+    job, step = _int_variable("SLURM_JOB_ID", environment), environment.get("SLURM_STEP_ID", "0")
+    hosts = expand_node_list(environment["SLURM_STEP_NODELIST"])
     # Jobs that share a node get ports of their own, and so do the steps of a job.
     port = _FIRST_PORT + (job + 101 * int(step if step.isdecimal() else 0)) % _PORTS
-    device = _own_device(environment, "SLURM_LOCALID", tasks > len(hosts))
+    device = _local_device_ids(environment, "SLURM_LOCALID", tasks > len(hosts))
     own_hosts = hosts if len(hosts) == tasks else ()
     group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=own_hosts)
     return Launcher(
@@ -99,16 +95,16 @@ def _slurm(environment: Mapping[str, str]) -> Launcher | None:
     )
 
 
-def _tasks_on_nodes(text: str) -> int:
-    """The sum of a list such as 2(x3),1: two tasks on each of three nodes, and one on another."""
+def _parse_task_count(text: str) -> int:
+    """Sums a Slurm task list such as 2(x3),1, which means two tasks on each of three nodes and one on another."""
     name, total = "SLURM_STEP_TASKS_PER_NODE", 0
     for part in text.split(","):
         tasks, _, nodes = part.partition("(x")
-        total += (whole_number(name, tasks) or 0) * (whole_number(name, nodes.rstrip(")") or "1") or 0)
+        total += (parse_int(name, tasks) or 0) * (parse_int(name, nodes.rstrip(")") or "1") or 0)
     return total
 
 
-def _unreadable(step: str, missing: Sequence[str]) -> str:
+def _missing_variables_message(step: str, missing: Sequence[str]) -> str:
     return (
         f"this process is a task of {step}, which must say which tasks train together, but {' and '.join(missing)} "
         f"{'is' if len(missing) == 1 else 'are'} not set. Give --coordinator HOST:PORT, --processes and --process, or "
@@ -116,16 +112,16 @@ def _unreadable(step: str, missing: Sequence[str]) -> str:
     )
 
 
-def hosts_of(nodes: str) -> tuple[str, ...]:
-    """The names in a Slurm node list.
+def expand_node_list(nodes: str) -> tuple[str, ...]:
+    """Expands a Slurm node list into host names.
 
-    >>> hosts_of("a,n[01-03,7]-ib")
+    >>> expand_node_list("a,n[01-03,7]-ib")
     ('a', 'n01-ib', 'n02-ib', 'n03-ib', 'n7-ib')
     """
     hosts = []
     for part in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes) if _NODES.fullmatch(nodes) else ():
         found = re.findall(r"([^\[]+)|\[([^\]]*)\]", part)
-        pieces = [[text] if text else _numbers(ranges) for text, ranges in found]
+        pieces = [[text] if text else _expand_ranges(ranges) for text, ranges in found]
         hosts.append(["".join(words) for words in itertools.product(*pieces)])
     if not hosts or not all(hosts):  # not a list, or a range that goes down
         raise ValueError(
@@ -135,7 +131,7 @@ def hosts_of(nodes: str) -> tuple[str, ...]:
     return tuple(itertools.chain.from_iterable(hosts))
 
 
-def _numbers(ranges: str) -> list[str]:
+def _expand_ranges(ranges: str) -> list[str]:
     numbers = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
@@ -143,25 +139,25 @@ def _numbers(ranges: str) -> list[str]:
     return numbers
 
 
-def _open_mpi(environment: Mapping[str, str]) -> Launcher | None:
-    """The group of a process that Open MPI's mpirun started."""
+def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
+    """Returns the group of a process that Open MPI's mpirun started, or None."""
     if not all(name in environment for name in _MPI):
         return None
-    size, rank, _, local_size = (_number(name, environment) for name in _MPI)
+    size, rank, _, local_size = (_int_variable(name, environment) for name in _MPI)
     if size < 2:
         return None
     # Version 4 sets "1531576320.0;tcp://10.96.0.1,10.148.0.1:34911" or "...;tcp6://[fe80::1,2620::2]:34911", version 5
     # "prterun-HOST-PID@1". All name mpirun's node, which runs process 0 unless it is a login node.
     job = environment.get("OMPI_MCA_orte_hnp_uri") or environment.get("PMIX_NAMESPACE", "")
     port = environment.get(PORT) or _FIRST_PORT + zlib.crc32(job.partition(";")[0].encode()) % _PORTS
-    host = "127.0.0.1" if local_size == size else _host_of(job)
-    device = _own_device(environment, _MPI[2], local_size > 1)
+    host = "127.0.0.1" if local_size == size else _mpirun_host(job)
+    device = _local_device_ids(environment, _MPI[2], local_size > 1)
     group = Group(source="Open MPI", name=f"Open MPI job {job.partition(';')[0]}", local_device_ids=device)
     return Launcher((_MPI[0], size), (_MPI[1], rank), f"{host}:{port}" if job and host else None, group)
 
 
-def _host_of(job: str) -> str | None:
-    """mpirun's node in the name of a job."""
+def _mpirun_host(job: str) -> str | None:
+    """Extracts mpirun's host from an Open MPI job identifier."""
     if found := re.search(r"tcp://([^,:;]+)", job) or re.fullmatch(r"prterun-(.+)-\d+@\d+", job):
         return found[1]
     if found := re.search(r"tcp6://\[([^]]+)\]", job):
@@ -171,35 +167,35 @@ def _host_of(job: str) -> str | None:
     return None
 
 
-def _without_address(environment: Mapping[str, str]) -> Launcher | None:
-    """The group of a launcher that counts its tasks, but leaves it to them to find one another."""
+def _detect_generic(environment: Mapping[str, str]) -> Launcher | None:
+    """Detects a launcher that sets the rank and process count but no coordinator address."""
     for name, (size, rank, local) in _WITHOUT_ADDRESS.items():
-        if size in environment and rank in environment and _number(size, environment) > 1:
-            device = _own_device(environment, local, shared=True) if local in environment else None
-            count, index = ((variable, _number(variable, environment)) for variable in (size, rank))
+        if size in environment and rank in environment and _int_variable(size, environment) > 1:
+            device = _local_device_ids(environment, local, shared=True) if local in environment else None
+            count, index = ((variable, _int_variable(variable, environment)) for variable in (size, rank))
             return Launcher(count, index, None, Group(source=name, local_device_ids=device))
     return None
 
 
-def _own_device(environment: Mapping[str, str], local: str, shared: bool) -> tuple[int, ...] | None:
-    """One GPU for each process where several share a node, unless the scheduler already shows each only its own."""
+def _local_device_ids(environment: Mapping[str, str], local: str, shared: bool) -> tuple[int, ...] | None:
+    """Assigns a GPU by local rank when processes share a node, unless the scheduler has already bound one."""
     visible = [name for name in environment.get("CUDA_VISIBLE_DEVICES", "").split(",") if name]
     if not shared or len(visible) == 1 or environment.get("JAX_LOCAL_DEVICE_IDS"):
         return None
-    index, on_node = _number(local, environment), environment.get("SLURM_GPUS_ON_NODE", "")
+    index, on_node = _int_variable(local, environment), environment.get("SLURM_GPUS_ON_NODE", "")
     # With --gpus-per-task Slurm binds several GPUs to each task, which numbers them from 0.
     bound = environment.get("SLURM_GPUS_PER_TASK") or (on_node.isdecimal() and int(on_node) > len(visible))
     return None if visible and (bound or index >= len(visible)) else (index,)
 
 
-def _number(name: str, environment: Mapping[str, str]) -> int:
-    number = whole_number(name, environment[name])
+def _int_variable(name: str, environment: Mapping[str, str]) -> int:
+    number = parse_int(name, environment[name])
     assert number is not None
     return number
 
 
-def whole_number(name: str, text: str | None) -> int | None:
-    """The number in a variable, None if it is not set."""
+def parse_int(name: str, text: str | None) -> int | None:
+    """Parses the value of an environment variable as an integer, or returns None if it is unset."""
     try:
         return None if text is None else int(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""A connection from each process to process 0, independent of JAX: tells at once which process is lost, or wants to stop.
+"""Keeps a control connection from each process to rank 0, to detect lost processes and stop requests at once.
 
 JAX's own service notices a lost process only after 100 s, and then ends the others without a message; an exchange over gloo
 fails with a closed connection, and one over NCCL waits. The connections are those over which the processes met at the start
@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from scape_gasloc.distributed._anew import restart
+from scape_gasloc.distributed._reexec import restart
 
 EXIT_CODE = 75  # EX_TEMPFAIL of sysexits.h: the settings are fine, try again
 _MAX_BYTES = 1 << 20
@@ -31,7 +31,7 @@ Handler = Callable[[int, dict[str, Any]], Any]
 
 
 class Peers:
-    """The connections of this process. Process 0 has one to each other process, the others have one to process 0.
+    """Manages this process's control connections. Rank 0 connects to every other rank, and they only to rank 0.
 
     The callbacks are called from a thread, once at most.
 
@@ -58,16 +58,16 @@ class Peers:
         self.others = sorted(self._links)
         self.lost = threading.Event()
         self.code = EXIT_CODE  # with which to end after a loss
-        self._on_lost = on_lost or (lambda text: end(text, self.code))
-        self._on_stopped = on_stopped or end_stopped
+        self._on_lost = on_lost or (lambda text: exit_with_error(text, self.code))
+        self._on_stopped = on_stopped or exit_on_peer_signal
         self._on_again, self._restarts = on_again, False
-        self._waiting, self._go = 0, threading.Semaphore(0)  # see `wait_for_all`; process 0 counts
+        self._waiting, self._go = 0, threading.Semaphore(0)  # see `barrier`; process 0 counts
         self._handlers: dict[str, Handler] = {
             "goodbye": lambda number, message: self._done.add(number),
             "failed": self._on_failure,
-            "lost": lambda number, message: self.declare(message["text"], message["code"]),
+            "lost": lambda number, message: self.abort_run(message["text"], message["code"]),
             "stopped": self._on_stop,
-            "waiting": lambda number, message: self._count_waiting(),
+            "waiting": lambda number, message: self._count_barrier_arrival(),
             "go": lambda number, message: self._go.release(),
             "again": lambda number, message: self._restart(),
         }
@@ -78,9 +78,9 @@ class Peers:
         self._selector = selectors.DefaultSelector()
         for number, link in self._links.items():
             link.settimeout(_SEND_SECS)
-            _keep_alive(link)
+            _enable_keepalive(link)
             self._selector.register(link, selectors.EVENT_READ, (number, bytearray()))
-        threading.Thread(target=self._listen, daemon=True, name="peers").start()
+        threading.Thread(target=self._receive_loop, daemon=True, name="peers").start()
 
     def on(self, kind: str, handler: Handler) -> None:
         """Calls `handler(index, message)` from a thread for each message of this kind."""
@@ -88,32 +88,32 @@ class Peers:
             self._handlers[kind] = handler
             early, self._early = self._early, []
         for number, message in early:
-            self._handle(number, message)
+            self._dispatch_message(number, message)
 
-    def tell_first(self, kind: str, **message: Any) -> None:
+    def send_to_first(self, kind: str, **message: Any) -> None:
         """Sends a message to process 0, which may be this one."""
         self._send(0, {"kind": kind, **message})
 
-    def tell_all(self, kind: str, **message: Any) -> None:
+    def broadcast(self, kind: str, **message: Any) -> None:
         """Sends a message from process 0 to all processes, itself last."""
         for number in (*self.others, 0):
             self._send(number, {"kind": kind, **message})
 
-    def wait_for_all(self) -> None:
-        """Returns once every process has called it. Waits for one that stands still; one that is lost ends all."""
-        self.tell_first("waiting")
+    def barrier(self) -> None:
+        """Blocks until every process has called it. A stalled process is waited for, and a lost one ends the run."""
+        self.send_to_first("waiting")
         self._go.acquire()
 
-    def start_again(self) -> None:
+    def restart_all(self) -> None:
         """Restarts all processes, this one included. They keep nothing."""
-        self.tell_first("again")
+        self.send_to_first("again")
 
-    def described(self, numbers: list[int]) -> str:
-        """The processes by number, with host and pid if they are known."""
+    def format_ranks(self, numbers: list[int]) -> str:
+        """Formats ranks with their host and pid, where known."""
         names = [f"{n} ({self._names[n]})" if n in self._names else str(n) for n in numbers]
         return f"process{'es' if len(names) > 1 else ''} {', '.join(names)}"
 
-    def declare(self, text: str, code: int = EXIT_CODE) -> None:
+    def abort_run(self, text: str, code: int = EXIT_CODE) -> None:
         """Ends all processes after a loss that the run cannot survive; called in process 0, or for this process alone."""
         with self._lock:
             if self._closing or self.lost.is_set():
@@ -126,10 +126,7 @@ class Peers:
         self._on_lost(text)
 
     def stopped(self, number: int) -> bool:
-        """Ends all processes when a signal ends this one outside its training loop, where nothing has to be saved.
-
-        Returns False if this process is ending already.
-        """
+        """Ends all processes after a signal outside the training loop. Returns False if this one is already exiting."""
         with self._lock:
             if self._closing or self.lost.is_set():
                 return False
@@ -160,7 +157,7 @@ class Peers:
 
     @property
     def is_closed(self) -> bool:
-        """Whether this process has told the others that it is done."""
+        """Returns whether this process has told the others that it is done."""
         return self._closing
 
     def close(self) -> None:
@@ -180,12 +177,12 @@ class Peers:
 
     def _send(self, number: int, message: dict[str, Any]) -> None:
         if number == self.index:
-            self._handle(number, message)
+            self._dispatch_message(number, message)
             return
         with self._lock, contextlib.suppress(OSError):  # the thread that listens notices a lost process
             self._links[number].sendall(json.dumps(message).encode() + b"\n")
 
-    def _listen(self) -> None:
+    def _receive_loop(self) -> None:
         while self._selector.get_map():
             for key, _ in self._selector.select():
                 number, buffer = key.data
@@ -201,21 +198,23 @@ class Peers:
                     with self._lock:
                         self._links[number].close()
                     if number not in self._done and not self._closing and not self._restarts:
-                        self.declare(f"{self.described([number])} was lost: it ended or cannot be reached")
+                        self.abort_run(
+                            f"{self.format_ranks([number])} was lost: it ended or cannot be reached"
+                        )
                     continue
                 while b"\n" in buffer:
                     line, _, rest = bytes(buffer).partition(b"\n")
                     buffer[:] = rest
                     try:
-                        self._handle(number, json.loads(line))
+                        self._dispatch_message(number, json.loads(line))
                     except Exception as error:  # without this thread no loss would be noticed any more
                         traceback.print_exc()
-                        self.declare(f"the connection to {self.described([number])} failed: {error!r}")
+                        self.abort_run(f"the connection to {self.format_ranks([number])} failed: {error!r}")
         self._selector.close()
         if self._restarts and self.index == 0:  # last, since JAX aborts the others once its service is gone
             self._on_again()
 
-    def _handle(self, number: int, message: dict[str, Any]) -> None:
+    def _dispatch_message(self, number: int, message: dict[str, Any]) -> None:
         with self._lock:
             handler = self._handlers.get(message["kind"])
             if handler is None:
@@ -226,20 +225,20 @@ class Peers:
     def _on_failure(self, number: int, message: dict[str, Any]) -> None:
         self._done.add(number)
         time.sleep(_GRACE_SECS)  # this process may be about to find the same problem, and describe it better
-        self.declare(f"{self.described([number])} ended: {message['text']}", message["code"])
+        self.abort_run(f"{self.format_ranks([number])} ended: {message['text']}", message["code"])
 
     def _on_stop(self, number: int, message: dict[str, Any]) -> None:
         self._done.add(number)
         if self.stopped(message["number"]):
             self._on_stopped(message["number"])
 
-    def _count_waiting(self) -> None:
-        """In process 0."""
+    def _count_barrier_arrival(self) -> None:
+        """Counts an arrival at the barrier on rank 0, and releases all ranks after the last."""
         with self._lock:
             self._waiting = (self._waiting + 1) % (len(self.others) + 1)
             all_wait = self._waiting == 0
         if all_wait:
-            self.tell_all("go")
+            self.broadcast("go")
 
     def _restart(self) -> None:
         if self._restarts:
@@ -251,9 +250,9 @@ class Peers:
             self._on_again()
 
 
-def end(text: str, code: int = EXIT_CODE) -> None:
+def exit_with_error(text: str, code: int = EXIT_CODE) -> None:
     """Ends this process at once, even inside an exchange that would never end."""
-    when = "Start all again" if code == EXIT_CODE else "Start all again when that is mended"
+    when = "Start all again" if code == EXIT_CODE else "Start all again when that is fixed"
     try:
         advice = f"{when}: --resume continues from the last checkpoint."
         print(f"error: {text}. {advice}", file=sys.stderr, flush=True)
@@ -261,14 +260,14 @@ def end(text: str, code: int = EXIT_CODE) -> None:
         os._exit(code)
 
 
-def end_stopped(number: int) -> None:
+def exit_on_peer_signal(number: int) -> None:
     """Ends this process at once, after another one got a signal."""
     text = "\nstopped with another process, outside its training loop; nothing more was saved"
     print(text, file=sys.stderr, flush=True)
     os._exit(128 + number)
 
 
-def _keep_alive(link: socket.socket) -> None:
+def _enable_keepalive(link: socket.socket) -> None:
     link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (*_KEEP_ALIVE, ("TCP_USER_TIMEOUT", _USER_TIMEOUT_MS)):
         if hasattr(socket, name):  # macOS lacks some

@@ -14,9 +14,9 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from scape_gasloc.distributed._facts import CANNOT_START, differences, numbered, shortened
+from scape_gasloc.distributed._consistency import CANNOT_START, describe_mismatches, join_truncated, numbered
 from scape_gasloc.distributed._group import Group
-from scape_gasloc.distributed._lost import Missing
+from scape_gasloc.distributed._peer_errors import Missing
 
 _HELLO = {"group": str, "count": int, "index": int, "host": str, "pid": int, "facts": dict}
 _WELCOME = {"wait": str}
@@ -28,45 +28,37 @@ _SEND_SECS = 10.0
 _LINGER_SECS = 10.0  # for processes that come after process 0 has found a problem
 
 
-def meet(
+def rendezvous(
     group: Group, facts: Mapping[str, str], timeout_secs: float
 ) -> tuple[dict[int, socket.socket], dict[int, str]]:
-    """Returns in each process once all of them are there with the same facts.
+    """Blocks until all processes have connected, and checks that their `facts` agree.
 
-    Communicates a few KB a process, with process 0 only. The timeout of process 0 counts; a process that has reached it
-    waits as long.
-
-    Returns:
-      (links, names): the connection to each other process in process 0, and to process 0 in the others; and the names of
-      the processes for messages.
-
-    Raises:
-      Missing: a process did not come in time.
-      ValueError: two processes have the same index, or processes differ. All raise the same.
+    Returns (sockets, display names) by rank: of all others on rank 0, and of rank 0 elsewhere. Each rank sends a few KB. All
+    raise Missing after rank 0's timeout, and ValueError for duplicate ranks or differing facts.
     """
     values = (group.name, group.count, group.index, socket.gethostname(), os.getpid(), dict(facts))
     hello = dict(zip(_HELLO, values, strict=True))
     if group.index == 0:
-        first = _First(group, hello)
+        first = _RendezvousServer(group, hello)
         problem, is_missing = first.wait(timeout_secs), first.is_missing
         links = first.links
-        names = {index: _name(found) for index, found in first.present.items()}
+        names = {index: _host_and_pid(found) for index, found in first.present.items()}
     else:
-        problem, is_missing, links = _ask(group, hello, timeout_secs)
+        problem, is_missing, links = _contact_coordinator(group, hello, timeout_secs)
         names = {0: str(group.coordinator)}
     if problem:
         raise (Missing if is_missing else ValueError)(problem)
     return links, names
 
 
-class _First:
-    """Process 0: collects what the others say, and answers all of them at once."""
+class _RendezvousServer:
+    """Collects the other processes' greetings on rank 0, and answers them all at once."""
 
     def __init__(self, group: Group, hello: dict[str, Any]):
         self._group, self.present = group, {0: hello}
         self._selector = selectors.DefaultSelector()
         self._buffers: dict[socket.socket, bytearray] = {}
-        self._index_of: dict[socket.socket, int] = {}
+        self._ranks: dict[socket.socket, int] = {}
         self._problem: str | None = None
         self.is_missing = False  # whether the only problem is that a process did not come
         self._answered: set[int] = set()
@@ -74,64 +66,64 @@ class _First:
         self._count = group.count  # or the largest that any process gives
 
     def wait(self, timeout_secs: float) -> str | None:
-        """What is wrong, or None once all are there and alike."""
+        """Waits for all processes. Returns an error message, or None if all arrived and agree."""
         group, began = self._group, time.monotonic()
         reminder, in_time = began + _REMIND_SECS, True
         with _listener(group) as listener, self._selector:
-            self._selector.register(listener, selectors.EVENT_READ, self._accept)
+            self._selector.register(listener, selectors.EVENT_READ, self._accept_connection)
             try:
                 while len(self.present) < group.count and self._problem is None:
                     now = time.monotonic()
                     if now >= began + timeout_secs:
-                        self._problem, in_time = self._missing(timeout_secs), False
+                        self._problem, in_time = self._timeout_message(timeout_secs), False
                         break
                     if now >= reminder:
                         reminder = now + _REMIND_SECS
-                        print(f"still waiting for {self._absent()} ...", flush=True)
-                    self._serve(min(began + timeout_secs, reminder) - now)
+                        print(f"still waiting for {self._format_absent()} ...", flush=True)
+                    self._poll_sockets(min(began + timeout_secs, reminder) - now)
                 # Those that are there may differ, too, which can be why the others did not come.
-                different = self._differences()
+                different = self._mismatch_message()
                 self._problem = "\n".join(filter(None, (self._problem, different))) or None
                 self.is_missing = not in_time and different is None
-                self._answer()
+                self._send_verdict()
                 if in_time:
-                    self._linger(time.monotonic() + min(timeout_secs, _LINGER_SECS))
+                    self._answer_latecomers(time.monotonic() + min(timeout_secs, _LINGER_SECS))
             finally:
                 for link in list(self._buffers):
                     link.close()
         return self._problem
 
-    def _serve(self, secs: float) -> None:
+    def _poll_sockets(self, secs: float) -> None:
         for key, _ in self._selector.select(secs):
             key.data(key.fileobj)
 
-    def _answer(self) -> None:
-        for link, index in list(self._index_of.items()):
+    def _send_verdict(self) -> None:
+        for link, index in list(self._ranks.items()):
             _send(link, {"problem": self._problem, "missing": self.is_missing})
             self._answered.add(index)
             if self._problem is None:  # the connection stays, for `_peers`
                 self._selector.unregister(link)
                 self._buffers.pop(link)
-                self.links[self._index_of.pop(link)] = link
+                self.links[self._ranks.pop(link)] = link
             else:
-                self._drop(link)
+                self._close_link(link)
 
-    def _linger(self, until: float) -> None:
+    def _answer_latecomers(self, until: float) -> None:
         """Answers processes that come late; they would find no process 0 and report that it is missing."""
         while len(self._answered) < self._count - 1 and (left := until - time.monotonic()) > 0:
-            self._serve(left)
-            self._answer()
+            self._poll_sockets(left)
+            self._send_verdict()
 
-    def _accept(self, listener: socket.socket) -> None:
+    def _accept_connection(self, listener: socket.socket) -> None:
         try:
             link, _ = listener.accept()
         except OSError:  # gone again
             return
         link.setblocking(False)
         self._buffers[link] = bytearray()
-        self._selector.register(link, selectors.EVENT_READ, self._read)
+        self._selector.register(link, selectors.EVENT_READ, self._read_hello)
 
-    def _read(self, link: socket.socket) -> None:
+    def _read_hello(self, link: socket.socket) -> None:
         try:
             received = link.recv(1 << 16)
         except BlockingIOError:
@@ -140,87 +132,83 @@ class _First:
             received = b""
         buffer = self._buffers[link]
         buffer += received
-        if link in self._index_of:
+        if link in self._ranks:
             if not received:  # it ended while it waited, and may be started again
-                self.present.pop(self._index_of[link], None)
-                self._drop(link)
+                self.present.pop(self._ranks[link], None)
+                self._close_link(link)
         elif not received or len(buffer) > _MAX_BYTES:
-            self._drop(link)
+            self._close_link(link)
         elif buffer.endswith(b"\n"):
-            hello = _parsed(bytes(buffer), _HELLO)
-            if hello is None or not _is_possible(hello):  # another program, such as one that probes ports
-                self._drop(link)
+            hello = _parse_message(bytes(buffer), _HELLO)
+            if hello is None or not _is_valid_hello(hello):  # another program, such as one that probes ports
+                self._close_link(link)
             elif hello["group"] != self._group.name:
                 here, there = (
                     name or "one without a scheduler" for name in (self._group.name, hello["group"])
                 )
                 text = f"{self._group.coordinator} must be a port of {there} alone, but {here} is there. Set another."
                 _send(link, {"problem": text})
-                self._drop(link)
+                self._close_link(link)
             else:
-                self._take(link, hello)
+                self._register_process(link, hello)
 
-    def _take(self, link: socket.socket, hello: dict[str, Any]) -> None:
+    def _register_process(self, link: socket.socket, hello: dict[str, Any]) -> None:
         """Adds a process to those that are there, unless its numbers are impossible."""
         index, count, twin = hello["index"], hello["count"], self.present.get(hello["index"])
-        self._index_of[link] = index
+        self._ranks[link] = index
         self._count = max(self._count, count)
         if self._problem is not None:
             return  # all get the first problem
         if count != self._group.count:
             self._problem = (
                 f"all processes must give the same number of processes, got {self._group.count} in process 0 and {count} in "
-                f"process {index} ({_name(hello)}). Give all the same command."
+                f"process {index} ({_host_and_pid(hello)}). Give all the same command."
             )
         elif twin is not None:
             self._problem = (
-                f"each process must have an index of its own, got {index} twice: {_name(twin)} and {_name(hello)}. Count "
-                f"them from 0 to {count - 1}."
+                f"each process must have an index of its own, got {index} twice: {_host_and_pid(twin)} and "
+                f"{_host_and_pid(hello)}. Count them from 0 to {count - 1}."
             )
         else:
             self.present[index] = hello
             _send(link, {"wait": self._group.name})
             link.setblocking(False)
 
-    def _drop(self, link: socket.socket) -> None:
+    def _close_link(self, link: socket.socket) -> None:
         self._selector.unregister(link)
         link.close()
         self._buffers.pop(link)
-        self._index_of.pop(link, None)
+        self._ranks.pop(link, None)
 
-    def _differences(self) -> str | None:
+    def _mismatch_message(self) -> str | None:
         for index, hello in sorted(self.present.items()):
             if CANNOT_START in hello["facts"]:
                 return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
-        found = differences({index: hello["facts"] for index, hello in self.present.items()})
+        found = describe_mismatches({index: hello["facts"] for index, hello in self.present.items()})
         return found and (
             f"all processes must run the same, got differences:\n{found}\n"
-            f"Processes: {self._there()}. Give all the same command, code and packages."
+            f"Processes: {self._format_present()}. Give all the same command, code and packages."
         )
 
-    def _there(self) -> str:
-        return shortened(f"{index} on {self.present[index]['host']}" for index in sorted(self.present))
+    def _format_present(self) -> str:
+        return join_truncated(f"{index} on {self.present[index]['host']}" for index in sorted(self.present))
 
-    def _absent(self) -> str:
+    def _format_absent(self) -> str:
         group = self._group
-        return numbered(f"{i}{_on(i, group)}" for i in range(group.count) if i not in self.present)
+        return numbered(f"{i}{_host_suffix(i, group)}" for i in range(group.count) if i not in self.present)
 
-    def _missing(self, timeout_secs: float) -> str:
+    def _timeout_message(self, timeout_secs: float) -> str:
         return (
-            f"{self._absent()} of {self._group.count} did not come to {self._group.coordinator} within {timeout_secs:g} s. "
-            f"There: {self._there()}. Look at what is missing: was it started, did it fail, can it reach that address? "
-            "--start-timeout SECS waits longer."
+            f"{self._format_absent()} of {self._group.count} did not come to {self._group.coordinator} "
+            f"within {timeout_secs:g} s. There: {self._format_present()}. Look at what is missing: was it started, "
+            "did it fail, can it reach that address? --start-timeout SECS waits longer."
         )
 
 
-def _ask(
+def _contact_coordinator(
     group: Group, hello: dict[str, Any], timeout_secs: float
 ) -> tuple[str | None, bool, dict[int, socket.socket]]:
-    """Tries to reach process 0 until it answers.
-
-    Returns:
-      (what is wrong or None, whether only a process is missing, the connection to process 0 if nothing is wrong).
-    """
+    """Retries rank 0 until it answers. Returns (error or None, whether only a rank is missing, the links on success)."""
     assert group.coordinator is not None
     host, _, port = group.coordinator.rpartition(":")
     deadline, failure = time.monotonic() + timeout_secs, "no time to try"
@@ -235,11 +223,11 @@ def _ask(
                     "rb", buffering=0
                 ) as lines:  # unbuffered, since the connection is used further
                     line = lines.readline(_MAX_BYTES)
-                    if _parsed(line, _WELCOME):
+                    if _parse_message(line, _WELCOME):
                         # Process 0 may have come just now, and waits for its own time.
                         link.settimeout(timeout_secs + _REMIND_SECS)
                         line = lines.readline(_MAX_BYTES)
-                answer = _parsed(line, _ANSWER)
+                answer = _parse_message(line, _ANSWER)
                 if answer is not None:
                     if answer["problem"]:
                         return answer["problem"], bool(answer.get("missing")), {}
@@ -252,9 +240,9 @@ def _ask(
             failure = str(error)
         time.sleep(min(_RETRY_SECS, max(0.0, deadline - time.monotonic())))
     problem = (
-        f"process 0 of {group.count}{_on(0, group)} did not come within {timeout_secs:g} s: {group.coordinator} gives no "
-        f"answer ({failure}). Look at process 0: was it started, did it fail, is that its address? --start-timeout SECS "
-        "waits longer."
+        f"process 0 of {group.count}{_host_suffix(0, group)} did not come within {timeout_secs:g} s: {group.coordinator} "
+        f"gives no answer ({failure}). Look at process 0: was it started, did it fail, is that its address? "
+        "--start-timeout SECS waits longer."
     )
     return problem, True, {}
 
@@ -282,8 +270,8 @@ def _send(link: socket.socket, message: dict[str, Any]) -> None:
         link.sendall(json.dumps(message).encode() + b"\n")
 
 
-def _parsed(line: bytes, types: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The values of a line, or None if they are missing or of other types: another program may send anything."""
+def _parse_message(line: bytes, types: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Parses a JSON line, or returns None if fields are missing or mistyped, since any program may connect."""
     try:
         values = json.loads(line)
     except (ValueError, RecursionError):
@@ -294,13 +282,13 @@ def _parsed(line: bytes, types: Mapping[str, Any]) -> dict[str, Any] | None:
     return values if fit else None
 
 
-def _is_possible(hello: Mapping[str, Any]) -> bool:
+def _is_valid_hello(hello: Mapping[str, Any]) -> bool:
     return 0 < hello["index"] < hello["count"] and all(isinstance(v, str) for v in hello["facts"].values())
 
 
-def _name(hello: Mapping[str, Any]) -> str:
+def _host_and_pid(hello: Mapping[str, Any]) -> str:
     return f"{hello['host']} pid {hello['pid']}"
 
 
-def _on(index: int, group: Group) -> str:
+def _host_suffix(index: int, group: Group) -> str:
     return f" ({group.hosts[index]})" if group.hosts else ""

@@ -1,7 +1,6 @@
 """Lets Ctrl-C and SIGTERM stop a run after its current step; a second signal ends the process at once.
 
-A thread reads the signals from Python's wake-up descriptor. The main thread may be in a long call (a compilation, a step) in
-which Python runs no handlers, and a second signal must work even then.
+A thread reads Python's wake-up descriptor, since handlers do not run while the main thread is in a long call.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class StopSignals:
 
     @property
     def exit_code(self) -> int:
-        """What a shell shows for a process that a signal ended: 130 for Ctrl-C, 143 for SIGTERM; 0 without a signal."""
+        """Returns the shell's exit code for the signal: 130 for Ctrl-C, 143 for SIGTERM, and 0 without one."""
         return 0 if self.received is None else 128 + self.received
 
     def request(self, number: int) -> None:
@@ -48,7 +47,7 @@ class StopSignals:
                 # In another thread, since it may wait for ever, and a second signal must still work.
                 threading.Thread(target=self._on_first, args=(number,), daemon=True).start()
 
-    def _watch(self, reader: socket.socket) -> None:
+    def _watch_signals(self, reader: socket.socket) -> None:
         while data := reader.recv(1):
             number = data[0]
             if number not in _CAUGHT:
@@ -68,7 +67,9 @@ class StopSignals:
             self._previous_fd = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
             for number in _CAUGHT:  # without a handler the signal's default action ends the process
                 self._previous[number] = signal.signal(number, lambda number, frame: None)
-            threading.Thread(target=self._watch, args=(reader,), daemon=True, name="stop-signals").start()
+            threading.Thread(
+                target=self._watch_signals, args=(reader,), daemon=True, name="stop-signals"
+            ).start()
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -17,14 +17,14 @@ from typing import Any
 
 import jax
 
-from scape_gasloc.distributed._peers import Peers, end
+from scape_gasloc.distributed._peers import Peers, exit_with_error
 
 _MIN_SECS, _RARE_SECS = 120.0, 3600.0
 AFTER_ALL_SECS = 2 * _RARE_SECS  # for other timeouts: the watchdog comes first, and says why
 _TIMES_LONGEST = 20.0  # of the recent steps
 _RECENT = 50
 _WAIT = "a wait for other runs"
-_FIRST = 3  # how often work must have been done before its deadline is known
+_MIN_SAMPLES = 3  # how often work must have been done before its deadline is known
 _TIMES_RARE = 5.0  # minimum deadline of rare work, in minimum deadlines of a step
 _WAKE_SECS, _LATE_SECS = 1.0, 2.0
 _COMPILE_EVENT = "/jax/core/compile/backend_compile_duration"  # of jax.monitoring
@@ -32,7 +32,7 @@ _ANSWER_SECS = 5.0  # for a process that is asked how far it is
 
 
 class Watchdog:
-    """Watches a run that reports each new piece of work by `doing`; a context manager.
+    """Watches a run that reports each new piece of work by `begin_phase`; a context manager.
 
     Args:
       on_hung: called once, from a thread, with a description of the hang.
@@ -52,44 +52,44 @@ class Watchdog:
         self._on_hung, self._min_secs, self._clock = on_hung, least_secs, clock
         self._rare_secs = max(least_secs, rare_secs)
         self._durations: dict[str, collections.deque[float]] = {}  # the recent ones of each kind of work
-        self._doing, self._since = "", clock()
+        self._phase, self._since = "", clock()
         self._has_compiled = False
         self._ended = threading.Event()
 
-    def doing(self, what: str) -> None:
+    def begin_phase(self, what: str) -> None:
         """Reports that the run begins other work; steps are called "step". Work with a compilation sets no deadline."""
         now = self._clock()
-        if self._doing and not self._has_compiled:
-            recent = self._durations.setdefault(self._doing, collections.deque(maxlen=_RECENT))
+        if self._phase and not self._has_compiled:
+            recent = self._durations.setdefault(self._phase, collections.deque(maxlen=_RECENT))
             recent.append(now - self._since)
-        self._doing, self._since, self._has_compiled = what, now, False
+        self._phase, self._since, self._has_compiled = what, now, False
 
     def waiting(self) -> None:
-        """Reports a wait with deadlines of its own. It gets the longest deadline, however short earlier ones were."""
+        """Begins a wait that has its own timeouts. It gets the longest deadline, however short earlier waits were."""
         self._durations.pop(_WAIT, None)
-        self.doing(_WAIT)
+        self.begin_phase(_WAIT)
 
-    def _note(self, event: str, duration_secs: float, **unused: str | int) -> None:
+    def _on_compile_event(self, event: str, duration_secs: float, **unused: str | int) -> None:
         if event == _COMPILE_EVENT:
             self._has_compiled = True
 
     @property
     def deadline_secs(self) -> float:
-        """The deadline of the present work."""
-        recent = self._durations.get(self._doing, ())
-        if len(recent) < _FIRST:
+        """Returns the timeout of the current phase."""
+        recent = self._durations.get(self._phase, ())
+        if len(recent) < _MIN_SAMPLES:
             return self._rare_secs
-        min_secs = self._min_secs * (1 if self._doing == "step" else _TIMES_RARE)
+        min_secs = self._min_secs * (1 if self._phase == "step" else _TIMES_RARE)
         return min(self._rare_secs, max(min_secs, _TIMES_LONGEST * max(recent)))
 
-    def hung(self) -> str | None:
-        """A description of the hang, or None."""
+    def describe_hang(self) -> str | None:
+        """Describes the hang if the current phase is past its deadline, or returns None."""
         secs, deadline = self._clock() - self._since, self.deadline_secs
         if secs <= deadline:
             return None
-        return f"no progress for {secs:.0f} s ({self._doing or 'start'}; the deadline is {deadline:.0f} s)"
+        return f"no progress for {secs:.0f} s ({self._phase or 'start'}; the deadline is {deadline:.0f} s)"
 
-    def _watch(self) -> None:
+    def _poll_for_hangs(self) -> None:
         wait_secs = min(_WAKE_SECS, self._min_secs / 4)
         while True:
             before = self._clock()
@@ -98,21 +98,21 @@ class Watchdog:
             late = self._clock() - before - wait_secs
             if late > _LATE_SECS:  # this process was stopped, by Ctrl-Z or a scheduler that suspends jobs
                 self._since += late
-            problem = self.hung()
+            problem = self.describe_hang()
             if problem:
                 self._on_hung(problem)
                 return
 
     def __enter__(self) -> Watchdog:
         if self._min_secs > 0:
-            jax.monitoring.register_event_duration_secs_listener(self._note)
-            threading.Thread(target=self._watch, daemon=True, name="watchdog").start()
+            jax.monitoring.register_event_duration_secs_listener(self._on_compile_event)
+            threading.Thread(target=self._poll_for_hangs, daemon=True, name="watchdog").start()
         return self
 
     def __exit__(self, *unused: object) -> None:
         self._ended.set()
         if self._min_secs > 0:
-            jax.monitoring.unregister_event_duration_listener(self._note)
+            jax.monitoring.unregister_event_duration_listener(self._on_compile_event)
 
 
 def dump_stacks() -> None:
@@ -121,56 +121,55 @@ def dump_stacks() -> None:
     faulthandler.dump_traceback(file=sys.stderr, all_threads=True)
 
 
-class Hang:
-    """Ends a run that makes no progress: all processes print their stacks, and the one that holds them up is named.
+class HangReporter:
+    """Aborts a hung run: all processes print their stacks, and the straggler is named.
 
-    Args:
-      peers: connections to the other processes, or None for a single process.
-      place: returns how many places of the run this process has passed.
-      on_end: ends this process; called with the reason.
+    `place()` counts this process's sync points, and `on_end(reason)` exits. `peers` is None for a single process.
     """
 
-    def __init__(self, peers: Peers | None, place: Callable[[], int], on_end: Callable[[str], Any] = end):
+    def __init__(
+        self, peers: Peers | None, place: Callable[[], int], on_end: Callable[[str], Any] = exit_with_error
+    ):
         self._peers, self._place, self._on_end = peers, place, on_end
         self._places: dict[int, int] = {}  # in process 0, of the processes that have answered
         self._reason = ""
         if peers is not None:
-            peers.on("hung", lambda index, message: self._ask(message["text"]))
-            peers.on("where", lambda index, message: self._answer())
+            peers.on("hung", lambda index, message: self._query_progress(message["text"]))
+            peers.on("where", lambda index, message: self._report_progress())
             peers.on("at", lambda index, message: self._places.update({index: message["place"]}))
 
     def report(self, text: str) -> None:
         """Reports that this process makes no progress."""
         if self._peers is not None:
-            self._peers.tell_first("hung", text=text)
+            self._peers.send_to_first("hung", text=text)
             if self._peers.lost.wait(3 * _ANSWER_SECS):
                 return
             text = f"{text}; process 0 does not answer"
         dump_stacks()
         self._on_end(text)
 
-    def _answer(self) -> None:
+    def _report_progress(self) -> None:
         dump_stacks()
         assert self._peers is not None
-        self._peers.tell_first("at", place=self._place())
+        self._peers.send_to_first("at", place=self._place())
 
-    def _ask(self, text: str) -> None:
-        """In process 0, for the first report."""
+    def _query_progress(self, text: str) -> None:
+        """Asks all ranks for their progress and schedules the abort. It runs on rank 0, for the first report only."""
         if self._reason:
             return
         self._reason = text
         assert self._peers is not None
-        self._peers.tell_all("where")
-        threading.Timer(_ANSWER_SECS, self._end_all).start()
+        self._peers.broadcast("where")
+        threading.Timer(_ANSWER_SECS, self._abort_naming_stragglers).start()
 
-    def _end_all(self) -> None:
+    def _abort_naming_stragglers(self) -> None:
         assert self._peers is not None
         silent = [index for index in (0, *self._peers.others) if index not in self._places]
         behind = [index for index, place in self._places.items() if place == min(self._places.values())]
         if silent:
-            cause = f"{self._peers.described(silent)} did not answer"
+            cause = f"{self._peers.format_ranks(silent)} did not answer"
         elif len(behind) < len(self._places):
-            cause = f"{self._peers.described(sorted(behind))} came less far than the others"
+            cause = f"{self._peers.format_ranks(sorted(behind))} lagged behind the others"
         else:
-            cause = "all processes came equally far"
-        self._peers.declare(f"{self._reason}: {cause}")
+            cause = "all processes reached the same point"
+        self._peers.abort_run(f"{self._reason}: {cause}")

@@ -13,19 +13,16 @@ import pathlib
 import jax
 
 from scape_gasloc import _compat
-from scape_gasloc.distributed import _processor
-from scape_gasloc.distributed._texts import of_all
+from scape_gasloc.distributed import _cpu_isa
+from scape_gasloc.distributed._kv_store import of_all
 
 PROGRAMS = "runs/.compiled"  # where scripts keep them
 _SHARE_SECS = 300
-_OF_ONE_PROCESS = ("JAX_PROCESS_ID", "JAX_LOCAL_DEVICE_IDS", "JAX_COORDINATOR_ADDRESS")
+_PER_PROCESS_VARIABLES = ("JAX_PROCESS_ID", "JAX_LOCAL_DEVICE_IDS", "JAX_COORDINATOR_ADDRESS")
 
 
 def keep_programs(folder: str | pathlib.Path) -> None:
-    """Keeps the compiled programs of a process that trains alone, so that the next start compiles nothing anew.
-
-    folder: as for `compile_once`.
-    """
+    """Enables the persistent compilation cache for a single process. `folder` is as in `compile_once`."""
     if not jax.config.jax_compilation_cache_dir:
         jax.config.update("jax_compilation_cache_dir", str(folder))
     min_secs = min(0.05, jax.config.jax_persistent_cache_min_compile_time_secs)
@@ -33,7 +30,7 @@ def keep_programs(folder: str | pathlib.Path) -> None:
 
 
 def compile_once(folder: str | pathlib.Path) -> None:
-    """Makes this process compile as described above if its backend is the CPU. Every process must call it.
+    """Compiles CPU programs on rank 0 only, and shares and caches them. Every process must call it.
 
     Where hosts differ in their processors or in what they tell JAX and XLA, each process compiles for itself.
 
@@ -43,8 +40,8 @@ def compile_once(folder: str | pathlib.Path) -> None:
     """
     if jax.default_backend() != "cpu":
         return
-    compression = _compat.key_programs_by(_processor.fingerprint())
-    is_alike = len(set(of_all("compiler", _what_shapes_keys(compression)))) == 1
+    compression = _compat.set_cache_key_processor(_cpu_isa.fingerprint())
+    is_alike = len(set(of_all("compiler", _cache_key_inputs(compression)))) == 1
     if compression is None:
         return
     keep_programs(folder)
@@ -57,10 +54,10 @@ def compile_once(folder: str | pathlib.Path) -> None:
     jax.config.update("jax_share_binary_between_hosts_timeout_ms", _SHARE_SECS * 1000)
 
 
-def _what_shapes_keys(compression: bytes | None) -> str:
+def _cache_key_inputs(compression: bytes | None) -> str:
     variables = {
         name: value.split()
         for name, value in sorted(os.environ.items())
-        if name.startswith(("JAX_", "XLA_FLAGS")) and name not in _OF_ONE_PROCESS
+        if name.startswith(("JAX_", "XLA_FLAGS")) and name not in _PER_PROCESS_VARIABLES
     }
-    return repr((_processor.fingerprint(), variables, compression))
+    return repr((_cpu_isa.fingerprint(), variables, compression))

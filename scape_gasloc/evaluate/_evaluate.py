@@ -20,7 +20,7 @@ from scape_gasloc import models
 
 @dataclasses.dataclass(frozen=True)
 class Evaluation:
-    """The mean loss in nats per token over `tokens` tokens, and measures of how much the workers differ, if they do."""
+    """Holds the mean loss in nats over `tokens` tokens, and metrics of how much the workers differ."""
 
     loss: float
     tokens: int
@@ -34,12 +34,12 @@ class Evaluation:
 
     @property
     def bits_per_token(self) -> float:
-        """The loss in bits."""
+        """Returns the loss in bits."""
         return self.loss / math.log(2)
 
     @property
     def bits_per_byte(self) -> float | None:
-        """The loss in bits for each byte of text, by which models with different tokenizers can be compared."""
+        """Returns the loss in bits per byte of text, which is comparable across tokenizers."""
         return self.bits_per_token * self.tokens / self.text_bytes if self.text_bytes else None
 
 
@@ -52,17 +52,17 @@ def place(
 
 
 @functools.lru_cache(maxsize=16)
-def _sums(
+def _jit_loss_sums(
     config: models.Config, mesh: Workers, division: models.Division | None
 ) -> Callable[[Any, Any], Any]:
     """Returns the compiled function for the sums of losses and weights in a batch."""
     sums = models.loss_sums_fn(config, division)
     if division is None and not isinstance(mesh, SharedMesh):
         return jax.jit(sums)
-    # As in a training step, each worker has its own rows, and XLA divides the model over the devices of a worker.
+    # As in a training step, each worker has its own rows, and XLA shards the model over the devices of a worker.
     inner = {name for name, _ in division.sizes} if division else set()
     workers = tuple(name for name in mesh.axis_names if name not in inner)
-    of_each = shard_map_any_mesh(
+    per_worker = shard_map_any_mesh(
         lambda params, batch: jnp.stack(sums(params, batch))[None],
         mesh,
         (PartitionSpec(), PartitionSpec(workers)),
@@ -71,10 +71,11 @@ def _sums(
         axis_names=set(workers),
         check_vma=False,
     )
-    return jax.jit(lambda *args: tuple(of_each(*args).sum(axis=0)), out_shardings=_everywhere(mesh))
+    return jax.jit(lambda *args: tuple(per_worker(*args).sum(axis=0)), out_shardings=_replicated(mesh))
 
 
-def _everywhere(mesh: Workers) -> NamedSharding:
+def _replicated(mesh: Workers) -> NamedSharding:
+    """Returns the sharding that replicates an array over the mesh."""
     return NamedSharding(device_mesh(mesh), PartitionSpec())
 
 
@@ -90,9 +91,9 @@ def evaluate(
 ) -> Evaluation | None:
     """Returns the mean loss over all batches, in which each token has its weight, or None if `should_stop` stopped it.
 
-    `division` says how the parameters are divided over the devices of a worker, if it has several.
+    `division` says how the parameters are sharded over the devices of a worker, if it has several.
     """
-    sums = _sums(config, mesh, division)
+    sums = _jit_loss_sums(config, mesh, division)
     parts = []
     for batch in batches:
         if should_stop():
@@ -120,8 +121,8 @@ def evaluate_each(
     `params` are (W, *shape), sharded over `worker_axis`. Every process passes complete batches, whose rows are spread over
     the devices of an island. Only a few numbers are communicated.
     """
-    sums = _sums_of_each(config, mesh, worker_axis, axis_name, division)
-    replicated = _everywhere(mesh)
+    sums = _jit_worker_loss_sums(config, mesh, worker_axis, axis_name, division)
+    replicated = _replicated(mesh)
     total = np.zeros((2, mesh.shape[worker_axis]))
     for batch in batches:
         if should_stop():
@@ -136,7 +137,7 @@ def _replicate(rows: np.ndarray, sharding: NamedSharding) -> jax.Array:
 
 
 @functools.lru_cache(maxsize=16)
-def _sums_of_each(
+def _jit_worker_loss_sums(
     config: models.Config, mesh: Workers, worker_axis: str, axis_name: str, division: models.Division | None
 ) -> Callable[[Any, Any], jax.Array]:
     """Returns the compiled function for the sums of losses and weights of each worker: (2, W)."""
@@ -145,13 +146,13 @@ def _sums_of_each(
     def worker_sums(params, batch):
         return lax.psum(jnp.stack(sums(jax.tree.map(lambda x: x[0], params), batch)), axis_name)[:, None]
 
-    of_each = shard_map_any_mesh(
+    per_worker = shard_map_any_mesh(
         worker_sums,
         mesh,
         (PartitionSpec(worker_axis), PartitionSpec(axis_name)),
         PartitionSpec(None, worker_axis),
         apart=(worker_axis,),
-        axis_names={worker_axis, axis_name},  # XLA divides the model over the other axes.
+        axis_names={worker_axis, axis_name},  # XLA shards the model over the other axes.
         check_vma=False,
     )
-    return jax.jit(of_each, out_shardings=_everywhere(mesh))
+    return jax.jit(per_worker, out_shardings=_replicated(mesh))

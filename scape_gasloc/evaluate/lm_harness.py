@@ -38,7 +38,7 @@ def padded_length(length: int, longest: int) -> int:
 
 
 class Harness(TemplateLM):
-    """A trained model for lm-eval.
+    """Adapts a trained model to lm-eval's interface.
 
     Args:
       model: a model whose parameters are replicated over `mesh`.
@@ -59,7 +59,7 @@ class Harness(TemplateLM):
 
     @property
     def prefix_token_id(self) -> int:
-        """The token before a text without context."""
+        """Returns the token that precedes a text without context."""
         return (*self.model.beginning, self.eot_token_id)[0]
 
     @property
@@ -89,7 +89,7 @@ class Harness(TemplateLM):
             continuation_lengths.append(len(continuation))
         results: list[tuple[float, bool]] = [(0.0, True)] * len(rows)
         for chosen, length in self._batches([len(row) for row in rows], "log-likelihoods", disable_tqdm):
-            size = self._rows(length, len(rows))
+            size = self._batch_size(length, len(rows))
             tokens = np.zeros((size, length + 1), np.int32)
             spans = np.zeros((2, size), np.int32)  # They stay empty for the rows that fill the batch.
             for place, index in enumerate(chosen):
@@ -147,16 +147,16 @@ class Harness(TemplateLM):
             until = [word for word in options["until"] if word]
             for chosen, length in self._batches([len(p) for p in prompts], "texts", disable_tqdm):
                 batch = [prompts[place] for place in chosen]
-                batch += [batch[0]] * (self._rows(length + max_tokens, len(prompts)) - len(batch))
+                batch += [batch[0]] * (self._batch_size(length + max_tokens, len(prompts)) - len(batch))
                 # With one seed for all batches, the repeats of a question would get the same answers.
-                texts = self._texts(batch, max_tokens, sampling, until, seed=members[chosen[0]])
+                texts = self._generate(batch, max_tokens, sampling, until, seed=members[chosen[0]])
                 for place, text in zip(chosen, texts, strict=False):
                     index = members[place]
                     results[index] = postprocess_generated_text(text, until, None)
                     self.cache_hook.add_partial("generate_until", requests[index].args, results[index])
         return results
 
-    def _texts(
+    def _generate(
         self,
         prompts: list[list[int]],
         max_tokens: int,
@@ -165,7 +165,7 @@ class Harness(TemplateLM):
         seed: int,
     ) -> list[str]:
         """Continues each prompt until all texts have ended."""
-        model, tokenizer, stops = self.model, self.model.tokenizer, self.model._stops
+        model, tokenizer, stops = self.model, self.model.tokenizer, self.model._stop_tokens
         columns: list[np.ndarray] = []
 
         def texts() -> Iterator[tuple[str, bool]]:
@@ -185,11 +185,8 @@ class Harness(TemplateLM):
                 break
         return [text for text, _ in texts()]
 
-    def _rows(self, length: int, requests: int) -> int:
-        """Returns the number of rows in a batch, which is a power of two for each device.
-
-        It is the largest that `batch_tokens` allows, or the smallest that has room for all requests.
-        """
+    def _batch_size(self, length: int, requests: int) -> int:
+        """Returns the batch size: per device, the largest power of two within `batch_tokens`, or less if that suffices."""
         devices = self.mesh.size
         allowed = max(1, self.batch_tokens // length)
         needed = -(-requests // devices)
@@ -203,7 +200,7 @@ class Harness(TemplateLM):
             task = progress.add_task(name, total=len(order))
             while order:
                 length = padded_length(lengths[order[0]], self.max_length)
-                chosen = order[: self._rows(length, len(lengths))]
+                chosen = order[: self._batch_size(length, len(lengths))]
                 yield chosen, length
                 order = order[len(chosen) :]
                 progress.advance(task, len(chosen))

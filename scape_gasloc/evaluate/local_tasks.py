@@ -1,4 +1,4 @@
-"""Tasks for lm-eval, one of each kind, from the validation part of Python's standard library, which every machine has.
+"""Builds one lm-eval task of each kind from the validation split of Python's standard library.
 
 | task | kind | asks |
 |---|---|---|
@@ -57,13 +57,13 @@ TASKS = tuple(_KINDS)
 def write_tasks(folder: Path, most: int = 200) -> Path:
     """Writes the tasks with at most `most` questions each. Returns the folder, for lm-eval's include_path."""
     documents = [text for path, text in stdlib_documents() if split_of(path) == "validation"]
-    functions = [function for text in documents for function in _functions(text)]
+    functions = [function for text in documents for function in _documented_functions(text)]
     random.Random(0).shuffle(functions)
     questions = {
-        "stdlib_word": [_word(*function) for function in functions],
-        "stdlib_docstring": _docstrings(functions),
+        "stdlib_word": [_last_word_question(*function) for function in functions],
+        "stdlib_docstring": _docstring_questions(functions),
         "stdlib_text": [{"prompt": "", "answer": text[:_FILE_CHARACTERS]} for text in documents],
-        "stdlib_line": [question for text in documents for question in _lines(text)],
+        "stdlib_line": [question for text in documents for question in _line_questions(text)],
     }
     for name, task_questions in questions.items():
         random.Random(1).shuffle(task_questions)
@@ -86,7 +86,7 @@ def write_tasks(folder: Path, most: int = 200) -> Path:
     return folder
 
 
-def _functions(text: str) -> Iterator[tuple[str, str]]:
+def _documented_functions(text: str) -> Iterator[tuple[str, str]]:
     """Yields the head of each function that has a docstring, up to its quotes, and the docstring's first line."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Some sources use outdated syntax.
@@ -101,12 +101,12 @@ def _functions(text: str) -> Iterator[tuple[str, str]]:
                 yield f'def {node.name}({ast.unparse(node.args)}):\n    """', line
 
 
-def _word(head: str, line: str) -> dict[str, Any]:
+def _last_word_question(head: str, line: str) -> dict[str, Any]:
     before, _, last = line.rpartition(" ")
     return {"prompt": head + before, "answer": f" {last}"}
 
 
-def _docstrings(functions: list[tuple[str, str]]) -> list[dict[str, Any]]:
+def _docstring_questions(functions: list[tuple[str, str]]) -> list[dict[str, Any]]:
     """Returns a question for each function: its docstring is at a random place among three random others."""
     rng, lines = random.Random(2), sorted({line for _, line in functions})
     questions = []
@@ -118,7 +118,7 @@ def _docstrings(functions: list[tuple[str, str]]) -> list[dict[str, Any]]:
     return questions
 
 
-def _lines(text: str) -> Iterator[dict[str, Any]]:
+def _line_questions(text: str) -> Iterator[dict[str, Any]]:
     """Yields questions for the rest of a return, import or raise, after its first word and the lines before it."""
     lines = text.split("\n")
     for number, line in enumerate(lines):

@@ -20,11 +20,11 @@ from scape_gasloc.checkpoint import CHECKPOINT_FOLDER, Checkpoints, runs
 from scape_gasloc.checkpoint._run_tokenizer import of_run
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._model_section import section_for
-from scape_gasloc.data import _hub, _origin
+from scape_gasloc.data import _hf_metadata, _hub
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
 from scape_gasloc.data._fast_tokenizer import with_special_tokens
-from scape_gasloc.data._likeness import made_by
-from scape_gasloc.data._marks import has_prompts
+from scape_gasloc.data._packing import has_prompts
+from scape_gasloc.data._tokenizer_comparison import made_by
 from scape_gasloc.data.token_file import TokenFile
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer
 from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
@@ -36,7 +36,7 @@ __getattr__ = legacy_getattr(__name__)
 
 @dataclasses.dataclass(frozen=True)
 class Trained:
-    """A model with everything that is needed to use it."""
+    """Holds a trained model's configuration, parameters and tokenizer."""
 
     config: models.Config
     params: Any
@@ -49,8 +49,8 @@ class Trained:
     """A folder with the stop tokens and the settings of sampling that the model came with."""
 
     @property
-    def _stops(self) -> list[int]:
-        return [self.tokenizer.end_of_text, *_origin.stops(self.origin)]
+    def _stop_tokens(self) -> list[int]:
+        return [self.tokenizer.end_of_text, *_hf_metadata.stop_tokens(self.origin)]
 
     def _encode(self, prompt: str, *, begin: bool = True) -> list[int]:
         """Returns the ids that transformers makes of a prompt, except that the first token is not doubled."""
@@ -67,13 +67,15 @@ def is_hf(folder: str | Place) -> bool:
     is_path, folder = str(folder).startswith("./"), place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
-    if (folder / _origin.MODEL).is_file() and b'"model_type"' in (folder / _origin.MODEL).read_bytes():
+    if (folder / _hf_metadata.MODEL).is_file() and b'"model_type"' in (
+        folder / _hf_metadata.MODEL
+    ).read_bytes():
         return True
     return any(folder.glob("*.safetensors")) or (not is_path and _hub.is_hub_name(str(folder)))
 
 
 def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
-    """The folder of a model in Hugging Face format, or of its copy on this machine if it is in a bucket or on the hub."""
+    """Returns a local folder with a Hugging Face model, downloading it from a bucket or the hub if needed."""
     folder = place(folder)
     if isinstance(folder, BucketPath):
         return copy_of(
@@ -81,15 +83,15 @@ def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
         )
     if _hub.is_hub_name(name := str(folder)):
         settings = _hub.fetch(name, weights=False)
-        if not (settings / _origin.MODEL).is_file():
-            raise ValueError(f"{name} has no {_origin.MODEL} on the hub. Name a model for transformers.")
+        if not (settings / _hf_metadata.MODEL).is_file():
+            raise ValueError(f"{name} has no {_hf_metadata.MODEL} on the hub. Name a model for transformers.")
         models.read_hf_config(settings)  # This refuses other kinds of model before the download.
         return _hub.fetch(name, weights=weights)
     return folder
 
 
 def tokenizer_folder(model: str | Place) -> Path | None:
-    """The folder on this machine with the tokenizer of a Hugging Face model or of a run; None if it has none."""
+    """Returns a local folder with the tokenizer of a Hugging Face model or a run, or None if it has none."""
     model = place(model)
     if isinstance(model, Path) and _hub.is_hub_name(str(model)):
         folder = _hub.fetch(str(model), weights=False)
@@ -102,9 +104,9 @@ def tokenizer_folder(model: str | Place) -> Path | None:
 
 
 def origin_in(model: str | Place) -> Path | None:
-    """The folder with what a Hugging Face model, or the one that a run continues, came with besides its weights."""
+    """Returns the folder with the tokenizer and generation settings of a Hugging Face model or a fine-tuning run."""
     folder = tokenizer_folder(model)
-    return folder if folder is not None and (folder / _origin.MODEL).is_file() else None
+    return folder if folder is not None and (folder / _hf_metadata.MODEL).is_file() else None
 
 
 def load(
@@ -126,14 +128,14 @@ def load(
       sharding: the sharding of every parameter. By default, all are on one device.
       note: is called with a message about each damaged checkpoint.
     """
-    is_of_hf, folder = is_hf(folder), place(folder)
+    is_hf_model, folder = is_hf(folder), place(folder)
     sharding = sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
-    if is_of_hf:
+    if is_hf_model:
         if worker is not None:
             raise ValueError(
                 f"a worker can be taken from a run in rounds only, got {worker} for {folder}. Leave it out."
             )
-        told, origin = str(folder), hf_here(folder)
+        source, origin = str(folder), hf_here(folder)
         config, params = models.import_hf(origin)
         params = jax.device_put(params, sharding)
         text_tokenizer = get_tokenizer(tokenizer or origin)
@@ -157,7 +159,7 @@ def load(
         )
         with Checkpoints(folder) as checkpoints:
             step = checkpoints.newest_whole(note, parameters_only=True)
-            params, told = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
+            params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
         raise ValueError(
             f"the model's vocabulary must cover the tokenizer's, got {config.vocab_size} ids in {folder} and "
@@ -165,8 +167,8 @@ def load(
             "trained with."
         )
     config = dataclasses.replace(config, dtype=dtype) if dtype else config
-    beginning = _origin.beginning(origin, text_tokenizer) if origin else ()
-    return Trained(config, params, text_tokenizer, told, beginning, origin)
+    beginning = _hf_metadata.bos_tokens(origin, text_tokenizer) if origin else ()
+    return Trained(config, params, text_tokenizer, source, beginning, origin)
 
 
 def run_config(folder: Place) -> Config:
@@ -198,14 +200,14 @@ def start_from(folder: Place, config: Config) -> Config:
 
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
-    own = _tokenizer_in(folder)
+    own = _try_load_tokenizer(folder)
     # Chats bring their own way to end a turn.
     if own is not None and (difference := made_by(tokens, own, any_end=has_prompts(tokens))):
-        raise _other_tokens(folder, tokens.tokenizer_name, own.name, f": {difference}")
+        raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, own.name, f": {difference}")
 
 
-def _tokenizer_in(folder: Place) -> Tokenizer | None:
-    """Without its tokenizer, only the size of a model's vocabulary can be compared."""
+def _try_load_tokenizer(folder: Place) -> Tokenizer | None:
+    """Loads a model's tokenizer, or returns None, in which case only vocabulary sizes can be compared."""
     files = tokenizer_folder(folder)
     try:
         return None if files is None else get_tokenizer(files)
@@ -213,7 +215,7 @@ def _tokenizer_in(folder: Place) -> Tokenizer | None:
         return None
 
 
-def _other_tokens(folder: Place, of_data: str, of_model: str, why: str = "") -> ValueError:
+def _tokenizer_mismatch_error(folder: Place, of_data: str, of_model: str, why: str = "") -> ValueError:
     return ValueError(
         f"the tokens must be those the model in {folder} was trained on, got tokenizer {of_data!r} in the data and "
         f"{of_model!r} in the model's folder{why}. Prepare the data with the model's tokenizer, or give the text itself as "
@@ -228,9 +230,9 @@ def start_params(
 
     With "" as its name, the tokens are taken to have passed `check_tokens`.
     """
-    own = _tokenizer_in(folder) if tokenizer_name else None
+    own = _try_load_tokenizer(folder) if tokenizer_name else None
     if own is not None and own.name != tokenizer_name:
-        raise _other_tokens(folder, tokenizer_name, own.name)
+        raise _tokenizer_mismatch_error(folder, tokenizer_name, own.name)
     _, params = models.import_hf(hf_here(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return jax.device_put(jax.tree.map(np.asarray, params), sharding)

@@ -1,4 +1,4 @@
-"""Reads and writes speeds and delays of links as text: in the spelling of `tc`, and for a reader."""
+"""Parses and formats link bandwidths and latencies, in the notation of `tc`."""
 
 import math
 import re
@@ -18,7 +18,7 @@ def parse_bandwidth(text: str | float) -> float:
     Raises:
       ValueError: the text has another form, or the value is outside 1 kbit .. 1 tbit.
     """
-    bandwidth = _number(str(text), _BIT_PER_SEC)
+    bandwidth = _parse_with_unit(str(text), _BIT_PER_SEC)
     if not 1e3 <= bandwidth <= 1e12:
         raise ValueError(
             "a bandwidth must be a number of bit/s, alone or with kbit, mbit, gbit or tbit, from 1kbit to 1tbit, got "
@@ -29,7 +29,7 @@ def parse_bandwidth(text: str | float) -> float:
 
 def parse_latency(text: str | float) -> float:
     """Returns seconds from a number of seconds, or a text with us, ms or s. Raises ValueError outside 0 .. 10 s."""
-    latency_secs = _number(text, _SECS) if isinstance(text, str) else float(text)
+    latency_secs = _parse_with_unit(text, _SECS) if isinstance(text, str) else float(text)
     if not 0 <= latency_secs <= 10:
         raise ValueError(
             f"a latency must be a number with us, ms or s, from 0s to 10s, got {text!r}. "
@@ -38,15 +38,15 @@ def parse_latency(text: str | float) -> float:
     return latency_secs
 
 
-def in_words(rate: float | None) -> str:
-    """A bandwidth as in `100 Mbit/s`. None means no limit."""
+def format_rate(rate: float | None) -> str:
+    """Formats a bandwidth as in `100 Mbit/s`. None means no limit."""
     if rate is None:
         return "not limited"
     unit = next(unit for unit in ("Gbit", "Mbit", "kbit") if rate >= _BIT_PER_SEC[unit.lower()])
     return f"{rate / _BIT_PER_SEC[unit.lower()]:g} {unit}/s"
 
 
-def _number(text: str, units: Mapping[str, float]) -> float:
-    """The number with its unit, or NaN for other text."""
+def _parse_with_unit(text: str, units: Mapping[str, float]) -> float:
+    """Parses a number with a unit suffix, or returns NaN."""
     found = re.fullmatch(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*([a-z]*)\s*", text.lower())
     return float(found[1]) * units.get(found[2], math.nan) if found else math.nan

@@ -1,4 +1,4 @@
-"""A process that runs cells of a notebook, for notebook.py: `python -m scape_gasloc.launch._cell_worker`.
+"""Runs notebook cells in a worker process: `python -m scape_gasloc.launch._cell_worker`.
 
 It joins the launcher's group, then reads lines of JSON from its standard input. {"number": n, "run": source} runs a cell in
 a namespace that all cells share, {"number": n, "fetch": expression} returns a value. The answer to each is {"number": n,
@@ -27,13 +27,7 @@ from scape_gasloc.launch.workers import answer, commands
 
 
 def encode(value: Any) -> Any:
-    """Turns numbers, strings, None, arrays, and lists, tuples and dicts of them into plain JSON.
-
-    A global array is reduced to the part of this process.
-
-    Raises:
-      TypeError: the value contains something else.
-    """
+    """Converts nested arrays and scalars to JSON, keeping a global array's local shard. Other types raise TypeError."""
     if isinstance(value, jax.Array) and not value.is_fully_addressable:
         value = value.addressable_data(0)
     if isinstance(value, jax.Array | np.ndarray | np.generic):
@@ -65,7 +59,7 @@ def decode(value: Any) -> Any:
     return {key: decode(item) for key, item in value["dict"].items()}
 
 
-class _Cells:
+class _CellRunner:
     """Runs cells one after the other. An interrupt ends the cell, never the process."""
 
     def __init__(self) -> None:
@@ -73,27 +67,27 @@ class _Cells:
         module = types.ModuleType("cells")  # dataclasses look up the module of a class
         sys.modules["cells"] = module
         self.names = vars(module)
-        signal.signal(signal.SIGINT, self._interrupt)
+        signal.signal(signal.SIGINT, self._on_sigint)
 
-    def _interrupt(self, number: int, frame: Any) -> None:
+    def _on_sigint(self, number: int, frame: Any) -> None:
         if self._running:
             raise KeyboardInterrupt
 
-    def do(self, command: dict[str, Any]) -> tuple[str | None, Any]:
+    def execute(self, command: dict[str, Any]) -> tuple[str | None, Any]:
         """Runs a command and returns (traceback or None, value)."""
         try:
             self._running = True
             if "fetch" in command:
                 return None, encode(eval(command["fetch"], self.names))
-            self._run(command["run"], f"<%%workers cell {command['number']}>")
+            self._exec_cell(command["run"], f"<%%workers cell {command['number']}>")
             return None, None
         except BaseException as error:  # SystemExit too: the others may be waiting for this process
             self._running = False  # a further interrupt must not end the process here
-            return self._text(error), None
+            return self._format_traceback(error), None
         finally:
             self._running = False
 
-    def _run(self, source: str, name: str) -> None:
+    def _exec_cell(self, source: str, name: str) -> None:
         linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)
         tree = ast.parse(source, name)
         last = tree.body.pop() if tree.body and isinstance(tree.body[-1], ast.Expr) else None
@@ -103,8 +97,8 @@ class _Cells:
             if value is not None:
                 print(repr(value))
 
-    def _text(self, error: BaseException) -> str:
-        """The traceback, which starts with the cell."""
+    def _format_traceback(self, error: BaseException) -> str:
+        """Formats an exception's traceback, starting at the cell's frame."""
         shown = traceback.TracebackException.from_exception(error)
         while shown.stack and shown.stack[0].filename == __file__:
             del shown.stack[0]
@@ -116,13 +110,13 @@ def main() -> None:
     os.dup2(1, 2)  # one stream keeps all lines in order
     keep_heap()
     join(timeout_secs=60.0)
-    cells = _Cells()
+    cells = _CellRunner()
     cells.names |= {"jax": jax, "jnp": jnp, "np": np}
     cells.names |= {"worker": jax.process_index(), "workers": jax.process_count()}
     multihost_utils.sync_global_devices("the first cell")  # connects the processes before the first cell
     answer(number=0, error=None, value=None)
     for command in commands():
-        error, value = cells.do(command)
+        error, value = cells.execute(command)
         answer(number=command["number"], error=error, value=value)
 
 

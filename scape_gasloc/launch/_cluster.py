@@ -21,16 +21,16 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
-from scape_gasloc.launch._bandwidth import in_words, parse_bandwidth, parse_latency
-from scape_gasloc.launch._channel import Channel
-from scape_gasloc.launch._lines import print_line
-from scape_gasloc.launch._links import MAX_WORKERS, address
+from scape_gasloc.launch._bandwidth import format_rate, parse_bandwidth, parse_latency
+from scape_gasloc.launch._network_namespaces import MAX_WORKERS, address
+from scape_gasloc.launch._output_lines import print_line
+from scape_gasloc.launch._supervisor_client import SupervisorClient
 
 __all__ = ["Cluster", "parse_bandwidth"]
 
 
 class Cluster:
-    """Workers 0 .. `workers` - 1 on this machine; a context manager, whose `close` ends them.
+    """Runs `workers` processes on this machine. It is a context manager, whose `close` ends them.
 
     If namespaces cannot be made (not Linux, no iproute2, no permission), workers run on plain loopback without limits. Then
     `shaped` is False, and `note` says why.
@@ -62,7 +62,7 @@ class Cluster:
                 f"workers must be in 1..{MAX_WORKERS}, got {workers}. Each is a process on this machine."
             )
         self.workers = workers
-        self._check_workers(links)
+        self._check_worker_indices(links)
         common = None if bandwidth is None else parse_bandwidth(bandwidth)
         self.bandwidths: list[float | None] = [common] * workers
         for worker, other in links.items():
@@ -75,12 +75,12 @@ class Cluster:
         self._code: int | None = None
         self._problem: BaseException | None = None
         self._on_line: Callable[[int, str], None] | None = None
-        self._channel = Channel(
+        self._channel = SupervisorClient(
             {"workers": workers, "rates": self.bandwidths, "latency_secs": self.latency_secs}, loopback
         )
         self.shaped = not self._channel.problem
-        self.note = self._describe(self._channel.problem)
-        self._reader = threading.Thread(target=self._read, daemon=True, name="cluster-lines")
+        self.note = self._describe_links(self._channel.problem)
+        self._reader = threading.Thread(target=self._event_loop, daemon=True, name="cluster-lines")
         self._reader.start()
 
     def start(
@@ -107,7 +107,7 @@ class Cluster:
         Raises:
           ValueError: the command cannot be run, or the last one still runs.
         """
-        _check_strings(command, environment)
+        _validate_command(command, environment)
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         base = {"PYTHONUNBUFFERED": "1", **os.environ, **environment}
         base |= {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
@@ -134,12 +134,12 @@ class Cluster:
 
     def send(self, text: str, worker: int | None = None) -> None:
         """Writes a line to the input of one worker, or of all that have not ended."""
-        self._check_workers([] if worker is None else [worker])
+        self._check_worker_indices([] if worker is None else [worker])
         self._channel.ask(do="send", text=text, worker=worker)
 
     def set_bandwidth(self, bandwidth: str | float | None, worker: int | None = None) -> None:
         """Changes the link of one worker, or of all, before it returns. Does nothing on plain loopback."""
-        self._check_workers([] if worker is None else [worker])
+        self._check_worker_indices([] if worker is None else [worker])
         rate = None if bandwidth is None else parse_bandwidth(bandwidth)
         rates = {each: rate for each in (range(self.workers) if worker is None else [worker])}
         self._channel.ask(do="rate", rates=rates)
@@ -187,60 +187,62 @@ class Cluster:
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _describe(self, problem: str) -> str:
+    def _describe_links(self, problem: str) -> str:
         if problem:
             is_limited = any(self.bandwidths) or self.latency_secs
             ignored = ", and what was asked for is ignored," if is_limited else ""
             return f"{self.workers} workers on plain loopback: links are not shaped{ignored} since {problem}"
         rates = sorted(set(self.bandwidths), key=self.bandwidths.count, reverse=True)
         others = [
-            f"worker {i} {in_words(rate)}" for i, rate in enumerate(self.bandwidths) if rate != rates[0]
+            f"worker {i} {format_rate(rate)}" for i, rate in enumerate(self.bandwidths) if rate != rates[0]
         ]
         latency = f", {self.latency_secs * 1e3:g} ms one way" if self.latency_secs else ""
         exceptions = f" ({', '.join(others)})" if others else ""
-        return f"{self.workers} workers, each on a link of its own, {in_words(rates[0])}{exceptions}{latency}"
+        return (
+            f"{self.workers} workers, each on a link of its own, {format_rate(rates[0])}{exceptions}{latency}"
+        )
 
-    def _check_workers(self, workers: Sequence[int] | Mapping[int, Any]) -> None:
+    def _check_worker_indices(self, workers: Sequence[int] | Mapping[int, Any]) -> None:
         for worker in workers:
             if worker not in range(self.workers):
                 raise ValueError(
                     f"a worker must be in 0..{self.workers - 1}, got {worker}. Count the workers from 0."
                 )
 
-    def _read(self) -> None:
+    def _event_loop(self) -> None:
         while True:
             message = self._channel.events.get()
             try:
                 match message["event"]:
                     case "line" if self._problem is None:
-                        self._print(message["worker"], message["stream"], message["text"])
+                        self._emit_line(message["worker"], message["stream"], message["text"])
                     case "failed":
-                        self.failure = _failure(message["worker"], message["status"])
+                        self.failure = _describe_exit_status(message["worker"], message["status"])
                         if self._on_line is None:
                             print(f"{self.failure}; ending the others", file=sys.stderr, flush=True)
                     case "exit":
-                        self._end(code=message["code"])
+                        self._record_exit(code=message["code"])
                     case "gone":
-                        self._end(problem=RuntimeError(message["text"]))
+                        self._record_exit(problem=RuntimeError(message["text"]))
                         return
             except BaseException as error:
-                self._end(problem=error)
+                self._record_exit(problem=error)
                 self._channel.shut()
 
-    def _print(self, worker: int, stream: int, text: str) -> None:
+    def _emit_line(self, worker: int, stream: int, text: str) -> None:
         if self._on_line is None:
             print_line(worker, stream, text)
         else:
             self._on_line(worker, text)
 
-    def _end(self, code: int | None = None, problem: BaseException | None = None) -> None:
+    def _record_exit(self, code: int | None = None, problem: BaseException | None = None) -> None:
         with self._ended:
             if self._code is None:
                 self._code, self._problem, self._running = code, self._problem or problem, False
             self._ended.notify_all()
 
 
-def _check_strings(command: Any, environment: Any) -> None:
+def _validate_command(command: Any, environment: Any) -> None:
     if isinstance(command, (str, bytes)) or not all(isinstance(part, str) for part in command):
         raise ValueError(
             f"command must be a list of strings, got {command!r}. Give the program and each argument by itself."
@@ -260,7 +262,7 @@ def _free_port() -> int:
         return s.getsockname()[1]
 
 
-def _failure(worker: int, status: int) -> str:
+def _describe_exit_status(worker: int, status: int) -> str:
     if status - 128 in (signal.SIGINT, signal.SIGTERM):  # a signal from elsewhere asked it to end
         return f"worker {worker} left with exit code {status} ({signal.Signals(status - 128).name})"
     if status >= 0:

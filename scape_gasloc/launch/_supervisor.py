@@ -1,4 +1,4 @@
-"""The process that starts, watches and ends the workers of one machine. `_channel` starts it.
+"""Starts, monitors and stops the workers of one machine, in a process that `_supervisor_client` launches.
 
 Both exchange lines of JSON over a socket. If possible, this is the first process of a pid namespace, so that the kernel ends
 everything below it when it ends. It ends as soon as the process that started it, in whatever way that ends. It uses only the
@@ -22,21 +22,24 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from scape_gasloc.launch._lines import Lines
-from scape_gasloc.launch._links import Links, NoNetemError, die_with_parent
+from scape_gasloc.launch._network_namespaces import Links, NoNetemError, die_with_parent
+from scape_gasloc.launch._output_lines import LineSplitter
 
 _CHUNK_BYTES = 1 << 16
 
 
 class _Worker:
-    """The command that runs in one worker."""
+    """Tracks the subprocess and pipes of one worker."""
 
     def __init__(self, number: int, process: subprocess.Popen):
         self.number, self.process = number, process
         self.code: int | None = None
         self.unsent = b""
         assert process.stdout is not None and process.stderr is not None
-        self.streams = {process.stdout.fileno(): (1, Lines()), process.stderr.fileno(): (2, Lines())}
+        self.streams = {
+            process.stdout.fileno(): (1, LineSplitter()),
+            process.stderr.fileno(): (2, LineSplitter()),
+        }
 
     def signal(self, number: int) -> None:
         """Sends a signal to the worker and all that it started in its process group."""
@@ -49,7 +52,7 @@ class Supervisor:
         self._control, self._links = control, links
         self._workers: dict[int, _Worker] = {}  # by process id
         self._failed: _Worker | None = None
-        self._passed_on: set[int] = set()
+        self._forwarded_signals: set[int] = set()
         self._kill_at: float | None = None
         self._grace_secs = 0.0
         self._requests = b""
@@ -62,23 +65,23 @@ class Supervisor:
             end.setblocking(False)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         signal.set_wakeup_fd(self._wake_writer.fileno(), warn_on_full_buffer=False)
-        self._selector.register(wake, selectors.EVENT_READ, lambda: self._reap(wake))
+        self._selector.register(wake, selectors.EVENT_READ, lambda: self._reap_children(wake))
 
     def run(self) -> NoReturn:
         while True:
             wait_secs = None if self._kill_at is None else max(0.0, self._kill_at - time.monotonic())
             for key, events in self._selector.select(wait_secs):
                 if self._selector.get_map().get(key.fd) is key:  # not closed by a handler before it
-                    key.data() if callable(key.data) else self._serve(key.data, key.fd, events)
+                    key.data() if callable(key.data) else self._handle_pipe_event(key.data, key.fd, events)
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 self._kill_at = None
-                self._signal(signal.SIGKILL)
+                self._signal_workers(signal.SIGKILL)
 
     def end(self) -> NoReturn:
-        self._signal(signal.SIGKILL)
+        self._signal_workers(signal.SIGKILL)
         os._exit(0)
 
-    def _tell(self, **message: Any) -> None:
+    def _send_message(self, **message: Any) -> None:
         try:
             self._control.sendall(json.dumps(message).encode() + b"\n")
         except OSError:
@@ -97,9 +100,9 @@ class Supervisor:
                 request = json.loads(line)
                 getattr(self, f"_do_{request.pop('do')}")(**request)
             except Exception as error:  # a wrong request must not end the workers
-                self._tell(answer="error", text=str(error))
+                self._send_message(answer="error", text=str(error))
             else:
-                self._tell(answer="done")
+                self._send_message(answer="done")
 
     def _do_start(
         self, command: list[str], folder: str, environments: list[dict[str, str]], takes_input: bool, grace_secs: float
@@ -107,11 +110,11 @@ class Supervisor:
         if self._workers:
             raise ValueError("the last command must have ended before the next one starts. Wait for it.")
         self._failed, self._kill_at, self._grace_secs = None, None, grace_secs
-        self._passed_on = set()
+        self._forwarded_signals = set()
         with self._links.starting() if self._links else contextlib.nullcontext():
-            self._start(command, folder, environments, takes_input)
+            self._spawn_workers(command, folder, environments, takes_input)
 
-    def _start(
+    def _spawn_workers(
         self, command: list[str], folder: str, environments: list[dict[str, str]], takes_input: bool
     ) -> None:
         try:
@@ -125,7 +128,7 @@ class Supervisor:
                     stderr=subprocess.PIPE,
                     bufsize=0,
                     start_new_session=True,
-                    preexec_fn=self._prepare(number),
+                    preexec_fn=self._make_preexec_fn(number),
                 )
                 worker = self._workers[process.pid] = _Worker(number, process)
                 for fd in worker.streams:
@@ -137,11 +140,11 @@ class Supervisor:
             for worker in self._workers.values():
                 worker.signal(signal.SIGKILL)
                 worker.process.wait()
-                self._close(worker)
+                self._close_pipes(worker)
             self._workers.clear()
             raise
 
-    def _prepare(self, number: int) -> Callable[[], None]:
+    def _make_preexec_fn(self, number: int) -> Callable[[], None]:
         die = die_with_parent(signal.SIGKILL) if sys.platform == "linux" else None
 
         def prepare() -> None:
@@ -158,7 +161,7 @@ class Supervisor:
         for each in self._workers.values():
             if worker in (None, each.number) and each.code is None and each.process.stdin is not None:
                 each.unsent += text.encode(errors="surrogateescape") + b"\n"
-                self._write(each)
+                self._write_stdin(each)
 
     def _do_rate(self, rates: dict[str, float | None]) -> None:
         if self._links is not None:
@@ -166,21 +169,21 @@ class Supervisor:
                 self._links.set_rate(int(worker), rate)
 
     def _do_signal(self, number: int) -> None:
-        self._passed_on.add(number)
-        self._signal(number)
+        self._forwarded_signals.add(number)
+        self._signal_workers(number)
 
-    def _signal(self, number: int) -> None:
+    def _signal_workers(self, number: int) -> None:
         for worker in self._workers.values():
             if worker.code is None:
                 worker.signal(number)
 
-    def _serve(self, worker: _Worker, fd: int, events: int) -> None:
+    def _handle_pipe_event(self, worker: _Worker, fd: int, events: int) -> None:
         if events & selectors.EVENT_WRITE:
-            self._write(worker)
+            self._write_stdin(worker)
         else:
-            self._read(worker, fd)
+            self._forward_output(worker, fd)
 
-    def _write(self, worker: _Worker) -> None:
+    def _write_stdin(self, worker: _Worker) -> None:
         assert worker.process.stdin is not None
         fd = worker.process.stdin.fileno()
         watched = fd in self._selector.get_map()
@@ -195,7 +198,7 @@ class Supervisor:
         elif watched and not worker.unsent:
             self._selector.unregister(fd)
 
-    def _read(self, worker: _Worker, fd: int) -> bool:
+    def _forward_output(self, worker: _Worker, fd: int) -> bool:
         """Passes on what a worker has written. Returns False if there is nothing now."""
         stream, lines = worker.streams[fd]
         try:
@@ -203,13 +206,13 @@ class Supervisor:
         except BlockingIOError:
             return False
         for text in lines.feed(data) if data else lines.end():
-            self._tell(event="line", worker=worker.number, stream=stream, text=text)
+            self._send_message(event="line", worker=worker.number, stream=stream, text=text)
         if not data:
             self._selector.unregister(fd)
             del worker.streams[fd]
         return bool(data)
 
-    def _reap(self, wake: socket.socket) -> None:
+    def _reap_children(self, wake: socket.socket) -> None:
         wake.recv(_CHUNK_BYTES)
         while True:
             try:
@@ -219,32 +222,34 @@ class Supervisor:
             if pid == 0:
                 break
             if pid in self._workers:
-                self._left(self._workers[pid], os.waitstatus_to_exitcode(status))
+                self._on_worker_exit(self._workers[pid], os.waitstatus_to_exitcode(status))
         if self._workers and all(worker.code is not None for worker in self._workers.values()):
-            self._all_left()
+            self._on_all_exited()
 
-    def _left(self, worker: _Worker, status: int) -> None:
+    def _on_worker_exit(self, worker: _Worker, status: int) -> None:
         worker.process.returncode = status
         worker.code = code = status if status >= 0 else 128 - status
         worker.signal(signal.SIGKILL)  # what it left behind
         for fd in list(worker.streams):
             # Only what is in the pipe now: a daemon that left the process group may write without end.
-            for _ in range(_waiting_bytes(fd) // _CHUNK_BYTES + 1):
-                if not self._read(worker, fd):
+            for _ in range(_bytes_in_pipe(fd) // _CHUNK_BYTES + 1):
+                if not self._forward_output(worker, fd):
                     break
             if fd in worker.streams:  # another process holds it open
                 for text in worker.streams[fd][1].end():
-                    self._tell(event="line", worker=worker.number, stream=worker.streams[fd][0], text=text)
-        self._close(worker)
+                    self._send_message(
+                        event="line", worker=worker.number, stream=worker.streams[fd][0], text=text
+                    )
+        self._close_pipes(worker)
         # After a signal to all, a second one would disturb those that still save.
-        stopped = code - 128 in self._passed_on
+        stopped = code - 128 in self._forwarded_signals
         if code != 0 and not stopped and self._failed is None:
             self._failed = worker
-            self._tell(event="failed", worker=worker.number, status=status)
-            self._signal(signal.SIGTERM)
+            self._send_message(event="failed", worker=worker.number, status=status)
+            self._signal_workers(signal.SIGTERM)
             self._kill_at = time.monotonic() + self._grace_secs
 
-    def _close(self, worker: _Worker) -> None:
+    def _close_pipes(self, worker: _Worker) -> None:
         process = worker.process
         for pipe in (process.stdin, process.stdout, process.stderr):
             if pipe is not None:
@@ -253,7 +258,7 @@ class Supervisor:
                 pipe.close()
         worker.streams.clear()
 
-    def _all_left(self) -> None:
+    def _on_all_exited(self) -> None:
         if os.getpid() == 1:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(-1, signal.SIGKILL)  # everything in this pid namespace except process 1
@@ -261,11 +266,10 @@ class Supervisor:
         code = self._failed.code if self._failed else next((code for code in codes if code), 0)
         self._workers.clear()
         self._kill_at = None
-        self._tell(event="exit", code=code)
+        self._send_message(event="exit", code=code)
 
 
-def _waiting_bytes(fd: int) -> int:
-    """The number of bytes in a pipe."""
+def _bytes_in_pipe(fd: int) -> int:
     return struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))[0]
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from scape_gasloc._here import here
+from scape_gasloc._shell_commands import here
 
 LINK = "net0"  # what the local launcher calls a worker's own interface
 HEADER_BYTES = 14 + 20 + 32  # of a packet: Ethernet, IPv4, TCP with timestamps
@@ -12,14 +12,14 @@ _TABLE = Path("/proc/net/dev")
 
 
 class Sent(NamedTuple):
-    """Bytes, headers included, and packets since the interface came up."""
+    """Counts the bytes, including headers, and the packets that an interface has sent since it came up."""
 
     bytes: int
     packets: int
 
 
 def interfaces() -> dict[str, Sent]:
-    """What each interface of this network namespace has sent, or {} if the kernel does not count."""
+    """Returns the send counters of each interface in this network namespace, or {} if the kernel has none."""
     if not _TABLE.exists():
         return {}
     rows = (line.split(":", 1) for line in _TABLE.read_text().splitlines() if ":" in line)

@@ -47,7 +47,7 @@ class CellError(RuntimeError):
 
 
 class CellWorkers:
-    """Processes that run cells; a context manager, which ends them together with the cluster.
+    """Runs notebook cells in worker processes. It is a context manager, which also closes the cluster.
 
     Args:
       cluster: where they run, and nothing else may.
@@ -66,7 +66,7 @@ class CellWorkers:
         try:
             cluster.start(
                 [sys.executable, "-m", "scape_gasloc.launch._cell_worker"],
-                environment={"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1", "XLA_FLAGS": _other_flags()},
+                environment={"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1", "XLA_FLAGS": _xla_flags()},
                 on_line=lambda worker, text: self._lines.put((worker, text)),
             )
             self._collect(_START_SECS, show=False)
@@ -81,17 +81,19 @@ class CellWorkers:
           CellError: a worker raised an exception, did not finish in time, or died. Workers that wait for one that raised are
             interrupted. If that is impossible, inside a collective, all are ended. The message says which.
         """
-        self._ask(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
+        self._send_command(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
 
     def fetch(self, expression: str) -> list[Any]:
         """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
 
-        Each worker returns its own part of a global array. Meant for tens of MB at most, since the value travels as text.
+        Each worker returns its local shard of a global array. Meant for tens of MB at most, since the value travels as text.
 
         Raises:
           CellError: as for `run`.
         """
-        return [decode(answer["value"]) for answer in self._ask(self._timeout_secs, fetch=expression)]
+        return [
+            decode(answer["value"]) for answer in self._send_command(self._timeout_secs, fetch=expression)
+        ]
 
     def close(self) -> None:
         """Ends all workers."""
@@ -104,7 +106,7 @@ class CellWorkers:
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _ask(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
+    def _send_command(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
         if self._ended:
             raise ValueError(
                 f"the workers must run, but {self._ended}. Start new ones: group = notebook.start(...)."
@@ -120,24 +122,24 @@ class CellWorkers:
         deadline, limit = time.monotonic() + timeout_secs, f"within {timeout_secs:g} s"
         try:
             while len(answers) < self.cluster.workers and time.monotonic() < deadline:
-                if self._take(answers, hidden, show) and deadline - time.monotonic() > self._grace_secs:
+                if self._poll_line(answers, hidden, show) and deadline - time.monotonic() > self._grace_secs:
                     deadline = time.monotonic() + self._grace_secs
                     limit = (
                         f"within {self._grace_secs:g} s after that, perhaps in a collective that waits for it"
                     )
         except KeyboardInterrupt:
             limit = "before the interrupt"
-        missing = self._missing(answers)
+        missing = self._pending_ranks(answers)
         parts = _tracebacks(answers)
         if missing:
-            parts.append(f"{_named(missing)} did not finish {limit}.")
+            parts.append(f"{_format_workers(missing)} did not finish {limit}.")
             parts.append(self._interrupt(answers, hidden, show))
         if parts:
             raise CellError("\n".join(hidden[-_SHOWN_LINES:] + parts))
         return [answers[worker] for worker in range(self.cluster.workers)]
 
-    def _take(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:
-        """Takes the next line, if one comes soon. Returns whether it reports an exception."""
+    def _poll_line(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:
+        """Processes the next line of worker output, if one arrives soon. Returns whether it reports an exception."""
         try:
             worker, line = self._lines.get(timeout=0.1)
         except queue.Empty:
@@ -155,7 +157,7 @@ class CellWorkers:
         answers[worker] = answer
         return answer["error"] is not None
 
-    def _missing(self, answers: dict[int, Any]) -> list[int]:
+    def _pending_ranks(self, answers: dict[int, Any]) -> list[int]:
         return [worker for worker in range(self.cluster.workers) if worker not in answers]
 
     def _interrupt(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> str:
@@ -164,32 +166,32 @@ class CellWorkers:
             self.cluster.signal(signal.SIGINT)
             deadline = time.monotonic() + _INTERRUPT_SECS
             while len(answers) < self.cluster.workers and time.monotonic() < deadline:
-                self._take(answers, hidden, show)
+                self._poll_line(answers, hidden, show)
         if len(answers) == self.cluster.workers:
             return "The cell was interrupted there; the workers run on, with all that they hold."
         self.close()
-        self._ended = f"they were ended, since a cell was still running in {_named(self._missing(answers))}"
+        self._ended = f"they were ended, since a cell was still running in {_format_workers(self._pending_ranks(answers))}"
         return "They could not be interrupted, so all workers were ended. Start new ones: group = notebook.start(...)."
 
 
-def _other_flags() -> str:
-    """XLA_FLAGS without the number of devices, which is meant for the notebook itself."""
+def _xla_flags() -> str:
+    """Returns XLA_FLAGS without the device count, which is meant for the notebook itself."""
     flags = os.environ.get("XLA_FLAGS", "").split()
     return " ".join(flag for flag in flags if "host_platform_device_count" not in flag)
 
 
-def _named(workers: Iterable[int]) -> str:
+def _format_workers(workers: Iterable[int]) -> str:
     names = [str(worker) for worker in workers]
     return f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names)}"
 
 
 def _tracebacks(answers: dict[int, dict[str, Any]]) -> list[str]:
-    """Each different traceback, with the workers that raised it."""
+    """Formats each distinct traceback with the workers that raised it."""
     raised: defaultdict[str, list[int]] = defaultdict(list)
     for worker, answer in sorted(answers.items()):
         if answer["error"] is not None:
             raised[answer["error"]].append(worker)
-    return [f"{_named(workers)} raised:\n{text}" for text, workers in raised.items()]
+    return [f"{_format_workers(workers)} raised:\n{text}" for text, workers in raised.items()]
 
 
 def start(workers: int = 4, *, timeout_secs: float = _TIMEOUT_SECS, **links: Any) -> CellWorkers:

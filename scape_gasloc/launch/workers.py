@@ -110,7 +110,7 @@ class Workers:
         self._printed: collections.deque[str] = collections.deque(maxlen=_KEPT_LINES)
         try:
             cluster.start(command, environment=environment, on_line=self._on_line)
-            self.ready = self._collect()
+            self.ready = self._collect_answers()
         except BaseException:
             cluster.close()
             raise
@@ -118,7 +118,7 @@ class Workers:
     def ask(self, **command: Any) -> list[dict[str, Any]]:
         """Gives all workers the same command and waits for all answers, in the order of the workers."""
         self.cluster.send(json.dumps(command))
-        return self._collect()
+        return self._collect_answers()
 
     def close(self) -> None:
         """Ends all workers."""
@@ -137,10 +137,10 @@ class Workers:
         if answer is not None:
             self._answers[worker].put(answer)
 
-    def _collect(self) -> list[dict[str, Any]]:
-        return [self._next(worker) for worker in range(self.cluster.workers)]
+    def _collect_answers(self) -> list[dict[str, Any]]:
+        return [self._wait_for_answer(worker) for worker in range(self.cluster.workers)]
 
-    def _next(self, worker: int) -> dict[str, Any]:
+    def _wait_for_answer(self, worker: int) -> dict[str, Any]:
         waited_secs = 0.0
         while waited_secs < self._timeout_secs:
             try:

@@ -1,4 +1,4 @@
-"""GPT, Llama, Mistral and Qwen decoders in flax.nnx, as modules and as functions of a plain parameter pytree."""
+"""Implements GPT, Llama, Mistral and Qwen decoders as flax.nnx modules and as functions of a parameter pytree."""
 
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 from scape_gasloc.models._decoder import Decoder, build
@@ -17,11 +17,11 @@ from scape_gasloc.models._functional import (
 from scape_gasloc.models._generate import Sampling, generate
 from scape_gasloc.models._hf import export_hf, import_hf, read_hf_config
 from scape_gasloc.models._layers import fits_cudnn, rotary_frequencies
+from scape_gasloc.models._log_likelihood import score_fn
 from scape_gasloc.models._loss import token_losses
 from scape_gasloc.models._partitioning import Partitioning
 from scape_gasloc.models._presets import PRESETS, preset
-from scape_gasloc.models._score import score_fn
-from scape_gasloc.models._tokens import check_tokens
+from scape_gasloc.models._token_checks import check_tokens
 
 Division = Partitioning  # its name in 0.1.0
 

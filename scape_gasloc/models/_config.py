@@ -1,4 +1,4 @@
-"""Shapes and numeric settings of the GPT and Llama decoders, checked when they are made.
+"""Defines and validates the architecture settings of the GPT and Llama decoders.
 
 Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama); Ainslie et al. 2023 (grouped-query
 attention); Llama 3.1 model card (rotary scaling for long contexts).
@@ -12,14 +12,14 @@ DTYPES = ("float32", "bfloat16")
 ATTENTION = (None, "xla", "cudnn")
 
 
-def _positive_int(owner: str, name: str, value: Any) -> None:
+def _check_positive_int(owner: str, name: str, value: Any) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise ValueError(
             f"{owner}.{name} must be an integer of at least 1, got {value!r}. Set {name} to a positive count."
         )
 
 
-def _positive_float(owner: str, name: str, value: Any) -> None:
+def _check_positive_float(owner: str, name: str, value: Any) -> None:
     if isinstance(value, bool) or not isinstance(value, int | float) or not (0 < value < math.inf):
         raise ValueError(
             f"{owner}.{name} must be a finite number above 0, got {value!r}. Set {name} to a positive number."
@@ -28,7 +28,7 @@ def _positive_float(owner: str, name: str, value: Any) -> None:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RopeScaling:
-    """Llama-3 rescaling of rotary frequencies for contexts longer than those first trained on.
+    """Configures Llama 3's rescaling of rotary frequencies for contexts longer than those first trained on.
 
     Frequencies whose wavelength is below ``original_length / high_freq_factor`` stay, those above
     ``original_length / low_freq_factor`` are divided by ``factor``, those between are blended linearly.
@@ -43,28 +43,26 @@ class RopeScaling:
     def __post_init__(self) -> None:
         if self.kind != "llama3":
             raise ValueError(
-                f"RopeScaling.kind must be 'llama3', got {self.kind!r}. Other kinds are not implemented and "
-                "ignoring one "
+                f"RopeScaling.kind must be 'llama3', got {self.kind!r}. Other kinds are not implemented and ignoring one "
                 "would change every logit; leave rope_scaling at None for plain rotary embeddings."
             )
         for name in ("factor", "low_freq_factor", "high_freq_factor"):
-            _positive_float("RopeScaling", name, getattr(self, name))
-        _positive_int("RopeScaling", "original_length", self.original_length)
+            _check_positive_float("RopeScaling", name, getattr(self, name))
+        _check_positive_int("RopeScaling", "original_length", self.original_length)
         if self.factor < 1:
             raise ValueError(
                 f"RopeScaling.factor must be at least 1, got {self.factor}. Use None for no scaling."
             )
         if self.high_freq_factor <= self.low_freq_factor:
             raise ValueError(
-                "RopeScaling.high_freq_factor must be above low_freq_factor, got high "
-                f"{self.high_freq_factor} "
+                f"RopeScaling.high_freq_factor must be above low_freq_factor, got high {self.high_freq_factor} "
                 f"and low {self.low_freq_factor}. Llama 3 uses low 1 and high 4."
             )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class DecoderConfig:
-    """Settings that GPT and Llama share.
+    """Holds the settings that GPT and Llama share.
 
     Attributes:
       vocab_size: number of token ids V.
@@ -106,11 +104,11 @@ class DecoderConfig:
     def __post_init__(self) -> None:
         owner = type(self).__name__
         for name in ("vocab_size", "max_length", "n_layers", "width", "n_heads", "ff_width", "scan_unroll"):
-            _positive_int(owner, name, getattr(self, name))
+            _check_positive_int(owner, name, getattr(self, name))
         for name in ("norm_eps", "init_std"):
-            _positive_float(owner, name, getattr(self, name))
+            _check_positive_float(owner, name, getattr(self, name))
         if self.loss_chunk is not None:
-            _positive_int(owner, "loss_chunk", self.loss_chunk)
+            _check_positive_int(owner, "loss_chunk", self.loss_chunk)
         if not isinstance(self.remat, bool):
             raise ValueError(f"{owner}.remat must be True or False, got {self.remat!r}. Set one of the two.")
         if self.dtype not in DTYPES:
@@ -122,7 +120,7 @@ class DecoderConfig:
         if self.head_dim is None:
             self._check_width(owner)
             object.__setattr__(self, "head_dim", self.width // self.n_heads)
-        _positive_int(owner, "head_dim", self.head_dim)
+        _check_positive_int(owner, "head_dim", self.head_dim)
 
     def _check_width(self, owner: str) -> None:
         """Checks the width where each head gets `width // n_heads` entries."""
@@ -139,22 +137,22 @@ class DecoderConfig:
 
     @property
     def head_size(self) -> int:
-        """`head_dim` as an int: construction has filled it in."""
+        """Returns `head_dim`, which is never None after construction."""
         assert self.head_dim is not None
         return self.head_dim
 
     def window_in(self, length: int) -> int | None:
-        """How many tokens each one sees in a sequence of this length, itself included; None if all before it."""
+        """Returns the sliding window size for this sequence length, or None for full causal attention."""
         return None
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain JSON values; `config_from_dict` is the inverse."""
+        """Converts the config to plain JSON values. `config_from_dict` is the inverse."""
         return {"family": self.family, **dataclasses.asdict(self)}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class GPTConfig(DecoderConfig):
-    """GPT-2: LayerNorm, tanh-GELU, learned positions, biases everywhere, head tied to the embedding."""
+    """Configures GPT-2: LayerNorm, tanh-GELU, learned positions, biases everywhere, and a tied head."""
 
     family: ClassVar[str] = "gpt"
     has_qkv_bias: ClassVar[bool] = True
@@ -172,7 +170,7 @@ class GPTConfig(DecoderConfig):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LlamaConfig(DecoderConfig):
-    """Llama: RMSNorm, SwiGLU, rotary positions, grouped-query attention, no biases.
+    """Configures Llama: RMSNorm, SwiGLU, rotary positions, grouped-query attention, and no biases.
 
     Attributes:
       n_kv_heads: key/value heads, each shared by ``n_heads // n_kv_heads`` query heads; n_heads when None.
@@ -193,7 +191,7 @@ class LlamaConfig(DecoderConfig):
         super().__post_init__()
         if self.n_kv_heads is None:
             object.__setattr__(self, "n_kv_heads", self.n_heads)
-        _positive_int("LlamaConfig", "n_kv_heads", self.n_kv_heads)
+        _check_positive_int("LlamaConfig", "n_kv_heads", self.n_kv_heads)
         if self.n_heads % self.kv_heads:
             raise ValueError(
                 f"LlamaConfig.n_kv_heads must divide n_heads, got n_heads {self.n_heads} and n_kv_heads "
@@ -209,7 +207,7 @@ class LlamaConfig(DecoderConfig):
             raise ValueError(
                 f"LlamaConfig.tied_head must be True or False, got {self.tied_head!r}. Set one of the two."
             )
-        _positive_float("LlamaConfig", "rope_theta", self.rope_theta)
+        _check_positive_float("LlamaConfig", "rope_theta", self.rope_theta)
         if self.rope_scaling is not None and not isinstance(self.rope_scaling, RopeScaling):
             raise ValueError(
                 f"LlamaConfig.rope_scaling must be a models.RopeScaling or None, got {self.rope_scaling!r}. "
@@ -218,7 +216,7 @@ class LlamaConfig(DecoderConfig):
 
     @property
     def kv_heads(self) -> int:
-        """`n_kv_heads` as an int: construction has filled it in."""
+        """Returns `n_kv_heads`, which is never None after construction."""
         assert self.n_kv_heads is not None
         return self.n_kv_heads
 

@@ -1,4 +1,4 @@
-"""The decoder as a flax.nnx module: embedding, stacked layers run by one scan, final norm, output head.
+"""Defines the decoder as a flax.nnx module: embedding, scanned layers, final norm and output head.
 
 Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama). Stacking one layer's parameters on a
 leading axis keeps compile time independent of depth.
@@ -13,13 +13,13 @@ from jax import Array
 
 from pallas_kernels import decoder
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
-from scape_gasloc.models._documents import attend_within, positions_in
-from scape_gasloc.models._layers import Embedding, Layer, causal, make_norm, rotary_at
-from scape_gasloc.models._partitioning import Partitioning, but_gathered
+from scape_gasloc.models._document_masking import document_attention, document_positions
+from scape_gasloc.models._layers import Embedding, Layer, causal_attention, make_norm, rotary_at
+from scape_gasloc.models._partitioning import Partitioning, remat_gathered
 
 
 class Head(nnx.Module):
-    """Output projection of shape (D, V), its own parameter when the head is not tied."""
+    """Holds the (D, V) output projection of a model whose head is not tied."""
 
     def __init__(self, config: Config, rngs: nnx.Rngs):
         shape = (config.width, config.vocab_size)
@@ -27,7 +27,7 @@ class Head(nnx.Module):
 
 
 class Decoder(nnx.Module):
-    """Tokens (B, L) to logits (B, L, V).
+    """Maps tokens (B, L) to logits (B, L, V).
 
     Parameters are float32 under paths such as ``layers/attention/query/kernel``, with every array below
     ``layers`` stacked on a leading axis of n_layers.
@@ -46,23 +46,23 @@ class Decoder(nnx.Module):
         self.final_norm = make_norm(config)
         if not config.tied_head:
             self.head = Head(config, rngs)
-        self.division: Partitioning | None = None  # set where the parameters lie on several devices
+        self.division: Partitioning | None = None  # set if the parameters are sharded
 
     def features(self, tokens_BxL: Array, documents_BxL: Array | None = None) -> Array:
-        """Activations (B, L, D) after the final norm: what the head is applied to.
+        """Returns the activations (B, L, D) after the final norm, which are the input of the head.
 
         documents_BxL: the document number of each token, increasing along a row. Tokens attend to their own document only,
           and positions count from its start.
         """
-        config, length = self.config, _checked_length(self.config, tokens_BxL)
+        config, length = self.config, _validate_tokens(self.config, tokens_BxL)
         x_BxLxD = self.embed(tokens_BxL, config.dtype)
         rotary, attend = None, None
         positions_BxL = jnp.arange(length)[None]
         if documents_BxL is not None:
-            positions_BxL = positions_in(documents_BxL)
-            attend = attend_within(config, documents_BxL, self.division)
+            positions_BxL = document_positions(documents_BxL)
+            attend = document_attention(config, documents_BxL, self.division)
         elif self.division is not None:
-            attend = self.division.on_own_heads(causal(config))
+            attend = self.division.on_own_heads(causal_attention(config))
         if isinstance(config, LlamaConfig):
             rotary = rotary_at(config, positions_BxL)
         elif documents_BxL is None:
@@ -82,7 +82,7 @@ class Decoder(nnx.Module):
             # unrolled code it can.
             run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1)
         elif self.division is not None:
-            run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1, policy=but_gathered)
+            run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1, policy=remat_gathered)
         if config.scan_unroll < config.n_layers or self.division is not None:
             x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=min(config.scan_unroll, config.n_layers))
         else:
@@ -95,7 +95,7 @@ class Decoder(nnx.Module):
         return self.final_norm(x_BxLxD)
 
     def logits(self, x_BxLxD: Array) -> Array:
-        """Head applied to `features`: operands in the compute dtype, sums and result in float32."""
+        """Applies the head to `features`, with operands in the compute dtype and float32 accumulation."""
         dtype, is_tied = self.config.dtype, self.config.tied_head
         kernel = (self.embed.embedding if is_tied else self.head.kernel)[...].astype(dtype)
         x_NxD = x_BxLxD.reshape(-1, self.config.width).astype(dtype)
@@ -117,24 +117,23 @@ class Decoder(nnx.Module):
         return self.logits(self.features(tokens_BxL))
 
 
-def _checked_length(config: Config, tokens_BxL: Array) -> int:
+def _validate_tokens(config: Config, tokens_BxL: Array) -> int:
+    """Checks the shape and dtype of the input tokens, and returns their length."""
     if tokens_BxL.ndim != 2 or not jnp.issubdtype(tokens_BxL.dtype, jnp.integer):
         raise ValueError(
-            f"tokens must be integers of shape (batch, length), got {tokens_BxL.dtype} of shape "
-            f"{tokens_BxL.shape}."
+            f"tokens must be integers of shape (batch, length), got {tokens_BxL.dtype} of shape {tokens_BxL.shape}."
         )
     length = int(tokens_BxL.shape[1])
     if not 1 <= length <= config.max_length:
         raise ValueError(
             f"the input length must be between 1 and max_length, got {length} tokens with max_length "
-            f"{config.max_length}. "
-            "Shorten the sequences or raise max_length in the model config."
+            f"{config.max_length}. Shorten the sequences or raise max_length in the model config."
         )
     return length
 
 
 def build(config: Config, rngs: nnx.Rngs | int = 0) -> Decoder:
-    """A freshly initialised module. `rngs` is an nnx.Rngs or a seed."""
+    """Returns a freshly initialized decoder. `rngs` is an nnx.Rngs or a seed."""
     if not isinstance(config, GPTConfig | LlamaConfig):
         raise ValueError(
             f"config must be a GPTConfig or LlamaConfig, got {config!r}. models.preset(name) gives one."

@@ -1,4 +1,4 @@
-"""The families that differ from Llama in a detail or two, and the config of any family from plain values.
+"""Defines the Mistral and Qwen variants of Llama, and builds any family's config from a dict.
 
 Sources: Jiang et al. 2023 (Mistral 7B, arXiv 2310.06825); the Qwen2 and Qwen3 technical reports (arXiv 2407.10671,
 2505.09388). They are classes of their own so that a Llama's fields stay as they are: stored runs hold them, and the members
@@ -9,23 +9,19 @@ import dataclasses
 import difflib
 from typing import Any, ClassVar
 
-from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling, _positive_int
+from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling, _check_positive_int
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class WindowedConfig(LlamaConfig):
-    """A Llama whose attention may have a sliding window.
-
-    Attributes:
-      sliding_window: in every layer a token sees only this many, itself included. None: all before it.
-    """
+    """Configures a Llama in which each token sees the last `sliding_window` tokens, including itself, or all if None."""
 
     sliding_window: int | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.sliding_window is not None:
-            _positive_int(type(self).__name__, "sliding_window", self.sliding_window)
+            _check_positive_int(type(self).__name__, "sliding_window", self.sliding_window)
 
     def window_in(self, length: int) -> int | None:
         return self.sliding_window if (self.sliding_window or length) < length else None
@@ -33,14 +29,14 @@ class WindowedConfig(LlamaConfig):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class MistralConfig(WindowedConfig):
-    """Mistral. Without a window it computes what a Llama does."""
+    """Configures Mistral, which equals Llama unless it has a sliding window."""
 
     family: ClassVar[str] = "mistral"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Qwen2Config(WindowedConfig):
-    """Qwen 2 and 2.5: queries, keys and values have biases."""
+    """Configures Qwen 2 and 2.5, whose queries, keys and values have biases."""
 
     family: ClassVar[str] = "qwen2"
     has_qkv_bias: ClassVar[bool] = True
@@ -48,7 +44,7 @@ class Qwen2Config(WindowedConfig):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Qwen3Config(WindowedConfig):
-    """Qwen 3: an RMSNorm of each head's queries, and one of its keys. The heads share their scales."""
+    """Configures Qwen 3, which applies RMSNorm to queries and keys, with scales shared across heads."""
 
     family: ClassVar[str] = "qwen3"
     has_qk_norm: ClassVar[bool] = True
@@ -59,7 +55,7 @@ FAMILIES: dict[str, type[GPTConfig] | type[LlamaConfig]] = {
 }
 
 
-def _known_fields(cls: type[Any], values: dict[str, Any], where: str) -> dict[str, Any]:
+def _validate_field_names(cls: type[Any], values: dict[str, Any], where: str) -> dict[str, Any]:
     known = [f.name for f in dataclasses.fields(cls)]
     for key in values:
         if key not in known:
@@ -80,7 +76,7 @@ def _known_fields(cls: type[Any], values: dict[str, Any], where: str) -> dict[st
 
 
 def config_from_dict(values: dict[str, Any]) -> Config:
-    """The config that `to_dict` wrote; unknown and missing keys are errors.
+    """Builds a config from the output of `to_dict`. Unknown and missing keys are errors.
 
     Its "family" is "gpt", "llama", "mistral", "qwen2" or "qwen3". The last three give a `LlamaConfig` with the layers
     of that family and one more field, `sliding_window`: how many tokens each one sees, itself included, or None for all.
@@ -100,5 +96,5 @@ def config_from_dict(values: dict[str, Any]) -> Config:
     cls = FAMILIES[family]
     scaling = values.get("rope_scaling")
     if isinstance(scaling, dict):
-        values["rope_scaling"] = RopeScaling(**_known_fields(RopeScaling, scaling, "rope_scaling"))
-    return cls(**_known_fields(cls, values, "the model config"))
+        values["rope_scaling"] = RopeScaling(**_validate_field_names(RopeScaling, scaling, "rope_scaling"))
+    return cls(**_validate_field_names(cls, values, "the model config"))

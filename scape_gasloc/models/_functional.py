@@ -1,8 +1,4 @@
-"""The decoders as functions of a plain pytree: nested dicts of arrays in, logits or loss out.
-
-Optimizers, checkpoints and collectives see only the pytree; each call merges it with the module's static
-structure, so there is one forward pass for nnx users and for everybody else.
-"""
+"""Exposes the nnx decoders as pure functions of a parameter pytree, which is all that optimizers and checkpoints see."""
 
 from __future__ import annotations
 
@@ -23,33 +19,33 @@ from scape_gasloc.models._decoder import Decoder, build
 from scape_gasloc.models._loss import loss_sums
 from scape_gasloc.models._partitioning import Partitioning
 from scape_gasloc.models._targets import batch_weight
-from scape_gasloc.models._tokens import batch_on_host, check_is_batch
+from scape_gasloc.models._token_checks import batch_on_host, check_is_batch
 
 Params = dict[str, Any]
 Batch = dict[str, Array]
 
 
 def params_of(model: Decoder) -> Params:
-    """A module's parameters as nested dicts of arrays."""
+    """Returns a module's parameters as nested dicts of arrays."""
     return nnx.to_pure_dict(nnx.state(model, nnx.Param))
 
 
 @functools.lru_cache(maxsize=64)
-def _structure(config: Config) -> tuple[Any, Params]:
+def _graphdef_and_shapes(config: Config) -> tuple[Any, Params]:
     graphdef, state = nnx.split(nnx.eval_shape(lambda: build(config)))
     return graphdef, nnx.to_pure_dict(state)
 
 
 def abstract_params(config: Config) -> Params:
-    """Shapes and dtypes of `init_params`, without allocating."""
-    return jax.tree.map(lambda leaf: leaf, _structure(config)[1])
+    """Returns the shapes and dtypes of `init_params` without allocating."""
+    return jax.tree.map(lambda leaf: leaf, _graphdef_and_shapes(config)[1])
 
 
 def param_specs(config: Config, division: Partitioning) -> Any:
-    """PartitionSpecs of a decoder's parameters, for `scape_jax.make_train_step(..., param_specs=...)`.
+    """Returns the PartitionSpecs of a decoder's parameters, for `scape_jax.make_train_step(..., param_specs=...)`.
 
     Args:
-      division: how the decoder lies on the devices of a worker.
+      division: how the decoder is sharded over the devices of a worker.
 
     Raises:
       ValueError: heads, width or feed-forward units do not divide, or two axes of an array go to one of the mesh.
@@ -72,12 +68,12 @@ def param_specs(config: Config, division: Partitioning) -> Any:
 
 
 def num_params(config: Config) -> int:
-    """Number of parameters, each counted once; a tied head adds none."""
+    """Counts the parameters. A tied head adds none."""
     return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(abstract_params(config)))
 
 
 @functools.lru_cache(maxsize=64)
-def _initialiser(config: Config, sharding: Any, is_quick: bool = False) -> Callable[[int], Params]:
+def _jit_init(config: Config, sharding: Any, is_quick: bool = False) -> Callable[[int], Params]:
     return jax.jit(
         lambda seed: params_of(build(config, nnx.Rngs(jax.random.key(seed)))),
         out_shardings=sharding,
@@ -85,33 +81,33 @@ def _initialiser(config: Config, sharding: Any, is_quick: bool = False) -> Calla
     )
 
 
-def _is_outermost() -> bool:
+def _is_outside_trace() -> bool:
     here = get_opaque_trace_state()
     with jax.core.eval_context():
         return here == get_opaque_trace_state()
 
 
 def init_params(config: Config, seed: int = 0, sharding: Any = None) -> Params:
-    """Initial parameters: nested dicts of float32 arrays, equal to `params_of(build(config, seed))`.
+    """Initializes the parameters as nested dicts of float32 arrays, equal to `params_of(build(config, seed))`.
 
-    sharding: one for all arrays, or a tree of them. Each device makes its own part, without communication. None: all on one
+    sharding: one for all arrays, or a tree of them. Each device makes its shard, without communication. None: all on one
       device.
     """
     # It runs once, so less optimisation pays: the same numbers in a third of the time. Only an outermost jit takes options.
-    is_quick = jax.default_backend() == "cpu" and _is_outermost()
+    is_quick = jax.default_backend() == "cpu" and _is_outside_trace()
     if isinstance(sharding, dict):  # not hashable, so never cached
-        return _initialiser.__wrapped__(config, sharding, is_quick)(seed)
-    return _initialiser(config, sharding, is_quick)(seed)
+        return _jit_init.__wrapped__(config, sharding, is_quick)(seed)
+    return _jit_init(config, sharding, is_quick)(seed)
 
 
-def _shapes(tree: Any) -> dict[str, tuple[int, ...]]:
+def _shapes_by_path(tree: Params) -> dict[str, tuple[int, ...]]:
     return {name: tuple(x.shape) for name, x in named_leaves(tree)}
 
 
 def merge(config: Config, params: Params) -> Decoder:
-    """The module that holds `params`."""
-    graphdef, abstract = _structure(config)
-    shapes, expected = _shapes(params), _shapes(abstract)
+    """Builds the decoder module that holds `params`."""
+    graphdef, abstract = _graphdef_and_shapes(config)
+    shapes, expected = _shapes_by_path(params), _shapes_by_path(abstract)
     if shapes != expected:
         problems = [f"missing {path} {expected[path]}" for path in expected if path not in shapes]
         problems += [f"unexpected {path} {shapes[path]}" for path in shapes if path not in expected]
@@ -129,13 +125,13 @@ def merge(config: Config, params: Params) -> Decoder:
 
 
 def apply(config: Config, params: Params, tokens: Array) -> Array:
-    """Logits (B, L, V) in float32 of tokens (B, L)."""
+    """Computes float32 logits (B, L, V) for tokens (B, L)."""
     return merge(config, params)(tokens)
 
 
 @functools.lru_cache(maxsize=64)
 def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[Params, Batch], Array]:
-    """The function ``(params, batch) -> mean cross-entropy in nats``.
+    """Returns the function ``(params, batch) -> mean cross-entropy in nats``.
 
     ``batch["tokens"]`` is (B, L + 1); ``batch["weight"]``, if there, has shape (B,) or (B, L) and makes
     the mean a weighted one (0 when all weights are 0); ``batch["documents"]``, if there, has shape (B, L) and separates
@@ -146,8 +142,7 @@ def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[P
     gives the total weight of a batch, by which workers and micro-batches are averaged, and ``batch_on_host`` checks
     batches in host memory, where such ids are an error.
 
-    division: how the parameters lie on several devices, where they do (see `param_specs`). A mesh with its axes must then be
-      set, as it is inside shard_map.
+    division: how the parameters are sharded (see `param_specs`). A mesh with its axes must be set, as inside shard_map.
     """
     sums = loss_sums_fn(config, division)
 
@@ -164,7 +159,7 @@ def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[P
 def loss_sums_fn(
     config: Config, division: Partitioning | None = None
 ) -> Callable[[Params, Batch], tuple[Array, Array]]:
-    """The function ``(params, batch) -> (sum of weighted losses, sum of weights)``, for sums over batches."""
+    """Returns the function ``(params, batch) -> (sum of weighted losses, sum of weights)``, to accumulate over batches."""
 
     def sums(params: Params, batch: Batch) -> tuple[Array, Array]:
         check_is_batch(batch)

@@ -1,7 +1,4 @@
-"""Text from a decoder: the prompts are read in pieces, then tokens are generated one by one from a cache of keys and values.
-
-Few programs are compiled for each size of the cache: one per length of a piece (powers of two), and one for a new token.
-"""
+"""Generates tokens with a key/value cache. Per cache size it compiles a decode step and a prefill per power-of-two chunk."""
 
 from __future__ import annotations
 
@@ -16,18 +13,18 @@ import numpy as np
 from jax import Array
 from numpy.typing import ArrayLike
 
-from scape_gasloc.models._cache import Cache, cache_shape, extend
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._functional import Params, merge
-from scape_gasloc.models._tokens import check_tokens
+from scape_gasloc.models._kv_cache import Cache, cache_shape, extend
+from scape_gasloc.models._token_checks import check_tokens
 
-_LONGEST_PIECE = 512  # bounds the memory of a long prompt's attention
-_SHORTEST_PIECE = 16
+_MAX_CHUNK = 512  # bounds the memory of a long prompt's attention
+_MIN_CHUNK = 16
 _SMALLEST_CACHE = 64
 
 
 class Sampling(NamedTuple):
-    """How the next token is chosen.
+    """Configures how the next token is sampled.
 
     Attributes:
       temperature: divides the logits. 0 takes the likeliest token.
@@ -79,10 +76,10 @@ def generate(
         )
     rows = [check_tokens(prompt, config.vocab_size) for prompt in prompts]
     steps = min(max_new_tokens, config.max_length - int(lengths.max()))
-    return _generate(config, params, rows, lengths, steps, sampling, seed, sharding)
+    return _prefill_and_decode(config, params, rows, lengths, steps, sampling, seed, sharding)
 
 
-def _generate(
+def _prefill_and_decode(
     config: Config,
     params: Params,
     rows: list[np.ndarray],
@@ -93,8 +90,8 @@ def _generate(
     sharding: jax.sharding.Sharding | None,
 ) -> Iterator[np.ndarray]:
     longest = int(lengths.max())
-    positions = min(_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
-    prefill, pick, step = _programs(config, sampling.temperature == 0)
+    positions = min(_next_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
+    prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0)
 
     # One sharding from the start: an array that gets it later would have the programs compiled twice.
     sharding = sharding or _replicated_like(params)
@@ -103,9 +100,9 @@ def _generate(
         return jax.device_put(array, sharding)
 
     start = place(np.zeros(len(rows), np.int32))
-    cache, last_BxD = _empty(config, positions, sharding)(start)
-    for begin in range(0, longest, _LONGEST_PIECE):
-        piece = min(_LONGEST_PIECE, _power_of_two(longest - begin, _SHORTEST_PIECE))
+    cache, last_BxD = _jit_empty_cache(config, positions, sharding)(start)
+    for begin in range(0, longest, _MAX_CHUNK):
+        piece = min(_MAX_CHUNK, _next_power_of_two(longest - begin, _MIN_CHUNK))
         tokens = np.zeros((len(rows), piece), np.int32)
         for row, ids in zip(tokens, rows, strict=True):
             part = ids[begin : begin + piece]
@@ -120,12 +117,12 @@ def _generate(
         yield np.asarray(shown)
 
 
-def _power_of_two(number: int, minimum: int) -> int:
+def _next_power_of_two(number: int, minimum: int) -> int:
     return max(minimum, 1 << (number - 1).bit_length())
 
 
 def _replicated_like(params: Params) -> jax.sharding.Sharding:
-    """Replicated on the devices of the parameters."""
+    """Returns a sharding that replicates over the parameters' devices."""
     sharding = getattr(jax.tree.leaves(params)[0], "sharding", None)
     if isinstance(sharding, jax.sharding.NamedSharding):
         return jax.sharding.NamedSharding(sharding.mesh, jax.sharding.PartitionSpec())
@@ -133,8 +130,8 @@ def _replicated_like(params: Params) -> jax.sharding.Sharding:
 
 
 @functools.lru_cache(maxsize=16)
-def _empty(config: Config, positions: int, sharding: jax.sharding.Sharding) -> Any:
-    """The program that makes an empty cache, sharded as the rows are."""
+def _jit_empty_cache(config: Config, positions: int, sharding: jax.sharding.Sharding) -> Any:
+    """Returns a jitted function that allocates an empty cache, sharded by rows."""
 
     def make(start_B: Array) -> tuple[Cache, Array]:
         shape = cache_shape(config, start_B.shape[0], positions)
@@ -148,11 +145,8 @@ def _empty(config: Config, positions: int, sharding: jax.sharding.Sharding) -> A
 
 
 @functools.lru_cache(maxsize=16)
-def _programs(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
-    """The jitted functions (prompt piece -> cache), (features -> token) and (token -> cache, next token).
-
-    The cache is updated in place.
-    """
+def _jit_decoding_fns(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
+    """Returns the jitted prefill, sampling and decode-step functions. They update the cache in place."""
 
     @functools.partial(jax.jit, donate_argnums=(1, 2))
     def prefill(

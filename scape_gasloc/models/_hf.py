@@ -65,14 +65,14 @@ _GPT: list[Entry] = [
 _CONSTANTS = ("rotary_emb.inv_freq", ".attn.bias", ".attn.masked_bias")
 
 
-def _table(config: Config) -> list[Entry]:
+def _tensor_name_map(config: Config) -> list[Entry]:
     if isinstance(config, GPTConfig):
         return _GPT
     entries = _LLAMA + _QKV_BIASES * config.has_qkv_bias + _QK_NORMS * config.has_qk_norm
     return [entry for entry in entries if entry[0] != "lm_head.weight" or not config.tied_head]
 
 
-def _leaf(tree: Any, path: str) -> Any:
+def _get_by_path(tree: Params, path: str) -> Any:
     for key in path.split("/"):
         tree = tree[key]
     return tree
@@ -93,8 +93,8 @@ def export_hf(
     """
     merge(config, params)  # raises for params of another model, before a wrong file is written
     tensors: dict[str, np.ndarray] = {}
-    for name, paths, transposed in _table(config):
-        stacked = np.concatenate([np.asarray(_leaf(params, path)) for path in paths], axis=-1)
+    for name, paths, transposed in _tensor_name_map(config):
+        stacked = np.concatenate([np.asarray(_get_by_path(params, path)) for path in paths], axis=-1)
         for layer, array in enumerate(stacked) if "{}" in name else [(0, stacked)]:
             # Contiguous, because the file is written from the raw buffer.
             tensors[name.format(layer)] = np.ascontiguousarray(
@@ -121,7 +121,7 @@ def export_hf(
 
 
 def read_hf_config(folder: str | os.PathLike[str], **settings: Any) -> Config:
-    """The config that `import_hf` returns, without reading the parameters."""
+    """Reads the config that `import_hf` returns, without reading the parameters."""
     path = Path(folder) / "config.json"
     if not path.is_file():
         raise ValueError(f"there is no config.json in {folder}. Give the folder of the model.")
@@ -135,7 +135,7 @@ def read_hf_config(folder: str | os.PathLike[str], **settings: Any) -> Config:
 
 
 def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, Params]:
-    """The config and float32 parameters of the model in `folder`.
+    """Loads the config and float32 parameters of the Hugging Face model in `folder`.
 
     Args:
       folder: holds config.json and one or several .safetensors files.
@@ -143,7 +143,7 @@ def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, 
     """
     config = read_hf_config(folder, **settings)
     tensors: dict[str, np.ndarray] = {}
-    for file in _files(Path(folder)):
+    for file in _weight_files(Path(folder)):
         try:
             tensors.update(safetensors.numpy.load_file(file))
         except safetensors.SafetensorError as error:
@@ -157,11 +157,11 @@ def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, 
         }
     tensors = {k: v for k, v in tensors.items() if not k.endswith(_CONSTANTS)}
     _check_head(config, tensors)
-    return config, _params_from(config, tensors)
+    return config, _tensors_to_params(config, tensors)
 
 
-def _files(folder: Path) -> list[Path]:
-    """The files that transformers reads. A folder may also hold copies in other layouts, or parts of another save."""
+def _weight_files(folder: Path) -> list[Path]:
+    """Returns the safetensors files that transformers would read, ignoring stray copies in the folder."""
     whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
     if whole.is_file():
         return [whole]
@@ -192,30 +192,28 @@ def _check_head(config: Config, tensors: dict[str, np.ndarray]) -> None:
         if head is None:
             raise ValueError(
                 "with tie_word_embeddings false the file must hold lm_head.weight, got none. "
-                "Set tie_word_embeddings to true in config.json if the head is the embedding, or save the "
-                "head."
+                "Set tie_word_embeddings to true in config.json if the head is the embedding, or save the head."
             )
         return
     if head is not None:
-        embedding = tensors.get(_table(config)[0][0], head)  # that it is missing is told later
+        embedding = tensors.get(_tensor_name_map(config)[0][0], head)  # a missing one is reported later
         if head.shape != embedding.shape or not np.array_equal(head, embedding):
             raise ValueError(
-                "with tie_word_embeddings true the file must hold no lm_head.weight that differs from the "
-                "embedding, got one "
-                f"of shape {head.shape}. Set tie_word_embeddings to false in config.json to use it, or "
-                "remove the tensor."
+                "with tie_word_embeddings true the file must hold no lm_head.weight that differs from the embedding, got "
+                f"one of shape {head.shape}. Set tie_word_embeddings to false in config.json to use it, or remove the "
+                "tensor."
             )
         del tensors["lm_head.weight"]
 
 
-def _params_from(config: Config, tensors: dict[str, np.ndarray]) -> Params:
+def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params:
     abstract = abstract_params(config)
     params: Params = {}
-    for name, paths, transposed in _table(config):
+    for name, paths, transposed in _tensor_name_map(config):
         per_layer = "{}" in name
         parts = []
-        widths = [_leaf(abstract, path).shape[-1] for path in paths]
-        wanted = (*_leaf(abstract, paths[0]).shape[int(per_layer) : -1], sum(widths))
+        widths = [_get_by_path(abstract, path).shape[-1] for path in paths]
+        wanted = (*_get_by_path(abstract, paths[0]).shape[int(per_layer) : -1], sum(widths))
         for layer in range(config.n_layers if per_layer else 1):
             array = tensors.pop(name.format(layer), None)
             if array is None:
@@ -239,8 +237,7 @@ def _params_from(config: Config, tensors: dict[str, np.ndarray]) -> Params:
             node[last] = jnp.asarray(piece)
     if tensors:
         raise ValueError(
-            f"the file must hold only tensors of a {config.family} decoder with {config.n_layers} layers, "
-            "got also "
+            f"the file must hold only tensors of a {config.family} decoder with {config.n_layers} layers, got also "
             f"{sorted(tensors)[:4]}. The model has parts that this package does not implement."
         )
     return params

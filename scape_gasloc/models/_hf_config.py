@@ -1,4 +1,4 @@
-"""config.json of Hugging Face GPT-2, Llama, Mistral and Qwen models, to and from our configs.
+"""Converts between our configs and the config.json of Hugging Face GPT-2, Llama, Mistral and Qwen models.
 
 Key names are those of transformers' config classes; nothing here needs that package. Settings that
 the decoders do not implement are an error on import: ignoring one would silently change every logit.
@@ -68,7 +68,7 @@ _FULL, _SLIDING = "full_attention", "sliding_attention"
 
 
 class _Family(NamedTuple):
-    """How the config.json of a family with Llama's keys differs from the others'."""
+    """Holds the config.json values that are specific to one Llama-like family."""
 
     architecture: str
     fixed: dict[str, Any]
@@ -88,13 +88,12 @@ _LIKE_LLAMA = {
 
 
 def config_to_hf(config: Config) -> dict[str, Any]:
-    """The content of config.json, without the dtype of the tensors."""
+    """Returns the contents of config.json, without the tensors' dtype."""
     compute = {_COMPUTE_KEY: {name: getattr(config, name) for name in _COMPUTE}}
     if isinstance(config, GPTConfig):
         if config.head_size * config.n_heads != config.width:
             raise ValueError(
-                f"GPT-2 files need head_dim * n_heads equal to width, got {config.head_dim} * "
-                f"{config.n_heads} "
+                f"GPT-2 files need head_dim * n_heads equal to width, got {config.head_dim} * {config.n_heads} "
                 f"and {config.width}. Leave head_dim at None."
             )
         fields = {key: getattr(config, field) for key, field in _GPT.items()}
@@ -112,7 +111,7 @@ def config_to_hf(config: Config) -> dict[str, Any]:
 
 
 def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
-    """Our config for the content of config.json; `settings` are fields to set differently."""
+    """Builds our config from the contents of config.json. `settings` override its fields."""
     compute = {k: v for k, v in (hf.get(_COMPUTE_KEY) or {}).items() if k in _COMPUTE}
     kind = hf.get("model_type")
     if hf.get("quantization_config"):
@@ -121,8 +120,8 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
             "made from."
         )
     if kind == "gpt2":
-        _require(hf, _GPT_FIXED)
-        fields = _fields(hf, _GPT, _GPT_DEFAULTS)
+        _check_supported_values(hf, _GPT_FIXED)
+        fields = _map_hf_fields(hf, _GPT, _GPT_DEFAULTS)
         fields["ff_width"] = fields["ff_width"] or 4 * fields["width"]
         return GPTConfig(**{**fields, **compute, **settings})
     if not isinstance(kind, str) or kind not in _LIKE_LLAMA:
@@ -131,9 +130,9 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
             "families are not implemented."
         )
     family = _LIKE_LLAMA[kind]
-    _require(hf, family.fixed)
+    _check_supported_values(hf, family.fixed)
     theta, scaling = _rope_from_hf(hf)
-    fields = _fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
+    fields = _map_hf_fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
     config = FAMILIES[kind](**{**fields, "rope_scaling": scaling, **compute, **settings})
     if isinstance(config, WindowedConfig):  # afterwards, since it counts with numbers that are checked by now
         return dataclasses.replace(config, sliding_window=settings.get("sliding_window", _window_from_hf(hf)))
@@ -146,7 +145,7 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
 
 
 def _window_from_hf(hf: dict[str, Any]) -> int | None:
-    """The window that all layers of a Mistral or Qwen have. Most of Qwen's files name one that no layer uses."""
+    """Returns the sliding window that all layers use, or None. Most Qwen files name one that no layer uses."""
     layers, is_qwen = hf["num_hidden_layers"], hf["model_type"] != "mistral"
     window = hf.get("sliding_window", _WINDOW) if hf.get("use_sliding_window") or not is_qwen else None
     kinds = hf.get("layer_types")
@@ -183,17 +182,16 @@ def _window_to_hf(config: WindowedConfig) -> dict[str, Any]:
     return keys
 
 
-def _fields(hf: dict[str, Any], keys: dict[str, str], defaults: dict[str, Any]) -> dict[str, Any]:
+def _map_hf_fields(hf: dict[str, Any], keys: dict[str, str], defaults: dict[str, Any]) -> dict[str, Any]:
     missing = [key for key in keys if key not in hf and key not in defaults]
     if missing:
         raise ValueError(
-            f"config.json of a {hf['model_type']} model must have {missing}, got none. The file is "
-            "incomplete."
+            f"config.json of a {hf['model_type']} model must have {missing}, got none. The file is incomplete."
         )
     return {field: hf.get(key, defaults.get(key)) for key, field in keys.items()}
 
 
-def _require(hf: dict[str, Any], values: dict[str, Any]) -> None:
+def _check_supported_values(hf: dict[str, Any], values: dict[str, Any]) -> None:
     for key, value in values.items():
         if hf.get(key, value) != value:
             raise ValueError(
@@ -203,7 +201,7 @@ def _require(hf: dict[str, Any], values: dict[str, Any]) -> None:
 
 
 def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
-    """Base and scaling, from `rope_theta` and `rope_scaling` or from the newer `rope_parameters`, which joins them."""
+    """Reads the rotary base and scaling from `rope_theta` and `rope_scaling`, or from the newer `rope_parameters`."""
     scalings = [dict(hf[key]) for key in ("rope_scaling", "rope_parameters") if hf.get(key)]
     thetas = [d.pop("rope_theta") for d in scalings if "rope_theta" in d]
     thetas += [hf["rope_theta"]] if hf.get("rope_theta") is not None else []
@@ -231,7 +229,6 @@ def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
         )
     if set(scaling) != set(_ROPE):
         raise ValueError(
-            f"llama3 rope scaling must give exactly {sorted(_ROPE)}, got {sorted(scaling)}. Correct "
-            "config.json."
+            f"llama3 rope scaling must give exactly {sorted(_ROPE)}, got {sorted(scaling)}. Correct config.json."
         )
     return theta, RopeScaling(kind="llama3", **{_ROPE[key]: value for key, value in scaling.items()})

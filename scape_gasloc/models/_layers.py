@@ -1,4 +1,4 @@
-"""Parts of a decoder layer: norms, rotary positions, attention, feed-forward; float32 where sums are long.
+"""Implements a decoder layer's norms, rotary embeddings, attention and MLP, with long sums in float32.
 
 Sources: Ba et al. 2016 (LayerNorm); Zhang & Sennrich 2019 (RMSNorm); Su et al. 2021 (rotary); Shazeer 2020
 (SwiGLU). Names end in their axes: B batch, L length, D width, H query heads, K key/value heads, E entries of
@@ -24,7 +24,7 @@ Attend = Callable[[Array, Array, Array], Array]
 
 
 class LayerNorm(nnx.Module):
-    """Zero mean, unit variance, scale and bias, in float32; returns the dtype it was given."""
+    """Applies layer normalization in float32, and returns the input's dtype."""
 
     def __init__(self, width: int, eps: float):
         self.scale = nnx.Param(jnp.ones(width, jnp.float32))
@@ -36,7 +36,7 @@ class LayerNorm(nnx.Module):
 
 
 class RMSNorm(nnx.Module):
-    """Unit mean square and a scale, in float32; returns the dtype it was given."""
+    """Applies RMS normalization in float32, and returns the input's dtype."""
 
     def __init__(self, width: int, eps: float):
         self.scale = nnx.Param(jnp.ones(width, jnp.float32))
@@ -52,7 +52,7 @@ def make_norm(config: Config) -> LayerNorm | RMSNorm:
 
 
 class Embedding(nnx.Module):
-    """A table of vectors. The gather reads the float32 table, so its gradient is summed in float32 too."""
+    """Looks up embeddings in a float32 table, so that its gradient accumulates in float32 too."""
 
     def __init__(self, entries: int, width: int, std: float, rngs: nnx.Rngs):
         self.embedding = nnx.Param(std * jax.random.normal(rngs.params(), (entries, width), jnp.float32))
@@ -65,7 +65,7 @@ class Embedding(nnx.Module):
 
 
 def rotary_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None = None) -> np.ndarray:
-    """Angle per position of each of the head_dim / 2 pairs, float64."""
+    """Returns the rotation angle per position for each of the head_dim / 2 pairs, in float64."""
     freq = theta ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
     if scaling is None:
         return freq
@@ -76,7 +76,7 @@ def rotary_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None 
 
 
 def rotary_at(config: LlamaConfig, positions_BxL: Array) -> Rotary:
-    """cos and sin of shape (B, L, 1, E/2), float32."""
+    """Returns the rotary cos and sin tables for these positions, as float32 (B, L, 1, E/2)."""
     freq = rotary_frequencies(config.head_size, config.rope_theta, config.rope_scaling)
     angle = (
         positions_BxL.astype(jnp.float32)[..., None, None] * jnp.asarray(freq, jnp.float32)[None, None, None]
@@ -85,12 +85,12 @@ def rotary_at(config: LlamaConfig, positions_BxL: Array) -> Rotary:
 
 
 def rotate(x_BxLxHxE: Array, rotary: Rotary) -> Array:
-    """Turns the entries of each head in pairs, by their position's angles."""
+    """Applies rotary position embeddings to each head."""
     return decoder.rotate(x_BxLxHxE, *rotary)
 
 
 def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
-    """The one that the config names, which then runs or raises; by default cuDNN where it can run, XLA elsewhere."""
+    """Returns the configured attention backend. The default is cuDNN where it can run, and XLA elsewhere."""
     if config.attention is not None:
         return config.attention
     on_gpu = jax.default_backend() == "gpu" and _gpu_generation() >= 8
@@ -98,18 +98,18 @@ def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
 
 
 def fits_cudnn(config: Config) -> bool:
-    """Whether cuDNN's flash attention supports this model (GPUs from Ampere on): bfloat16, head sizes 8, 16, .. 128."""
+    """Returns whether cuDNN's flash attention (Ampere or newer) supports the model: bfloat16, head size 8, 16, .. 128."""
     return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= 128
 
 
 def _gpu_generation() -> int:
-    """Major compute capability of an NVIDIA GPU, 0 for other makers."""
+    """Returns an NVIDIA GPU's major compute capability, or 0 for other vendors."""
     major = str(getattr(jax.devices()[0], "compute_capability", "")).split(".")[0]
     return int(major) if major.isdigit() else 0
 
 
-def causal(config: Config) -> Attend:
-    """Attention of each token to itself and those before it, as far as the window reaches."""
+def causal_attention(config: Config) -> Attend:
+    """Returns the causal attention function, with the config's sliding window if it has one."""
     implementation = attention_implementation(config)
 
     def attend(q: Array, k: Array, v: Array) -> Array:
@@ -119,22 +119,22 @@ def causal(config: Config) -> Attend:
             q, k, v, is_causal=True, local_window_size=around, implementation=implementation
         )
 
-    return by_cpu_kernel(config, attend)
+    return prefer_cpu_kernel(config, attend)
 
 
-def by_cpu_kernel(config: Config, otherwise: Attend, documents_BxL: Array | None = None) -> Attend:
-    """Causal attention by the CPU kernel, if that can run and the config names no implementation."""
+def prefer_cpu_kernel(config: Config, fallback: Attend, documents_BxL: Array | None = None) -> Attend:
+    """Wraps an attention function to use the CPU kernel, if that can run and the config names no backend."""
 
     def attend(q: Array, k: Array, v: Array) -> Array:
         if decoder.has_kernels_for(q, k, v):
             return decoder.attention(q, k, v, documents_BxL, window=config.window_in(q.shape[1]))
-        return otherwise(q, k, v)
+        return fallback(q, k, v)
 
-    return attend if config.attention is None else otherwise
+    return attend if config.attention is None else fallback
 
 
 class Linear(nnx.Module):
-    """x @ kernel (+ bias) in the compute dtype; the kernel is (in, out).
+    """Computes x @ kernel (+ bias) in the compute dtype. The kernel is (in, out).
 
     Leading axes are flattened first. The weight gradient then contracts one axis, which XLA:CPU turns into
     one matrix product; contracting batch and length as two axes makes it write transposed copies of the
@@ -162,7 +162,7 @@ def _residual_std(config: Config) -> float:
 
 
 class Attention(nnx.Module):
-    """Causal self-attention; K key/value heads shared by groups of H / K query heads."""
+    """Computes causal grouped-query self-attention, with H query heads and K key/value heads."""
 
     def __init__(self, config: Config, rngs: nnx.Rngs):
         self.config = config
@@ -177,7 +177,7 @@ class Attention(nnx.Module):
             self.key_norm = RMSNorm(config.head_size, config.norm_eps)
 
     def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend | None = None) -> Array:
-        """attend: replaces causal attention among the tokens of `x_BxLxD`, such as by one that reads a cache."""
+        """Applies attention. `attend` replaces the default causal attention, for example to read a cache."""
         batch, length, _ = x_BxLxD.shape
         heads = (batch, length, -1, self.config.head_size)
         q_BxLxHxE = self.query(x_BxLxD).reshape(heads)
@@ -187,12 +187,12 @@ class Attention(nnx.Module):
             q_BxLxHxE, k_BxLxKxE = self.query_norm(q_BxLxHxE), self.key_norm(k_BxLxKxE)
         if rotary is not None:
             q_BxLxHxE, k_BxLxKxE = rotate(q_BxLxHxE, rotary), rotate(k_BxLxKxE, rotary)
-        y_BxLxHxE = (attend or causal(self.config))(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)
+        y_BxLxHxE = (attend or causal_attention(self.config))(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)
         return self.out(y_BxLxHxE.reshape(batch, length, -1))
 
 
 class GeluMLP(nnx.Module):
-    """down(gelu(up(x))) with the tanh form of GELU that GPT-2 was trained with."""
+    """Computes down(gelu(up(x))), with the tanh approximation that GPT-2 was trained with."""
 
     def __init__(self, config: Config, rngs: nnx.Rngs):
         self.up = Linear(config.width, config.ff_width, config, config.init_std, rngs)
@@ -203,7 +203,7 @@ class GeluMLP(nnx.Module):
 
 
 class SwiGLU(nnx.Module):
-    """down(silu(gate(x)) * up(x))."""
+    """Computes down(silu(gate(x)) * up(x))."""
 
     def __init__(self, config: Config, rngs: nnx.Rngs):
         self.gate = Linear(config.width, config.ff_width, config, config.init_std, rngs)
@@ -215,7 +215,7 @@ class SwiGLU(nnx.Module):
 
 
 class Layer(nnx.Module):
-    """x + attention(norm(x)), then x + mlp(norm(x))."""
+    """Computes x + attention(norm(x)), then x + mlp(norm(x))."""
 
     def __init__(self, config: Config, rngs: nnx.Rngs):
         self.attention_norm = make_norm(config)

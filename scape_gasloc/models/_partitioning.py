@@ -1,4 +1,4 @@
-"""A decoder partitioned over the devices of one worker: which axis of each array goes to which axis of the mesh.
+"""Shards a decoder over one worker's devices, with FSDP and tensor parallelism.
 
 Two ways at once (Rajbhandari et al. 2020, ZeRO-3; Shoeybi et al. 2019, Megatron-LM): along "fsdp" each device has its own
 rows of a batch, and gathers the weights of a layer just before their use; along "tensor" each has its own heads,
@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import path_name
 
-# End of a parameter's path -> its logical axes, without the leading one of stacked layers. Others are small: whole.
+# Path suffix -> the parameter's logical axes, without the layer axis. All others are small and replicated.
 _AXES = {
     r"(embed|positions)/embedding": ("vocab", "width"),
     r"attention/(query|key|value)/kernel": ("width", "heads"),
@@ -30,7 +30,7 @@ _AXES = {
 
 @dataclasses.dataclass(frozen=True)
 class Partitioning:
-    """How a decoder lies on the devices of one worker. Hashable, so that equal ones share a compiled program.
+    """Describes how a decoder is sharded over one worker's devices. It is hashable, so equal ones share a program.
 
     Attributes:
       sizes: (name, size) of the mesh axes inside a worker; those of size 1 may be left out.
@@ -46,12 +46,12 @@ class Partitioning:
     batch: str | None = "fsdp"
 
     def mesh_axis(self, logical: str) -> str | None:
-        """The mesh axis that splits a logical axis; None if it stays whole."""
+        """Returns the mesh axis that shards a logical axis, or None if that is replicated."""
         name = getattr(self, logical)
         return name if dict(self.sizes).get(name, 1) > 1 else None
 
     def spec(self, path: str, shape: tuple[int, ...]) -> PartitionSpec:
-        """The PartitionSpec of the parameter at `path`, or of one layer's slice of it.
+        """Returns the PartitionSpec of the parameter at `path`, or of one layer's slice of it.
 
         Raises:
           ValueError: two of its axes go to one axis of the mesh, or one is not divisible.
@@ -82,27 +82,25 @@ class Partitioning:
                 )
         return PartitionSpec(*[None] * (len(shape) - 2), *entries)
 
-    # Inside the loss ----------------------------------------------------------------------------------------------
-
     def gathered(self, tree: Any) -> Any:
-        """Weights as a layer uses them: whole along `batch`."""
+        """All-gathers weights along the `batch` mesh axis, for use in a layer."""
 
         def gather(path: Any, x: Array) -> Array:
             spec = self.spec(path_name(path), x.shape)
             if not len(spec):
                 return x
-            return jax.lax.with_sharding_constraint(x, PartitionSpec(*map(self._without_batch, spec)))
+            return jax.lax.with_sharding_constraint(x, PartitionSpec(*map(self._drop_batch_axis, spec)))
 
         return jax.tree_util.tree_map_with_path(gather, tree)
 
     def rows(self, x: Array) -> Array:
-        """Activations or tokens (B, ...), split along `batch`."""
+        """Shards activations or tokens (B, ...) along the `batch` mesh axis."""
         return jax.lax.with_sharding_constraint(x, PartitionSpec(self.mesh_axis("batch")))
 
     def on_own_heads(
         self, attend: Callable[..., Array], *masks: Array
     ) -> Callable[[Array, Array, Array], Array]:
-        """Attention in which each device computes its own rows and heads.
+        """Wraps attention in a shard_map, so that each device computes its local rows and heads.
 
         Left to itself, XLA would have to split it, which it cannot do with cuDNN's inside a shard_map over the workers (JAX
         0.10 and 0.12).
@@ -120,15 +118,12 @@ class Partitioning:
         )
         return lambda *heads_of_tokens: on_device(*heads_of_tokens, *masks)
 
-    def _without_batch(self, entry: Any) -> str | None:
+    def _drop_batch_axis(self, entry: Any) -> str | None:
         # Where the vocabulary is not divisible, its axis splits the width too, and is gathered with it.
         return entry if isinstance(entry, str) and entry != self.batch else None
 
 
-def but_gathered(primitive: Any, *operands: Any, **_: Any) -> bool:
-    """The jax.checkpoint policy that saves everything for the backward pass but gathered weights, converted ones included.
-
-    The backward pass gathers them again, layer by layer; saved, those of all layers would be in memory at once.
-    """
+def remat_gathered(primitive: Any, *operands: Any, **_: Any) -> bool:
+    """Tells jax.checkpoint to recompute all-gathered weights and their casts, so that not all layers' stay in memory."""
     converted = primitive.name == "convert_element_type" and operands[0].ndim == 2
     return not converted and primitive.name != "sharding_constraint"

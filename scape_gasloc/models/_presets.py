@@ -1,4 +1,4 @@
-"""Named model shapes: published ones exactly, and small ones for tests and the CPU demo.
+"""Defines the named architectures: published ones, and small ones for tests and the CPU demo.
 
 Sources: Radford et al. 2019 (GPT-2 medium); H2O-Danube3 and H2O-Danube technical reports (arXiv
 2407.09276, 2401.16818) and the config files published with those models.
@@ -87,7 +87,7 @@ PRESETS: tuple[str, ...] = tuple(_TABLE)
 
 
 def preset(name: str) -> Config:
-    """The config called `name`.
+    """Returns the model config called `name`.
 
     ==========  ==========  ==========================================================================
     name        parameters  what it is
@@ -115,7 +115,7 @@ def preset(name: str) -> Config:
 
 
 def of_size(million: float) -> LlamaConfig:
-    """A byte-level Llama with 4 layers and about this many million parameters, for measurements of exchanges."""
+    """Returns a 4-layer byte-level Llama with about this many million parameters, for communication benchmarks."""
     width = max(64, round((million * 1e6 / (4 * 10.6)) ** 0.5 / 64) * 64)
     return LlamaConfig(
         vocab_size=257, max_length=32, n_layers=4, width=width, n_heads=width // 64, n_kv_heads=width // 64,

@@ -1,4 +1,4 @@
-"""Weights of a batch's targets, and ids outside the vocabulary: the same rules for NumPy arrays and inside jitted code.
+"""Computes loss weights and finds out-of-vocabulary targets, for both NumPy and JAX arrays.
 
 A row of L + 1 tokens holds L targets, each predicted from the tokens before it in its document. As a target, IGNORED has
 weight 0, and any other id outside the vocabulary makes the loss NaN unless its weight is 0. So does a target with a weight
@@ -15,18 +15,15 @@ from jax import Array
 IGNORED = -100  # as in PyTorch's cross-entropy and transformers' labels
 
 
-def widened(ids: Any) -> Any:
-    """Ids as at least int32: in uint8 the number 156 equals IGNORED, and a vocabulary of 257 ends at 1."""
+def widen_ids(ids: Any) -> Any:
+    """Casts ids to at least int32. In uint8, 156 would equal IGNORED and a vocabulary size of 257 would wrap to 1."""
     return ids if ids.dtype.itemsize >= 4 else ids.astype(np.int32)
 
 
 def target_weights(tokens: Any, weight: Any = None) -> Any:
-    """Weights float32 (..., B, L) of the targets in tokens (..., B, L + 1), 0 where a target is IGNORED.
-
-    weight: one for each row or each target; None: all 1.
-    """
-    xp = _module_of(tokens)
-    counted = (widened(tokens[..., 1:]) != IGNORED).astype(xp.float32)
+    """Returns float32 target weights (..., B, L): the per-row or per-target `weight` (default 1), and 0 for IGNORED."""
+    xp = _array_namespace(tokens)
+    counted = (widen_ids(tokens[..., 1:]) != IGNORED).astype(xp.float32)
     if weight is None:
         return counted
     rows, shape = tokens.shape[:-1], counted.shape
@@ -38,15 +35,15 @@ def target_weights(tokens: Any, weight: Any = None) -> Any:
     return counted * column.astype(xp.float32)
 
 
-def is_token(tokens: Any, vocab_size: int) -> Any:
-    """Whether ids are in the vocabulary."""
-    tokens = widened(tokens)
+def in_vocab(tokens: Any, vocab_size: int) -> Any:
+    """Returns a mask of the ids that are in the vocabulary."""
+    tokens = widen_ids(tokens)
     return (tokens >= 0) & (tokens < vocab_size)
 
 
-def unlearnable(tokens: Any, weight: Any, documents: Any, vocab_size: int) -> Any:
-    """bool (..., B, L): whether a target with a weight is outside the vocabulary, or follows such an id in its document."""
-    xp, known = _module_of(tokens), is_token(tokens, vocab_size)
+def invalid_targets(tokens: Any, weight: Any, documents: Any, vocab_size: int) -> Any:
+    """Returns a mask of the weighted targets that are out of vocabulary, or follow such an id in their document."""
+    xp, known = _array_namespace(tokens), in_vocab(tokens, vocab_size)
     places = xp.broadcast_to(xp.arange(weight.shape[-1], dtype=np.int32), weight.shape)
     last_unknown = _cumulative_max(xp.where(known[..., :-1], -1, places))
     begin = 0
@@ -57,13 +54,13 @@ def unlearnable(tokens: Any, weight: Any, documents: Any, vocab_size: int) -> An
 
 
 def batch_weight(batch: dict[str, Any]) -> Array | None:
-    """The sum of a batch's weights, float32 (); None for a batch without weights, whose targets count equally."""
+    """Returns the sum of a batch's target weights, or None if the batch is unweighted."""
     if "weight" not in batch:
         return None
     return jnp.sum(target_weights(batch["tokens"], batch["weight"]))
 
 
-def _module_of(x: Any) -> Any:
+def _array_namespace(x: Any) -> Any:
     return np if isinstance(x, np.ndarray) else jnp
 
 

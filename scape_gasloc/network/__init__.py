@@ -1,1 +1,1 @@
-"""The time that messages and collectives take over links of given speeds."""
+"""Simulates the time that messages and collectives take over links of given speeds."""

@@ -1,4 +1,4 @@
-"""Collectives as chains of phases over `Links`: ring, tree, all-gather, all-to-all, and messages between given pairs.
+"""Simulates ring, tree, all-gather, all-to-all and pairwise collectives as sequences of phases over `Links`.
 
 Each function takes the time when each worker can begin, `ready`, float64 (W,), and returns the time when it has received
 everything. The links count the bytes.
@@ -13,31 +13,30 @@ from scape_gasloc.network._links import Links
 
 
 def ring_reduce_scatter(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
-    """Takes W - 1 phases, in which each worker passes n/W bytes to the next one."""
-    return _around(links, ready, operand_bytes / links.workers)
+    """Simulates a ring reduce-scatter: W - 1 phases of n/W bytes per worker."""
+    return _ring_pass(links, ready, operand_bytes / links.workers)
 
 
 def ring_all_gather(links: Links, ready: np.ndarray, own_bytes: float) -> np.ndarray:
-    """Takes W - 1 phases, in which each worker passes the part of one worker, `own_bytes`, to the next one."""
-    return _around(links, ready, own_bytes)
+    """Simulates a ring all-gather: W - 1 phases of `own_bytes` per worker."""
+    return _ring_pass(links, ready, own_bytes)
 
 
 def ring_all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
     """Combines a reduce-scatter and an all-gather: 2 (W-1) phases of n/W bytes. Every worker sends 2 (W-1)/W n bytes."""
-    return _around(links, _around(links, ready, operand_bytes / links.workers), operand_bytes / links.workers)
+    return _ring_pass(
+        links, _ring_pass(links, ready, operand_bytes / links.workers), operand_bytes / links.workers
+    )
 
 
-def _around(links: Links, ready: np.ndarray, part_bytes: float) -> np.ndarray:
+def _ring_pass(links: Links, ready: np.ndarray, part_bytes: float) -> np.ndarray:
     source = np.arange(links.workers)
     destination = np.roll(source, -1)
     return links.phases(ready, source, destination, part_bytes, links.workers - 1)
 
 
 def tree_all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
-    """Sends all n bytes up a binomial tree to worker 0 and down again, in 2 ceil(log2 W) phases.
-
-    This has less latency than a ring and sends more bytes, which suits small messages between many workers.
-    """
+    """Simulates a binomial-tree all-reduce in 2 ceil(log2 W) phases, with less latency but more bytes than a ring."""
     levels = [1 << k for k in range((links.workers - 1).bit_length())]
     edges = []
     for distance in levels:
@@ -63,11 +62,7 @@ def all_to_all(links: Links, ready: np.ndarray, part_bytes: float) -> np.ndarray
 def ppermute(
     links: Links, ready: np.ndarray, pairs: Iterable[tuple[int, int]], message_bytes: float
 ) -> np.ndarray:
-    """Sends one message for each (source, destination), like `lax.ppermute`; workers in no pair do not wait.
-
-    Raises:
-      ValueError: a worker does not exist, sends to itself, or occurs twice on one side.
-    """
+    """Simulates `lax.ppermute`, in which unpaired workers do not wait. Raises ValueError for invalid or repeated workers."""
     table = np.array(list(pairs), np.int64).reshape(-1, 2)
     if table.size and (table.min() < 0 or table.max() >= links.workers):
         raise ValueError(
@@ -84,15 +79,15 @@ def ppermute(
 
 
 def all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
-    """Uses the network's algorithm."""
+    """Simulates an all-reduce with the network's algorithm, ring or tree."""
     reduce = ring_all_reduce if links.network.algorithm == "ring" else tree_all_reduce
     return reduce(links, ready, operand_bytes)
 
 
-def over_graph(
+def gossip_round(
     links: Links, ready: np.ndarray, pool: Pool, number: int, sent_bytes: float, halves: bool = False
 ) -> np.ndarray:
-    """Exchanges over the graph of round `number`; messages have the size of the busiest worker's, who sends `sent_bytes`.
+    """Simulates the exchange of round `number`, with messages sized for the busiest worker's `sent_bytes`.
 
     halves: a mean over all workers is an all-to-all and an all-gather.
     """

@@ -1,4 +1,4 @@
-"""Workers' links and machines, and the time that messages take over them.
+"""Models the workers' links and machines, and the time that messages take between them.
 
 Each worker has an upload and a download link. A phase is a set of messages in which a worker sends at most once and
 receives at most once; every collective is a chain of phases. A worker starts its next phase when its own last one has
@@ -15,12 +15,12 @@ PerWorker = float | tuple[float, ...]
 
 
 def tcp_share(mtu_bytes: int = 1500) -> float:
-    """The share of a full Ethernet frame that is TCP payload: the frame adds 14 bytes, headers with time stamps take 52."""
+    """Returns the TCP payload fraction of a full Ethernet frame. Framing adds 14 bytes, and headers take 52."""
     return (mtu_bytes - 52) / (mtu_bytes + 14)
 
 
-def _of_workers(name: str, value: PerWorker, workers: int) -> np.ndarray:
-    """Expands a value to float64 (W,)."""
+def _per_worker(name: str, value: PerWorker, workers: int) -> np.ndarray:
+    """Broadcasts a scalar or per-worker tuple to float64 (W,)."""
     if isinstance(value, tuple) and len(value) != workers:
         raise ValueError(
             f"{name} must be one number or one for each of {workers} workers, got {len(value)} numbers. Give each worker "
@@ -29,7 +29,7 @@ def _of_workers(name: str, value: PerWorker, workers: int) -> np.ndarray:
     return np.broadcast_to(np.asarray(value, np.float64), (workers,)).copy()
 
 
-def _check(settings: Any, names: tuple[str, ...], *, positive: bool = False) -> None:
+def _check_nonnegative(settings: Any, names: tuple[str, ...], *, positive: bool = False) -> None:
     for name in names:
         values = getattr(settings, name)
         for value in values if isinstance(values, tuple) else (values,):
@@ -42,7 +42,7 @@ def _check(settings: Any, names: tuple[str, ...], *, positive: bool = False) -> 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Network:
-    """The workers' links. A number holds for all workers, a tuple has one number for each.
+    """Describes the workers' links. A number applies to all workers, and a tuple has one number for each.
 
     Attributes:
       upload_bits: bit/s of a worker's link to the others.
@@ -68,10 +68,10 @@ class Network:
     algorithm: Literal["ring", "tree"] = "ring"
 
     def __post_init__(self) -> None:
-        _check(self, ("upload_bits", "payload_fraction"), positive=True)
+        _check_nonnegative(self, ("upload_bits", "payload_fraction"), positive=True)
         if self.download_bits is not None:
-            _check(self, ("download_bits",), positive=True)
-        _check(self, ("upload_latency_secs", "download_latency_secs"))
+            _check_nonnegative(self, ("download_bits",), positive=True)
+        _check_nonnegative(self, ("upload_latency_secs", "download_latency_secs"))
         if self.payload_fraction > 1:
             raise ValueError(
                 f"payload_fraction must be in (0, 1], got {self.payload_fraction}. 1 means no headers."
@@ -80,23 +80,23 @@ class Network:
             raise ValueError(f"algorithm must be 'ring' or 'tree', got {self.algorithm!r}. Use one of these.")
 
     def bytes_per_sec(self, workers: int) -> tuple[np.ndarray, np.ndarray]:
-        """Payload rates of upload and download, float64 (W,) each."""
+        """Returns the upload and download payload rates, as float64 (W,) each."""
         scale = self.payload_fraction / 8
-        up = _of_workers("upload_bits", self.upload_bits, workers)
-        down = up if self.download_bits is None else _of_workers("download_bits", self.download_bits, workers)
+        up = _per_worker("upload_bits", self.upload_bits, workers)
+        down = up if self.download_bits is None else _per_worker("download_bits", self.download_bits, workers)
         return up * scale, down * scale
 
     def latency_secs(self, workers: int) -> tuple[np.ndarray, np.ndarray]:
-        """Latencies of upload and download, float64 (W,) each."""
+        """Returns the upload and download latencies, as float64 (W,) each."""
         return (
-            _of_workers("upload_latency_secs", self.upload_latency_secs, workers),
-            _of_workers("download_latency_secs", self.download_latency_secs, workers),
+            _per_worker("upload_latency_secs", self.upload_latency_secs, workers),
+            _per_worker("download_latency_secs", self.download_latency_secs, workers),
         )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Machine:
-    """The time that workers spend apart from their links. A number holds for all workers, a tuple has one for each.
+    """Describes the workers' compute times. A number applies to all workers, and a tuple has one for each.
 
     Attributes:
       forward_secs, backward_secs: for one step on the worker's part of the batch.
@@ -119,19 +119,19 @@ class Machine:
     overlap: bool = True
 
     def __post_init__(self) -> None:
-        _check(self, tuple(f.name for f in dataclasses.fields(self) if f.name != "overlap"))
+        _check_nonnegative(self, tuple(f.name for f in dataclasses.fields(self) if f.name != "overlap"))
 
     def secs(self, name: str, workers: int) -> np.ndarray:
-        """Seconds of "forward", "backward", "update" or "outer", float64 (W,)."""
-        return _of_workers(f"{name}_secs", getattr(self, f"{name}_secs"), workers)
+        """Returns the seconds of "forward", "backward", "update" or "outer", as float64 (W,)."""
+        return _per_worker(f"{name}_secs", getattr(self, f"{name}_secs"), workers)
 
     def compute_secs(self, workers: int) -> np.ndarray:
-        """Seconds of forward and backward pass, float64 (W,)."""
+        """Returns the seconds of the forward and backward pass together, as float64 (W,)."""
         return self.secs("forward", workers) + self.secs("backward", workers)
 
 
 class Links:
-    """The links of W workers, with what has passed over each of them.
+    """Simulates the links of W workers, and counts the traffic on each.
 
     Attributes:
       sent_bytes, received_bytes: bytes over each upload and each download link, float64 (W,).

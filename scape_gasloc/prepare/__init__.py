@@ -1,4 +1,4 @@
-"""Token files from text."""
+"""Tokenizes text into token files."""
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc.prepare._prepare import Notes, Settings, State, prepare, told

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from scape_gasloc.prepare import _megatron
-from scape_gasloc.prepare._megatron import Column, Index
-from scape_gasloc.text._tree import is_lfs_pointer
+from scape_gasloc.prepare._megatron import FileArray, Index
+from scape_gasloc.text._discovery import is_lfs_pointer
 
 BIN, IDX = ".bin", ".idx"
 NANOGPT, LLMC, MEGATRON = "nanoGPT", "llm.c", "Megatron"
@@ -43,10 +43,10 @@ _OF_MEGATRON = re.compile(r"_(document|sentence)\Z")  # how its preprocess_data.
 
 @dataclasses.dataclass(frozen=True)
 class BinFile:
-    """An open file of ids. Only Megatron's has an `index` of its documents."""
+    """Represents an open file of token ids. Only Megatron's has an `index` of its documents."""
 
     kind: str
-    ids: Column
+    ids: FileArray
     index: Index | None = None
 
     @property
@@ -65,30 +65,33 @@ class BinFile:
         return ids.astype(np.int64)
 
 
-def _head(path: pathlib.Path, size: int = 64) -> bytes:
+def _read_head(path: pathlib.Path, size: int = 64) -> bytes:
     with open(path, "rb") as file:
         return file.read(size)
 
 
-def _magic(head: bytes) -> int:
+def _uint32(head: bytes) -> int:
+    """Parses the first four bytes as a little-endian unsigned integer."""
     return int.from_bytes(head[:4], "little")
 
 
-def says_so(path: pathlib.Path) -> bool:
-    """Whether a .bin, which may be missing, is of tokens by its header, its index or Megatron's way to name it."""
+def has_tokens(path: pathlib.Path) -> bool:
+    """Returns whether a .bin, even a missing one, has a token header, an index, or a Megatron-style name."""
     if (index := path.with_suffix(IDX)).is_file():
-        head = _head(index)
+        head = _read_head(index)
         if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC)) or is_lfs_pointer(head):
             return True
-    return path.is_file() and (_magic(_head(path)) in _LLMC_TYPES or bool(_OF_MEGATRON.search(path.stem)))
+    return path.is_file() and (
+        _uint32(_read_head(path)) in _LLMC_TYPES or bool(_OF_MEGATRON.search(path.stem))
+    )
 
 
-def other_kind(path: pathlib.Path) -> str | None:
-    """Returns what a .bin is, if it is certain that it has no ids."""
-    if not path.is_file() or says_so(path):
+def other_format(path: pathlib.Path) -> str | None:
+    """Names the format of a .bin that certainly holds no token ids, or returns None."""
+    if not path.is_file() or has_tokens(path):
         return None
-    head = _head(path, 4096)
-    if _magic(head) in _LLMC_MAGICS:
+    head = _read_head(path, 4096)
+    if _uint32(head) in _LLMC_MAGICS:
         return "a model, a tokenizer or a benchmark of llm.c"
     if head[8:10] == b'{"' and head[4:8] == bytes(4):
         return "weights in the format safetensors"
@@ -99,24 +102,21 @@ def other_kind(path: pathlib.Path) -> str | None:
 
 
 def open_bin(path: pathlib.Path, raw_type: np.dtype | None = None) -> BinFile:
-    """Opens a .bin, with its .idx if it has one. Raises ValueError if it is not a whole file of ids.
-
-    raw_type: that of the ids if the file does not say it. By default it follows from the first ones.
-    """
+    """Opens and validates a .bin and its .idx, if any. `raw_type` overrides the guessed dtype of a headerless file."""
     index = path.with_suffix(IDX)
     if not path.is_file():
         raise ValueError(
             f"{index} is only an index: its tokens are in {path.name}, which is missing. Copy that file too."
         )
     for file in (path, index):
-        if file.is_file() and is_lfs_pointer(_head(file)):
+        if file.is_file() and is_lfs_pointer(_read_head(file)):
             raise ValueError(
                 f"{file} is only the pointer that Git LFS puts in the place of a file. Run `git lfs pull` there."
             )
-    if kind := other_kind(path):
+    if kind := other_format(path):
         raise ValueError(f"{path} has no token ids: it is {kind}.")
-    if _magic(_head(path)) in _LLMC_TYPES:
-        opened = BinFile(LLMC, _with_header(path))
+    if _uint32(_read_head(path)) in _LLMC_TYPES:
+        opened = BinFile(LLMC, _open_llmc(path))
     elif index.is_file():
         checked = Index(index, path)
         opened = BinFile(MEGATRON, checked.ids, checked)
@@ -125,22 +125,22 @@ def open_bin(path: pathlib.Path, raw_type: np.dtype | None = None) -> BinFile:
             f"{path} is Megatron's, and {index.name}, which has its type and its documents, is missing. Copy that file too."
         )
     else:
-        opened = BinFile(NANOGPT, _raw(path, raw_type))
+        opened = BinFile(NANOGPT, _open_headerless(path, raw_type))
     if not opened.ids.count:
         raise ValueError(f"{path} has no tokens. Copy or make it again, or remove it.")
     return opened
 
 
-def _with_header(path: pathlib.Path) -> Column:
-    head, size = _head(path), path.stat().st_size
-    version, dtype = _LLMC_TYPES[_magic(head)]
+def _open_llmc(path: pathlib.Path) -> FileArray:
+    head, size = _read_head(path), path.stat().st_size
+    version, dtype = _LLMC_TYPES[_uint32(head)]
     if size < _LLMC_HEADER_BYTES:
         raise ValueError(f"{path} ends inside its header, after {size} bytes. Copy or download it again.")
-    if _magic(head[4:]) != version:
+    if _uint32(head[4:]) != version:
         raise ValueError(
-            f"{path} must have version {version} of llm.c's format, got {_magic(head[4:])}. Write it with llm.c's script."
+            f"{path} must have version {version} of llm.c's format, got {_uint32(head[4:])}. Write it with llm.c's script."
         )
-    ids = Column(path, dtype, _LLMC_HEADER_BYTES, _magic(head[8:]))
+    ids = FileArray(path, dtype, _LLMC_HEADER_BYTES, _uint32(head[8:]))
     if size != ids.end:
         raise ValueError(
             f"{path} must have {ids.end:,} bytes for the {ids.count:,} tokens that its header names, got {size:,}. Copy or "
@@ -149,15 +149,15 @@ def _with_header(path: pathlib.Path) -> Column:
     return ids
 
 
-def _raw(path: pathlib.Path, dtype: np.dtype | None) -> Column:
-    dtype = _raw_type(_head(path, _SAMPLE_BYTES)) if dtype is None else dtype
+def _open_headerless(path: pathlib.Path, dtype: np.dtype | None) -> FileArray:
+    dtype = _guess_dtype(_read_head(path, _SAMPLE_BYTES)) if dtype is None else dtype
     count, rest = divmod(path.stat().st_size, dtype.itemsize)
     if rest:
         raise ValueError(
             f"{path} ends inside a token: its {path.stat().st_size:,} bytes are no multiple of {dtype.itemsize}. Copy or "
             "make it again."
         )
-    ids = Column(path, dtype, 0, count)
+    ids = FileArray(path, dtype, 0, count)
     # nanoGPT makes the file at its full size, and then fills it.
     if count and not ids.read(max(0, count - _UNWRITTEN), count).any():
         raise ValueError(
@@ -166,8 +166,8 @@ def _raw(path: pathlib.Path, dtype: np.dtype | None) -> Column:
     return ids
 
 
-def _raw_type(head: bytes) -> np.dtype:
-    """Returns uint16, unless every second number would then be 0, or the few upper bits of a large id."""
+def _guess_dtype(head: bytes) -> np.dtype:
+    """Guesses a headerless file's dtype: uint16, unless every second value looks like the high bits of a wider id."""
     for wide, half in (("<i8", "<u4"), ("<u4", "<u2")):
         low, high = np.frombuffer(head[: len(head) // 8 * 8], half).reshape(-1, 2).max(axis=0, initial=0)
         if len(head) >= 64 and low and (high == 0 or (half == "<u2" and high < 16 and low >= 256)):

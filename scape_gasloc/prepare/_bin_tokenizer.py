@@ -18,15 +18,15 @@ from numpy.typing import NDArray
 from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer, with_special_tokens
 from scape_gasloc.data._special_tokens import ENDS
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
-from scape_gasloc.prepare._bin_choice import Choice, listed
+from scape_gasloc.prepare._bin_discovery import BinSelection, list_names
 from scape_gasloc.prepare._bin_files import BinFile
 
-USUAL = "gpt2"
+DEFAULT = "gpt2"
 """The tokenizer of nanoGPT's and llm.c's own scripts."""
 META = "meta.pkl"
 _META_BYTES = 2**24
 _SAMPLES, _SAMPLE_TOKENS = 8, 1024
-_FITS = 0.95  # of pairs of neighbouring ids that come back
+_MIN_SCORE = 0.95  # of pairs of neighbouring ids that come back
 _NO_TEXT = re.compile("[\0-\x08\x0e-\x1f]")
 
 
@@ -34,53 +34,55 @@ class WrongTokenizer(ValueError):
     """A file has an id that the tokenizer lacks."""
 
 
-def tokenizer_for(choice: Choice, spec: str, is_for_model: bool = False) -> Tokenizer:
+def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -> Tokenizer:
     """Returns the tokenizer that `spec` names, or without one, one that evidently fits. Raises ValueError otherwise.
 
     One that the user named may fit badly, since ids may be of anything. One that came with a model must fit.
     """
-    names = listed(name for files in choice.parts.values() for name in files)
+    names = list_names(name for files in choice.parts.values() for name in files)
     home, samples = next(iter(choice.parts["train"].values())).path.parent, _samples(choice)
-    characters = characters_in(home / META)
+    characters = read_char_vocab(home / META)
     if spec:
         tokenizer = get_tokenizer(spec)
         if is_for_model and not (
-            _has(tokenizer, characters) if characters else _agreement(tokenizer, samples) >= _FITS
+            _has_char_vocab(tokenizer, characters)
+            if characters
+            else _round_trip(tokenizer, samples) >= _MIN_SCORE
         ):
             raise ValueError(
                 f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
                 "the text that they were made of."
             )
-        if characters and not _has(tokenizer, characters):
+        if characters and not _has_char_vocab(tokenizer, characters):
             raise ValueError(
                 f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
                 f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters.{choice.instead}"
             )
         return tokenizer
     if characters:
-        return _of_characters(characters, home / META)
+        return _char_tokenizer(characters, home / META)
     beside = [
         str(x) for x in (home, home / "tokenizer") if (x / FILE).is_file() or (x / "merges.txt").is_file()
     ]
     tried = []
-    for candidate in (*beside, "byte", USUAL):
+    for candidate in (*beside, "byte", DEFAULT):
         try:
             tokenizer = get_tokenizer(candidate)
         except (ValueError, ImportError):
             tried.append(f"{candidate} could not be loaded")
             continue
-        if _agreement(tokenizer, samples) >= _FITS:
+        if _round_trip(tokenizer, samples) >= _MIN_SCORE:
             return tokenizer
         tried.append(f"{candidate} does not fit them")
     raise ValueError(
         f"{choice.folder} has token ids in {names}, up to {max(int(x.max()) for x in samples):,} in a sample, and they "
-        f"need the tokenizer that made them: {', '.join(tried)}. Name it by --tokenizer: {USUAL}, OWNER/NAME on the hub, or "
-        f"a folder with its {FILE}.{choice.instead}"
+        f"need the tokenizer that made them: {', '.join(tried)}. Name it by --tokenizer: {DEFAULT}, OWNER/NAME on the hub, "
+        f"or a folder with its {FILE}.{choice.instead}"
     )
 
 
 def check_ids(
-    ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int, choice: Choice
+    ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int, choice: BinSelection
 ) -> None:
     """Raises ValueError if the tokenizer lacks one of the ids, which begin at `start` of the file."""
     if ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size:
@@ -88,24 +90,24 @@ def check_ids(
         raise WrongTokenizer(
             f"{file.path} has the id {ids[wrong]} at position {start + wrong:,}, but tokenizer {tokenizer.name!r} has only "
             f"the ids 0 to {tokenizer.vocab_size - 1}. Name the --tokenizer that made the file, if it is one of tokens: "
-            f"that of nanoGPT's and llm.c's scripts is {USUAL}.{choice.instead}"
+            f"that of nanoGPT's and llm.c's scripts is {DEFAULT}.{choice.instead}"
         )
 
 
-def remarks(choice: Choice, tokenizer: Tokenizer) -> list[str]:
+def remarks(choice: BinSelection, tokenizer: Tokenizer) -> list[str]:
     """Returns sentences by which the user can see whether the tokenizer is the right one."""
     samples, name = _samples(choice), next(iter(choice.parts["train"]))
-    told = [f"By tokenizer {tokenizer.name}, {name} begins: {tokenizer.decode(samples[0][:64])[:100]!r}"]
-    if (share := _agreement(tokenizer, samples)) < _FITS:
-        told.append(
+    lines = [f"By tokenizer {tokenizer.name}, {name} begins: {tokenizer.decode(samples[0][:64])[:100]!r}"]
+    if (share := _round_trip(tokenizer, samples)) < _MIN_SCORE:
+        lines.append(
             f"Warning: this tokenizer probably did not make {name}. Decoding and encoding again keeps {share:.0%} of the "
             "pairs of ids, and with the right one nearly all. If that is not your text, name another --tokenizer and add "
             "--restart."
         )
-    return told
+    return lines
 
 
-def _samples(choice: Choice) -> list[NDArray[np.integer]]:
+def _samples(choice: BinSelection) -> list[NDArray[np.integer]]:
     """Returns runs of ids from all over the training part, the first from its beginning."""
     files, samples = list(choice.parts["train"].values()), []
     for number in range(_SAMPLES):
@@ -115,8 +117,8 @@ def _samples(choice: Choice) -> list[NDArray[np.integer]]:
     return samples
 
 
-def _agreement(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
-    """Returns the share of neighbouring ids that are neighbours again after decoding and encoding."""
+def _round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
+    """Returns the fraction of adjacent id pairs that survive decoding and re-encoding."""
     if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
         return 0.0
     borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
@@ -137,11 +139,8 @@ def _agreement(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> 
     return kept / total if total else 0.0
 
 
-def characters_in(path: pathlib.Path) -> list[str]:
-    """Returns the character of each id from nanoGPT's meta.pkl, or none if it has no such table.
-
-    Unpickling would run whatever the file says. This only lists the numbers and strings in it, in their order.
-    """
+def read_char_vocab(path: pathlib.Path) -> list[str]:
+    """Reads the character vocabulary of nanoGPT's meta.pkl, if any, from its opcodes, since unpickling would run code."""
     if not path.is_file() or path.stat().st_size > _META_BYTES:
         return []
     values: list[object] = []
@@ -167,14 +166,14 @@ def characters_in(path: pathlib.Path) -> list[str]:
     return []
 
 
-def _has(tokenizer: Tokenizer, characters: Sequence[str]) -> bool:
+def _has_char_vocab(tokenizer: Tokenizer, characters: Sequence[str]) -> bool:
     return len(characters) <= tokenizer.vocab_size and all(
         tokenizer.decode([id]) == x for id, x in enumerate(characters)
     )
 
 
-def _of_characters(characters: Sequence[str], source: pathlib.Path) -> FastTokenizer:
-    """Returns a tokenizer with these ids, and one more that ends documents."""
+def _char_tokenizer(characters: Sequence[str], source: pathlib.Path) -> FastTokenizer:
+    """Builds a character-level tokenizer with this vocabulary and an end-of-text token."""
     flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
     vocabulary = {token: id for id, token in enumerate((*characters, ENDS[0]))}
     settings = {

@@ -8,15 +8,15 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from scape_gasloc._here import printable
+from scape_gasloc._shell_commands import sanitize
 from scape_gasloc.data.corpus import decode_source
 from scape_gasloc.data.tokenizer import replace_surrogates
 from scape_gasloc.text import _chats, _splits
-from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Broken, Chat, Record, chat_of, is_chat
+from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Chat, InvalidChat, Record, is_chat, parse_chat
 from scape_gasloc.text._columns import find_column, text_column
 from scape_gasloc.text._json_cursor import JSON
+from scape_gasloc.text._raw_files import TooLong
 from scape_gasloc.text._sources import Block
-from scape_gasloc.text._stored import TooLong
 
 EXAMPLES = 5
 """The number of places that are named for each reason. All are counted."""
@@ -47,8 +47,8 @@ WARNED = (*LOST.values(), UNREAD, BARE, SPELLED)
 """Documents with these notes are kept."""
 
 
-class Found(NamedTuple):
-    """A document, whether its text was repaired, and the name of the split that its file gives it."""
+class Document(NamedTuple):
+    """Holds a text or chat, its location, whether it was repaired, and the split that its file assigns."""
 
     place: str
     text: str | Chat
@@ -58,7 +58,7 @@ class Found(NamedTuple):
 
 @dataclasses.dataclass
 class Notes:
-    """The number of documents that were left out or repaired, by reason, and the places of the first ones."""
+    """Counts the skipped and repaired documents by reason, and records where the first ones are."""
 
     counts: dict[str, int] = dataclasses.field(default_factory=dict)
     places: dict[str, list[str]] = dataclasses.field(default_factory=dict)
@@ -76,12 +76,11 @@ class Notes:
         return {key: {"count": self.counts[key], "first": self.places[key]} for key in sorted(self.counts)}
 
 
-def documents(block: Block, column: str, separator: str, limit_bytes: int, notes: Notes) -> Iterator[Found]:
-    """Yields the texts and chats of a block. Those that are empty or longer than `limit_bytes` are left out and noted.
-
-    Raises ValueError if a record has no `column`.
-    """
-    for found in _raw(block, column, separator, limit_bytes, notes):
+def documents(
+    block: Block, column: str, separator: str, limit_bytes: int, notes: Notes
+) -> Iterator[Document]:
+    """Yields a block's texts and chats, and notes empty and oversized ones. Raises ValueError if `column` is missing."""
+    for found in _raw_documents(block, column, separator, limit_bytes, notes):
         place, text, broken, _ = found
         if isinstance(text, Chat):
             if broken:
@@ -102,8 +101,8 @@ def documents(block: Block, column: str, separator: str, limit_bytes: int, notes
             yield found._replace(text=text)
 
 
-def _decoded(data: bytes) -> tuple[str, bool]:
-    """Returns the text of UTF-8, and whether it was broken."""
+def _decode_utf8(data: bytes) -> tuple[str, bool]:
+    """Decodes UTF-8 with replacement, and returns the text and whether it had invalid bytes."""
     try:
         return data.decode("utf-8-sig"), False
     except UnicodeDecodeError:
@@ -117,8 +116,8 @@ def _is_binary(data: bytes) -> bool:
     )
 
 
-def _raw(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Found]:
-    """Yields each document. Surrogates are replaced."""
+def _raw_documents(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Document]:
+    """Yields every document of a block, with surrogates replaced."""
     if block.kind in ("damaged", "too long"):
         notes.add(DAMAGED if block.kind == "damaged" else TOO_LONG, f"{block.name}:{block.first}")
     elif block.kind in ("files", "library"):
@@ -130,49 +129,53 @@ def _raw(block: Block, column: str, separator: str, limit: int, notes: Notes) ->
             elif len(data) > limit:
                 notes.add(TOO_LONG, name)
             else:
-                yield Found(name, *(decode_source(data) if block.kind == "library" else _decoded(data)))
+                yield Document(
+                    name, *(decode_source(data) if block.kind == "library" else _decode_utf8(data))
+                )
     elif block.kind == "cells":
         for line, data in block.data:
             if data is None:
                 notes.add(IRREGULAR, f"{block.name}:{line}")
             else:
-                yield from _cell(data, f"{block.name}:{line}", column, limit, notes)
+                yield from _parse_cell(data, f"{block.name}:{line}", column, limit, notes)
     elif block.kind == "rows":
         for number, data in enumerate(block.data, block.first):
-            yield from _cell(b"" if data is None else data, f"{block.name}:{number}", column, limit, notes)
+            yield from _parse_cell(
+                b"" if data is None else data, f"{block.name}:{number}", column, limit, notes
+            )
     elif block.kind == "records":
-        for number, data in enumerate(_split(block.data, separator.encode()), block.first):
-            yield Found(f"{block.name}:{number}", *_decoded(data))
+        for number, data in enumerate(_split_records(block.data, separator.encode()), block.first):
+            yield Document(f"{block.name}:{number}", *_decode_utf8(data))
     else:
-        records = block.data if isinstance(block.data, list) else _split(block.data, b"\n")
+        records = block.data if isinstance(block.data, list) else _split_records(block.data, b"\n")
         for number, data in enumerate(records, block.first):
             place = f"{block.name}:{number}"
             if isinstance(data, TooLong) or len(data) > limit:
                 notes.add(TOO_LONG, place)
             elif data.strip():
-                yield from _parsed(data, column, place, notes)
+                yield from _parse_json_record(data, column, place, notes)
 
 
-def _split(data: bytes, separator: bytes) -> list[bytes]:
+def _split_records(data: bytes, separator: bytes) -> list[bytes]:
     parts = data.split(separator)
     return parts if parts[-1] else parts[:-1]
 
 
-def _cell(data: bytes, place: str, column: str, limit: int, notes: Notes) -> Iterator[Found]:
+def _parse_cell(data: bytes, place: str, column: str, limit: int, notes: Notes) -> Iterator[Document]:
     """Yields the document in a row of a table."""
     if isinstance(data, TooLong) or (isinstance(data, Record) and len(data) > limit):
         notes.add(TOO_LONG, place)
     elif isinstance(data, Record):
-        yield from _parsed(data, column, place, notes)
+        yield from _parse_json_record(data, column, place, notes)
     else:
-        text, broken = _decoded(data)
-        found = Found(place, "", broken, getattr(data, "use", None))
-        yield from _in_record({"": text}, "", False, found, notes)
+        text, broken = _decode_utf8(data)
+        found = Document(place, "", broken, getattr(data, "use", None))
+        yield from _extract_document({"": text}, "", False, found, notes)
 
 
-def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Found]:
+def _parse_json_record(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Document]:
     """Yields the document in a record of JSON, if it is valid."""
-    line, broken = _decoded(data)
+    line, broken = _decode_utf8(data)
     try:
         # A line that was copied from an array ends with a comma.
         record = value = JSON.decode(line.rstrip(" \t,"))
@@ -190,30 +193,30 @@ def _parsed(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Foun
         name = next(iter(record)) if isinstance(data, Record) else text_column(record, column)
         if name is None and column == DEFAULT_COLUMN:  # The chat may be empty or broken.
             name = next((x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)), None)
-            name = name or next(iter(_chats.pair_of(record)), None)
+            name = name or next(iter(_chats.qa_columns(record)), None)
         if name is None and column == DEFAULT_COLUMN and "instruction" in record:
             notes.add(BROKEN_CHAT, f"{place}: it has no answer, only {', '.join(record)[:80]}")
             return
         if name and column == DEFAULT_COLUMN and _chats.bare_name(name) == column:
-            name = _beside_text(record, name, place, notes)
+            name = _choose_text_or_chat(record, name, place, notes)
     if name is None:
         content = f"columns {', '.join(record)}" if isinstance(record, dict) else f"a {type(record).__name__}"
         raise ValueError(
-            f"each record must be a JSON object with the text in {column!r}, got {printable(content[:200])} at {place}. "
+            f"each record must be a JSON object with the text in {column!r}, got {sanitize(content[:200])} at {place}. "
             + _chats.ADVICE.format("NAME")
         )
-    pair, is_asked = _chats.pair_of(record), column != DEFAULT_COLUMN
+    pair, is_asked = _chats.qa_columns(record), column != DEFAULT_COLUMN
     is_answer = pair[:1] == [name]
     if is_asked and name in pair and not (is_answer and is_chat(record[name]) and len(record[name]) > 1):
         notes.add(BARE, place)
-    use = getattr(data, "use", None) or _splits.use_of(
+    use = getattr(data, "use", None) or _splits.parse_split(
         record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN)
     )
-    found = Found(place, "", broken or record[name] != value.get(name), use)
-    yield from _in_record(record, name, is_answer and not is_asked, found, notes)
+    found = Document(place, "", broken or record[name] != value.get(name), use)
+    yield from _extract_document(record, name, is_answer and not is_asked, found, notes)
 
 
-def _beside_text(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
+def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
     """Returns the column to read, of a record that has a text and perhaps also a chat."""
     other = next((x for x in COLUMNS if is_chat(record.get(x))), None)
     if other is None or not record[name]:
@@ -226,9 +229,9 @@ def _beside_text(record: dict[str, Any], name: str, place: str, notes: Notes) ->
     return name
 
 
-def _in_record(
-    record: dict[str, Any], name: str, is_answer: bool, found: Found, notes: Notes
-) -> Iterator[Found]:
+def _extract_document(
+    record: dict[str, Any], name: str, is_answer: bool, found: Document, notes: Notes
+) -> Iterator[Document]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
     value, is_of_chats = record[name], _chats.bare_name(name) in COLUMNS
     is_written = isinstance(value, str) and (
@@ -242,8 +245,8 @@ def _in_record(
         )
     else:
         try:
-            yield found._replace(text=chat_of(name, record, is_answer))
-        except Broken as error:
+            yield found._replace(text=parse_chat(name, record, is_answer))
+        except InvalidChat as error:
             # A text may only begin like a chat.
             if isinstance(value, str) and not is_answer and not is_of_chats:
                 yield found._replace(text=value)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._chat import Unfit
+from scape_gasloc.data._chat_template import Unfit
 from scape_gasloc.data._fast_tokenizer import TEMPLATE, FastTokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
@@ -27,7 +27,7 @@ _PIECE_CHARACTERS = 2**20
 
 @dataclasses.dataclass
 class Part:
-    """Consecutive documents of one part of the split."""
+    """Holds the tokens of consecutive documents in one split."""
 
     ids: bytes
     lengths: NDArray[np.int64]
@@ -47,7 +47,7 @@ class Part:
 
 @dataclasses.dataclass
 class Encoded:
-    """The tokens of a block."""
+    """Holds a block's tokens by split, and the notes on its documents."""
 
     parts: dict[Split, Part]
     notes: Notes
@@ -61,7 +61,7 @@ class _Document(NamedTuple):
 
 
 def split_of_text(text: bytes, validation_fraction: float) -> Split:
-    """Returns the part to which a document belongs. It depends only on the text, so copies are in the same part."""
+    """Assigns a document to a split by hashing its text, so that duplicates land in the same split."""
     digest = hashlib.blake2b(text, digest_size=8).digest()
     return "validation" if int.from_bytes(digest, "big") < validation_fraction * 2**64 else "train"
 
@@ -94,9 +94,9 @@ class Encoder:
         self._first = np.asarray([id for id in first if id != tokenizer.end_of_text], dtype)
 
     def texts(self, block: Block, split: Split) -> Iterator[str]:
-        """Yields the documents of one part."""
-        for place, named, found in self._found(block, Notes()):
-            text = "".join(self._joined(found, place)) if isinstance(found, Chat) else found
+        """Yields the texts of a block that belong to one split."""
+        for place, named, found in self._usable_documents(block, Notes()):
+            text = "".join(self._prompt_and_answer(found, place)) if isinstance(found, Chat) else found
             if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
                 yield text
 
@@ -106,7 +106,7 @@ class Encoder:
         lengths: dict[Split, list[int]] = {split: [] for split in SPLITS}
         prompts: dict[Split, list[NDArray[np.int64]]] = {split: [np.zeros(0, np.int64)] for split in SPLITS}
         sizes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
-        for place, split, document in self._documents(block, notes):
+        for place, split, document in self._encode_documents(block, notes):
             if document.counted is not None:
                 changes = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
                 prompts[split].append(tokens[split] + changes)
@@ -131,8 +131,8 @@ class Encoder:
         }
         return Encoded(parts, notes)
 
-    def _found(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
-        """Yields the place of each document that is used, its part if a name decides that, and the document."""
+    def _usable_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
+        """Yields (location, explicit split or None, document) for each document that is not in the test split."""
         for place, text, _, use in documents(block, *self._format, notes):
             if isinstance(text, Chat) and text.written and not getattr(self.tokenizer, "template", None):
                 text = text.written
@@ -142,24 +142,24 @@ class Encoder:
                 is_held_out = self._by_names and use in ("validation", "dev")
                 yield place, "validation" if is_held_out else block.split, text
 
-    def _documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
+    def _encode_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         fraction = self._validation_fraction
-        for place, named, found in self._found(block, notes):
+        for place, named, found in self._usable_documents(block, notes):
             if isinstance(found, Chat):
-                document = self._chat(found, place, notes)
-            elif not (text := self._without_end(found, place, notes)):
+                document = self._encode_chat(found, place, notes)
+            elif not (text := self._strip_eos(found, place, notes)):
                 continue
             elif named is None and 0 < self._long_bytes < len(text):
                 cut = _line_before(text, int((1 - fraction) * len(text)))
-                yield place, "train", self._plain(text[:cut])
-                yield place, "validation", self._plain(text[cut:])
+                yield place, "train", self._encode_text(text[:cut])
+                yield place, "validation", self._encode_text(text[cut:])
                 continue
             else:
-                document = self._plain(text)
+                document = self._encode_text(text)
             if document:
                 yield place, named or split_of_text(document.text.encode(), fraction), document
 
-    def _without_end(self, text: str, place: str, notes: Notes) -> str:
+    def _strip_eos(self, text: str, place: str, notes: Notes) -> str:
         """Removes the end marker from the end of a text, where its token will stand."""
         tokenizer = self.tokenizer
         if not isinstance(tokenizer, FastTokenizer) or not tokenizer.spells_end(text):
@@ -173,26 +173,26 @@ class Encoder:
             notes.add(_documents.EMPTY, place)
         return text if text.strip() else ""
 
-    def _plain(self, text: str) -> _Document:
+    def _encode_text(self, text: str) -> _Document:
         # `tokenizers` takes a few hundred bytes of memory for each byte of text.
-        pieces = _in_pieces(text) if self._long_bytes else [text]
+        pieces = _chunk_at_lines(text) if self._long_bytes else [text]
         ids, first = np.concatenate([*map(self.tokenizer.encode, pieces)]), self._first
         is_begun = not first.size or np.array_equal(ids[: first.size], first)
         return _Document(text, ids if is_begun else np.concatenate([first, ids]))
 
-    def _chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
-        """Returns None, with a note, for a chat from which nothing can be learned."""
+    def _encode_chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
+        """Tokenizes a chat with its loss mask, or notes why it is unusable and returns None."""
         tokenizer, template = self.tokenizer, getattr(self.tokenizer, "template", None)
-        turn_change = chat.is_pair and template and template.turn_change
+        turn_change = chat.is_pair and template and template.turn_separator
         is_formatted = turn_change and turn_change in chat.messages[-2]["content"]
         if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
-            return self._pair(chat, place, notes)
+            return self._encode_prompt_answer(chat, place, notes)
         *before, last = chat.messages
         if chat.is_pair and (answer := last["content"].rstrip()).endswith(tokenizer.end):
             last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
             chat = dataclasses.replace(chat, messages=[*before, last])
         try:
-            text, answers = template.with_answers(chat.messages, chat.tools, chat.variables)
+            text, answers = template.render_with_spans(chat.messages, chat.tools, chat.variables)
             lost = dict(template.lost(chat.messages, chat.tools, chat.variables))
             if "turn" in lost:
                 raise Unfit(f"it leaves out {lost['turn']}")
@@ -205,21 +205,21 @@ class Encoder:
             return None
         for kind, example in lost.items():
             notes.add(_documents.LOST[kind], f"{place}: {example!r}")
-        _note_unread(chat, text, place, notes)
+        _note_unused_columns(chat, text, place, notes)
         # Where the template has no token that ends a turn, the model must learn to end the document.
         is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
         return _Document(text, ids, np.append(counted, is_open))
 
-    def _joined(self, chat: Chat, place: str) -> tuple[str, str]:
+    def _prompt_and_answer(self, chat: Chat, place: str) -> tuple[str, str]:
         """Returns a question and its answer as the two parts of one text, for a model that is to continue the first."""
         if not chat.is_pair:
-            raise _no_template(place)
+            raise _no_template_error(place)
         question, answer = "\n\n".join(x["content"] for x in chat.messages[:-1]), chat.messages[-1]["content"]
         return question + "\n" * (not question[-1:].isspace() and not answer[:1].isspace()), answer
 
-    def _pair(self, chat: Chat, place: str, notes: Notes) -> _Document:
-        question, answer = map(replace_surrogates, self._joined(chat, place))
-        _note_unread(chat, question + answer, place, notes)
+    def _encode_prompt_answer(self, chat: Chat, place: str, notes: Notes) -> _Document:
+        question, answer = map(replace_surrogates, self._prompt_and_answer(chat, place))
+        _note_unused_columns(chat, question + answer, place, notes)
         tokenizer, text = self.tokenizer, question + answer
         if isinstance(tokenizer, FastTokenizer):
             if text.rstrip().endswith(tokenizer.end):  # Its token follows anyway.
@@ -233,8 +233,8 @@ class Encoder:
         return _Document(text, np.concatenate([first, ids]), counted)
 
 
-def _note_unread(chat: Chat, text: str, place: str, notes: Notes) -> None:
-    """A column may repeat a turn. A short one is in any text by chance."""
+def _note_unused_columns(chat: Chat, text: str, place: str, notes: Notes) -> None:
+    """Notes the columns that the rendered chat omits. Short values count as omitted, since they match by chance."""
     repeats = [isinstance(x, str) and len(x.strip()) > 7 and x.strip() in text for x in chat.unread.values()]
     if names := [repr(name) for name, is_repeat in zip(chat.unread, repeats, strict=True) if not is_repeat]:
         notes.add(_documents.UNREAD, f"{place}: {', '.join(names)[:200]}")
@@ -246,14 +246,14 @@ def _line_before(text: str, position: int) -> int:
     return text.rfind("\n", near, position) + 1 or max(text.rfind(" ", near, position), 0) or position
 
 
-def _in_pieces(text: str) -> Iterator[str]:
+def _chunk_at_lines(text: str) -> Iterator[str]:
     start = 0
     while len(text) - start > _PIECE_CHARACTERS:
         yield text[start : (start := _line_before(text, start + _PIECE_CHARACTERS))]
     yield text[start:]
 
 
-def _no_template(place: str) -> ValueError:
+def _no_template_error(place: str) -> ValueError:
     return ValueError(
         f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Continue a chat "
         "model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. To teach a "

@@ -21,15 +21,15 @@ _PIECE = 2**18
 _AGAIN = "Copy or make both files again."
 
 
-class Column:
-    """Numbers of one type that follow each other in a file."""
+class FileArray:
+    """Reads slices of a one-dimensional array that is stored in a file."""
 
     def __init__(self, path: pathlib.Path, dtype: Any, offset: int, count: int):
         self.path, self.dtype, self.offset, self.count = path, np.dtype(dtype), offset, count
         self.end = offset + count * self.dtype.itemsize
 
     def read(self, start: int, stop: int) -> NDArray[Any]:
-        """Returns those from `start` to `stop`, or to the last. A memory map would keep all that was read resident."""
+        """Reads the entries from `start` to `stop`, clipped to the end. A memory map would keep them all resident."""
         count = max(0, min(stop, self.count) - start)
         numbers = np.fromfile(self.path, self.dtype, count, offset=self.offset + start * self.dtype.itemsize)
         if len(numbers) < count:
@@ -38,37 +38,37 @@ class Column:
             )
         return numbers
 
-    def pieces(self) -> Iterator[NDArray[Any]]:
+    def chunks(self) -> Iterator[NDArray[Any]]:
         return (self.read(start, start + _PIECE) for start in range(0, self.count, _PIECE))
 
-    def below(self, value: int) -> int:
-        """Returns how many are less than `value`, if they ascend."""
+    def count_below(self, value: int) -> int:
+        """Counts the entries below `value` by binary search. The array must be sorted."""
         return bisect.bisect_left(range(self.count), value, key=lambda i: int(self.read(i, i + 1)[0]))
 
 
 class Index:
-    """An index that was checked against itself and against the size of its .bin. `ids` are the numbers in that file."""
+    """Opens a Megatron index and validates it against its .bin, whose contents are `ids`."""
 
     def __init__(self, path: pathlib.Path, bin_path: pathlib.Path):
         self._path = path
-        code, sequences, documents = self._header()
-        lengths = Column(path, "<i4", _HEADER.size, sequences)
-        self._pointers = Column(path, "<i8", lengths.end, sequences)
-        self._documents = Column(path, "<i8", self._pointers.end, documents)
+        code, sequences, documents = self._read_header()
+        lengths = FileArray(path, "<i4", _HEADER.size, sequences)
+        self._pointers = FileArray(path, "<i8", lengths.end, sequences)
+        self._documents = FileArray(path, "<i8", self._pointers.end, documents)
         size, wanted = path.stat().st_size, self._documents.end
         if size not in (wanted, wanted + sequences):
             raise ValueError(
                 f"{path} must have {wanted:,} bytes for its {sequences:,} sequences, got {size:,}. {_AGAIN}"
             )
-        if any(modes.any() for modes in Column(path, "i1", wanted, size - wanted).pieces()):
+        if any(modes.any() for modes in FileArray(path, "i1", wanted, size - wanted).chunks()):
             raise ValueError(f"{path} is of a multimodal data set, and only text can be converted.")
-        count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.pieces())
+        count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.chunks())
         size = bin_path.stat().st_size
         dtype = np.dtype(_TYPES[code])
         # Versions differ in which code has which width.
         if dtype.kind == "f" and size in (4 * count, 8 * count):
             dtype = np.dtype("<f4" if size == 4 * count else "<f8")
-        self.ids = Column(bin_path, dtype, 0, count)
+        self.ids = FileArray(bin_path, dtype, 0, count)
         if size != self.ids.end:
             raise ValueError(
                 f"{bin_path} must have {self.ids.end:,} bytes for the {count:,} tokens that {path.name} lists, got "
@@ -76,7 +76,7 @@ class Index:
             )
         self._check_order(lengths)
 
-    def _header(self) -> tuple[int, int, int]:
+    def _read_header(self) -> tuple[int, int, int]:
         with open(self._path, "rb") as file:
             head = file.read(_HEADER.size)
         if head.startswith(OLD_MAGIC):
@@ -97,15 +97,15 @@ class Index:
             )
         return code, sequences, documents
 
-    def _check_order(self, lengths: Column) -> None:
+    def _check_order(self, lengths: FileArray) -> None:
         at, is_sound = 0, True
-        for length, pointers in zip(lengths.pieces(), self._pointers.pieces(), strict=True):
+        for length, pointers in zip(lengths.chunks(), self._pointers.chunks(), strict=True):
             sizes = length.astype(np.int64) * self.ids.dtype.itemsize
             ends = at + np.cumsum(sizes)
             is_sound &= bool(sizes.min() >= 0) and np.array_equal(ends - sizes, pointers)
             at = int(ends[-1])
         at = 0
-        for firsts in self._documents.pieces():
+        for firsts in self._documents.chunks():
             is_sound &= bool(np.diff(firsts, prepend=at).min() >= 0 and firsts.max() <= lengths.count)
             at = int(firsts[-1])
         if not is_sound:
@@ -116,8 +116,10 @@ class Index:
     def starts(self, after: int, up_to: int) -> NDArray[np.int64]:
         """Returns the positions p with after < p <= up_to at which a document with tokens begins, or the last one ends."""
         width = self.ids.dtype.itemsize
-        first, last = (self._pointers.below(position * width + 1) for position in (after, up_to))
+        first, last = (self._pointers.count_below(position * width + 1) for position in (after, up_to))
         pointers = self._pointers.read(first, last)
         if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
-            pointers = pointers[self._documents.read(*map(self._documents.below, (first, last))) - first]
+            pointers = pointers[
+                self._documents.read(*map(self._documents.count_below, (first, last))) - first
+            ]
         return np.unique(pointers // width)

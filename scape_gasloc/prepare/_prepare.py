@@ -22,16 +22,16 @@ from typing import Any
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
-from scape_gasloc.prepare import _encoder, _folder, _left_out
-from scape_gasloc.prepare._bin_source import TokenFiles
+from scape_gasloc.prepare import _diagnostics, _encoder, _output_folder
+from scape_gasloc.prepare._bin_conversion import TokenFiles
 from scape_gasloc.prepare._bin_tokenizer import WrongTokenizer
+from scape_gasloc.prepare._diagnostics import told as told
 from scape_gasloc.prepare._documents import Notes as Notes
 from scape_gasloc.prepare._encoder import Encoded, Encoder
-from scape_gasloc.prepare._folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json
-from scape_gasloc.prepare._left_out import told as told
-from scape_gasloc.prepare._part_writer import PartWriter
+from scape_gasloc.prepare._output_folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import open_source
+from scape_gasloc.prepare._split_writer import PartWriter
 from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _sources
 from scape_gasloc.text._hub_source import PRESETS as PRESETS
@@ -51,12 +51,12 @@ def prepare(
 ) -> dict[str, Any] | None:
     """Makes the token files, or continues an earlier call. Returns the manifest, or None if `should_stop` stopped it."""
     out = settings.out
-    with _folder.lock(out) as work, contextlib.ExitStack() as stack:
+    with _output_folder.lock(out) as work, contextlib.ExitStack() as stack:
         if settings.restart:
-            _folder.clear(out)
+            _output_folder.clear(out)
         if State.load(work / STATE).written:  # The earlier call ended while it moved the files.
-            _folder.complete(out)
-        before, state = _folder.earlier_call(out), State.load(work / STATE)
+            _output_folder.complete(out)
+        before, state = _output_folder.previous_request(out), State.load(work / STATE)
         is_complete = (out / MANIFEST).exists()
         source, remarks = open_source(settings, before)
         if not settings.tokenizer and not isinstance(source, TokenFiles):
@@ -66,14 +66,14 @@ def prepare(
             # The text so far was Unicode, or the earlier call would have stopped there, so any encoding may be added.
             before["settings"].setdefault("encoding", settings.encoding)
         if before and (is_complete or (work / STATE).exists()):
-            _folder.check_same(before, request, out)
+            _output_folder.check_same(before, request, out)
         elif before and before != request:
-            _folder.clear_work(work)  # The earlier call encoded nothing, perhaps because of a wrong setting.
+            _output_folder.clear_work(work)  # Nothing was encoded, perhaps because of a wrong setting.
         if is_complete:
             return before
         state = state.converted(source)
         write_json(work / ASKED, request)
-        tokenizer = _tokenizer(settings, source, work / TOKENIZER, show, should_stop)
+        tokenizer = _load_or_train_tokenizer(settings, source, work / TOKENIZER, show, should_stop)
         if tokenizer is None:
             return None
         size = tokenizer.vocab_size
@@ -84,26 +84,26 @@ def prepare(
         for writer in writers.values():
             stack.callback(writer.close)
         try:
-            if not _encode(settings, source, tokenizer, state, writers, show, should_stop):
+            if not _encode_source(settings, source, tokenizer, state, writers, show, should_stop):
                 return None
         except WrongTokenizer:
-            _folder.clear_work(work)  # The call with another one then needs no --restart.
+            _output_folder.clear_work(work)  # The call with another one then needs no --restart.
             raise
-        if problem := _left_out.problem(settings, source, state.notes, state.documents):
-            _folder.clear_work(work)
+        if problem := _diagnostics.data_error(settings, source, state.notes, state.documents):
+            _output_folder.clear_work(work)
             raise problem
         if isinstance(source, TokenFiles):
             remarks += source.remarks(tokenizer, sum(state.tokens.values()))
         read = sum(state.documents.values()) + sum(state.notes.counts.values())
-        remarks += _left_out.idle_settings(settings, source, read)
-        manifest = request | _finish(tokenizer, state, writers, work)
+        remarks += _diagnostics.unused_flag_warnings(settings, source, read)
+        manifest = request | _finalize_files(tokenizer, state, writers, work)
         write_json(work / MANIFEST, manifest | ({"remarks": remarks} if remarks else {}))
         state.written = True
         state.save(work / STATE)
-        return _folder.complete(out)
+        return _output_folder.complete(out)
 
 
-def _encode(
+def _encode_source(
     settings: Settings,
     source: Source,
     tokenizer: Tokenizer,
@@ -125,7 +125,7 @@ def _encode(
         # Files for validation are read first, and whole.
         parts = ("train",) if getattr(source, "validation", ()) else SPLITS
         is_full = sum(state.text_bytes[x] for x in parts) >= settings.max_text_mb * 1e6
-        return is_full or _left_out.is_hopeless(state.notes, state.documents)
+        return is_full or _diagnostics.has_too_many_faults(state.notes, state.documents)
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False
     with contextlib.closing(_encoded_blocks(settings, source, tokenizer, state.position)) as blocks:
@@ -149,7 +149,7 @@ def _encoded_blocks(
 ) -> Generator[tuple[Block, Encoded]]:
     """Yields blocks and their tokens, in the order of the source."""
     if isinstance(source, TokenFiles):
-        yield from source.converted(tokenizer, position)
+        yield from source.convert_blocks(tokenizer, position)
         return
     workers = settings.workers or os.cpu_count() or 1
     blocks = source.blocks(position)
@@ -181,7 +181,7 @@ def _encoded_blocks(
         pool.shutdown(cancel_futures=True)
 
 
-def _tokenizer(
+def _load_or_train_tokenizer(
     settings: Settings, source: Source, folder: pathlib.Path, show: Show, should_stop: Callable[[], bool]
 ) -> Tokenizer | None:
     """Returns the tokenizer, which is trained, loaded, or left by an earlier call, or None if training was stopped."""
@@ -191,7 +191,7 @@ def _tokenizer(
     if isinstance(source, TokenFiles):
         tokenizer = source.tokenizer()
     elif settings.tokenizer.startswith("train:"):
-        tokenizer = _trained(settings, source, show, should_stop)
+        tokenizer = _train_tokenizer(settings, source, show, should_stop)
         if tokenizer is None:
             return None
     else:
@@ -203,7 +203,7 @@ def _tokenizer(
     return tokenizer
 
 
-def _trained(
+def _train_tokenizer(
     settings: Settings, source: Source, show: Show, should_stop: Callable[[], bool]
 ) -> Tokenizer | None:
     """Trains a tokenizer on the training part of the source. Returns None if `should_stop` stopped it."""
@@ -229,7 +229,7 @@ def _trained(
     return None if should_stop() else tokenizer
 
 
-def _finish(
+def _finalize_files(
     tokenizer: Tokenizer, state: State, writers: dict[Split, PartWriter], work: pathlib.Path
 ) -> dict[str, Any]:
     """Completes the files. Returns the part of the manifest that describes them."""
@@ -257,11 +257,11 @@ def _finish(
         },
         "parts": parts,
         "notes": state.notes.as_json(),
-        "versions": {"python": platform.python_version()} | {name: _version(name) for name in names},
+        "versions": {"python": platform.python_version()} | {name: _package_version(name) for name in names},
     }
 
 
-def _version(name: str) -> str | None:
+def _package_version(name: str) -> str | None:
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

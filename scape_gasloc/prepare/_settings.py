@@ -1,4 +1,4 @@
-"""The settings of scape-gasloc prepare."""
+"""Defines the settings of scape-gasloc prepare."""
 
 import dataclasses
 import math
@@ -51,7 +51,7 @@ class Settings:
     train_text_mb: float = 200.0
     """Trains a tokenizer on this much text from the start of the source."""
     first_token: bool = False
-    """Begins each document with the token that the tokenizer puts before a prompt, such as Llama's <s>: for continuing a
+    """Begins each document with the token that the tokenizer puts before a prompt, such as Llama's <s>: for fine-tuning a
     model that was trained so."""
     workers: int = 0
     """The number of processes that encode. 0 uses one for each core. The files do not depend on it."""
@@ -81,14 +81,14 @@ class Settings:
 
     @property
     def unescaped_separator(self) -> str:
-        """The separator, in which a shell passes \\n and \\t as two characters."""
+        """Returns the separator with the backslash escapes that a shell leaves in it resolved."""
         separator = self.separator.replace("\\r", "\r").replace("\\n", "\n").replace("\\t", "\t")
         # Files are read with \n line ends, whatever they contain.
         return separator.replace("\r\n", "\n").replace("\r", "\n")
 
     @property
     def for_encoder(self) -> tuple[Any, ...]:
-        """The arguments of `Encoder` after the tokenizer."""
+        """Returns the arguments of `Encoder` that follow the tokenizer."""
         return (
             self.column,
             self.unescaped_separator,
@@ -101,7 +101,7 @@ class Settings:
 
     @property
     def as_json(self) -> dict[str, Any]:
-        """The settings that determine the output, as plain JSON."""
+        """Returns the settings that determine the output, as plain JSON."""
         values = dataclasses.asdict(self)
         for name in ("out", "workers", "restart"):
             del values[name]

@@ -7,15 +7,15 @@ import re
 from typing import Any
 
 from scape_gasloc._files import on_disk
-from scape_gasloc.data._hub import is_hub_name, similar_here
-from scape_gasloc.prepare._bin_choice import choose, listed
+from scape_gasloc.data._hub import is_hub_name, similar_local_names
+from scape_gasloc.prepare._bin_conversion import TokenFiles
+from scape_gasloc.prepare._bin_discovery import list_names, select_bins
 from scape_gasloc.prepare._bin_files import BIN, IDX
-from scape_gasloc.prepare._bin_source import TokenFiles
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _sources, _splits
+from scape_gasloc.text._discovery import describe_skipped, is_text_name
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Source
-from scape_gasloc.text._tree import is_text_name, passed_over
 
 _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
@@ -24,30 +24,30 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     """Returns the source, and sentences for the user about files that were passed over."""
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
-        return _open_source(settings, before), ()
-    choice = choose(path, settings)
+        return _open_text_source(settings, before), ()
+    choice = select_bins(path, settings)
     if choice.parts:
         return TokenFiles(choice, settings), choice.remarks
-    source = _open_source(settings, before)
+    source = _open_text_source(settings, before)
     remarks = [*choice.remarks]
     if isinstance(source, _sources.Files):
         if path.is_dir() and not settings.files and not remarks:
-            remarks.append(passed_over(path, source.names) or "")
+            remarks.append(describe_skipped(path, source.names) or "")
         if source.validation:
-            remarks.append(f"For validation, by their names: {listed(source.validation)}.")
+            remarks.append(f"For validation, by their names: {list_names(source.validation)}.")
         if source.unread:
             remarks.append(
-                f"Held out by their names, and not read: {listed(source.unread)}. --split all reads them."
+                f"Held out by their names, and not read: {list_names(source.unread)}. --split all reads them."
             )
     named = path.absolute().name.partition(".")[0] if path.exists() else settings.split
-    if _splits.use_of(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
+    if _splits.parse_split(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
         remarks.append(
             f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
         )
     return source, tuple(filter(None, remarks))
 
 
-def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
+def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Source:
     """Opens a source of text. A data set on the hub is read at the commit that an earlier call recorded."""
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib":
@@ -55,12 +55,12 @@ def _open_source(settings: Settings, before: dict[str, Any] | None) -> Source:
     if path.exists():
         column, separator, limit_bytes, *_ = settings.for_encoder
         by_names = settings.split != _splits.ALL
-        return _sources.local(
+        return _sources.open_local(
             path, column, separator, limit_bytes, settings.files, settings.encoding, by_names
         )
     if _is_path(settings.source):
         raise not_found(path)
-    if not (before or settings.source in PRESETS or _is_of_hub(settings)):
+    if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):
         raise ValueError(f"{not_found(path)} For a data set of this name on the hub, add --revision main.")
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
     revision = before["source"]["revision"] if before else settings.revision
@@ -86,11 +86,11 @@ def _is_file_name(source: str) -> bool:
     return is_text_name(source) or source.endswith((BIN, IDX))
 
 
-def _is_of_hub(settings: Settings) -> bool:
+def _is_hub_dataset(settings: Settings) -> bool:
     """Returns whether a name that could be a mistyped path is meant for the hub."""
     source = settings.source
     if settings.subset or settings.revision:
         return True
     if "/" in source:
         return is_hub_name(source) and not _is_file_name(source)
-    return not {*similar_here(source)} - {*settings.out.parts[:1]}  # --out is there already.
+    return not {*similar_local_names(source)} - {*settings.out.parts[:1]}  # --out is there already.

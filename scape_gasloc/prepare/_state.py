@@ -1,4 +1,4 @@
-"""The state of a preparation. It is stored every few seconds, so that the next call can continue from there."""
+"""Stores the progress of a data preparation every few seconds, so that it can be resumed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pathlib
 from scape_gasloc.data.corpus import SPLITS
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._encoder import Encoded
-from scape_gasloc.prepare._folder import write_json
+from scape_gasloc.prepare._output_folder import write_json
 from scape_gasloc.text import _sources
 from scape_gasloc.text._sources import Block, Source
 
@@ -18,7 +18,7 @@ _POSITIONS = 2
 
 @dataclasses.dataclass
 class State:
-    """The progress of a preparation: everything that the next call needs to continue."""
+    """Holds everything needed to resume a data preparation."""
 
     position: _sources.Position = _sources.START
     read: int = 0
@@ -61,7 +61,9 @@ class State:
         """Converts the state of an earlier version. If that version misread the files, it returns a new state."""
         if self.positions == _POSITIONS:
             return self
-        position = source.position_of(self.position) if isinstance(source, _sources.Files) else self.position
+        position = (
+            source.migrate_position(self.position) if isinstance(source, _sources.Files) else self.position
+        )
         if position is None:
             return State()
         return dataclasses.replace(self, position=position, positions=_POSITIONS)

@@ -1,4 +1,4 @@
-"""What a run reports while it runs and afterwards."""
+"""Logs a run's metrics and progress, and writes its report."""
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc.report._report import (

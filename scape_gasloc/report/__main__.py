@@ -2,7 +2,7 @@
 
 import sys
 
-from scape_gasloc._pipes import until_closed
+from scape_gasloc._broken_pipe import until_closed
 from scape_gasloc.report import write_report
 
 if len(sys.argv) != 2:

@@ -1,11 +1,11 @@
-"""The plots of a report: what each shows, and how to read it."""
+"""Defines the plots of a report and their captions."""
 
 import dataclasses
 
 
 @dataclasses.dataclass(frozen=True)
 class Panel:
-    """One plot of a run: its curves, as (key of metrics.jsonl, name), and how to read it.
+    """Describes one plot: its curves, as (key of metrics.jsonl, label), and its caption.
 
     A panel `by_worker` has one key, whose values are lists with a number for each worker. If these differ, the plot is a
     picture. A run without the key `needs`, or with the key `unless`, has no such panel. `over` is the key of the horizontal
@@ -122,7 +122,7 @@ PANELS = (
         "density of the mask",
         (("density", "density"),),
         "Fraction of the entries sent in a step. Falls from 1 during the warm-up to a little above optimizer.density, "
-        "since some leaves are sent whole.",
+        "since some leaves are sent uncompressed.",
         unit="fraction of the entries",
     ),
     Panel(

@@ -44,7 +44,7 @@ vertical-align: top } td.number { text-align: right; font-variant-numeric: tabul
 
 @dataclasses.dataclass(frozen=True)
 class RunResults:
-    """The results in a run's folder."""
+    """Holds the config, metrics and summary from a run's folder."""
 
     folder: Place
     config: dict[str, Any]
@@ -53,7 +53,7 @@ class RunResults:
 
     @property
     def label(self) -> str:
-        """Name of the folder, with optimizer and density or bits unless it contains them."""
+        """Returns the folder's name, followed by the optimizer and its density or bits unless the name has them."""
         optimizer = self.config["optimizer"]
         kind = OPTIMIZERS.get(optimizer["name"])
         density = f" d={optimizer['density']:g}" if kind is None or kind.takes("density") else ""
@@ -87,8 +87,8 @@ def write_report(folder: str | Path) -> Path:
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
     body = (
-        f"{_table(summary_rows(run.summary))}{_members(run)}{svg(run_figure(run))}"
-        f"<h2>Made by</h2>{_table([(key, _text(value)) for key, value in made_by.items()])}"
+        f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{svg(run_figure(run))}"
+        f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )
     path = folder / REPORT_FILE
@@ -96,8 +96,8 @@ def write_report(folder: str | Path) -> Path:
     return path
 
 
-def _members(run: RunResults) -> str:
-    """Everybody who was in the run's swarm, as last seen; empty without a swarm."""
+def _swarm_table(run: RunResults) -> str:
+    """Renders the last known status of every swarm member as HTML, or returns "" without a swarm."""
     seen = {x["name"]: (record["step"], x) for record in run.records for x in record.get("swarm", ())}
     rows: list[tuple[str, ...]] = [("th", *members.HEADINGS, "seen at step")]
     rows += [("td", *members.cells(member), str(step)) for step, member in seen.values()]
@@ -105,14 +105,14 @@ def _members(run: RunResults) -> str:
     return f"<h2>Swarm</h2><table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>" if seen else ""
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return (
         ", ".join(f"{key} {item}" for key, item in value.items()) if isinstance(value, dict) else str(value)
     )
 
 
 def html_page(title: str, style: str, body: str) -> str:
-    """A whole page with its title as the heading."""
+    """Returns a complete HTML page with its title as the heading."""
     title = html.escape(title)
     return (
         f"<!doctype html><html lang='en'><head><meta charset='utf-8'><title>{title}</title><style>{style}</style></head>"
@@ -126,7 +126,7 @@ def write_page(path: Path, page: str) -> None:
 
 
 def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """The summary as (name, value), with the results first."""
+    """Formats a run's summary as (name, value) rows, with the results first."""
     if not summary:
         return [("state", "not finished: no summary yet")]
     sent, dense = summary["bytes_per_step"], summary["dense_bytes_per_step"]
@@ -166,31 +166,31 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         ("workers", workers),
         (f"bytes per worker and step (last {unit})", amount(sent)),
         ("dense all-reduce would send", amount(dense)),
-        (f"times fewer (last {unit})", _factor(dense, sent)),
+        (f"times fewer (last {unit})", _format_ratio(dense, sent)),
         ("bytes per worker, whole run", amount(summary["bytes_sent_total"])),
-        ("times fewer, whole run", _factor(summary["dense_bytes_total"], summary["bytes_sent_total"])),
+        ("times fewer, whole run", _format_ratio(summary["dense_bytes_total"], summary["bytes_sent_total"])),
     ]
     return rows
 
 
-def _factor(dense: float, sent: float) -> str:
+def _format_ratio(dense: float, sent: float) -> str:
     return f"{dense / sent:.1f}" if sent else "nothing is sent by one worker"
 
 
-def _table(rows: list[tuple[str, str]]) -> str:
+def _html_table(rows: list[tuple[str, str]]) -> str:
     cells = (f"<tr><td>{html.escape(k)}</td><td class='number'>{html.escape(v)}</td></tr>" for k, v in rows)
     return f"<table>{''.join(cells)}</table>"
 
 
 def run_figure(run: RunResults) -> Figure:
-    """A plot for each of PANELS with figures that change, and its explanation."""
+    """Plots each of PANELS whose metrics vary, with its caption."""
     from matplotlib.figure import Figure
 
     drawn = [
         (panel, curves)
         for panel in PANELS
-        if _applies(panel, run) and (curves := [c for c in panel.curves if _has(run, c[0])])
-        if any(_changes(run, key) for key, _ in curves)
+        if _panel_applies(panel, run) and (curves := [c for c in panel.curves if _has_metric(run, c[0])])
+        if any(_metric_varies(run, key) for key, _ in curves)
     ]
     rows = max(1, (len(drawn) + 1) // 2)
     figure = Figure(figsize=(11, 3.6 * rows), layout="constrained")
@@ -201,7 +201,7 @@ def run_figure(run: RunResults) -> Figure:
         if panel.by_worker:
             (label, steps, lists) = series[0]
             if any(len(set(values)) > 1 for values in lists):
-                _picture(axes, panel.unit, steps, lists)
+                _draw_heatmap(axes, panel.unit, steps, lists)
                 series, meaning = [], f"One row for each worker. {meaning}"
             else:
                 series = [(label, steps, [values[0] for values in lists])]
@@ -210,7 +210,7 @@ def run_figure(run: RunResults) -> Figure:
             axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
             largest = max([largest, *(value for value in values if math.isfinite(value))])
         if series:
-            _scale(axes, panel, largest)
+            _format_y_axis(axes, panel, largest)
         axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
         axes.xaxis.label.set_fontsize("small")
         axes.grid(alpha=0.3)
@@ -221,21 +221,22 @@ def run_figure(run: RunResults) -> Figure:
     return figure
 
 
-def _applies(panel: Panel, run: RunResults) -> bool:
-    return (not panel.needs or _has(run, panel.needs)) and not (panel.unless and _has(run, panel.unless))
+def _panel_applies(panel: Panel, run: RunResults) -> bool:
+    return (not panel.needs or _has_metric(run, panel.needs)) and not (
+        panel.unless and _has_metric(run, panel.unless)
+    )
 
 
-def _changes(run: RunResults, key: str) -> bool:
-    """Whether a curve says something; one through equal values does not."""
+def _metric_varies(run: RunResults, key: str) -> bool:
     return len({str(value) for value in metrics.series(run.records, key)[1]}) > 1
 
 
-def _has(run: RunResults, key: str) -> bool:
+def _has_metric(run: RunResults, key: str) -> bool:
     return any(key in record for record in run.records)
 
 
-def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]]) -> None:
-    """Draws workers by steps, with colours from 0 up. A column ends at the step at which it was logged."""
+def _draw_heatmap(axes: Axes, label: str, steps: list[int], lists: list[list[float]]) -> None:
+    """Draws a heatmap of workers by steps. Each column ends at the step at which it was logged."""
     from matplotlib.ticker import MaxNLocator
 
     edges = [steps[0] - (steps[1] - steps[0] if len(steps) > 1 else 1), *steps]
@@ -246,7 +247,7 @@ def _picture(axes: Axes, label: str, steps: list[int], lists: list[list[float]])
     axes.figure.colorbar(drawn, ax=axes, label=label)
 
 
-def _scale(axes: Axes, panel: Panel, largest: float) -> None:
+def _format_y_axis(axes: Axes, panel: Panel, largest: float) -> None:
     """Sets the unit, limits with room above the largest value, and ticks that do not overlap."""
     from matplotlib.ticker import EngFormatter, StrMethodFormatter
 
@@ -274,7 +275,7 @@ def log_ticks(axis: Axis, formatter: Formatter) -> None:
 
 
 def svg(figure: Figure) -> str:
-    """The figure as an <svg> element for a page."""
+    """Renders a figure as an inline <svg> element."""
     file = io.StringIO()
     figure.savefig(file, format="svg", metadata={"Date": None})
     text = file.getvalue()

@@ -1,4 +1,4 @@
-"""The console of all commands: it prints text as it is, and tells a user's terminal from that of a launcher."""
+"""Provides the commands' console, which prints without markup and detects a launcher's pseudo-terminal."""
 
 import os
 import sys
@@ -7,36 +7,33 @@ from typing import Any, TextIO
 
 from rich.console import Console
 
-from scape_gasloc import _pipes
+from scape_gasloc import _broken_pipe
 
 
 class PlainConsole(Console):
     """Ends the command at a closed pipe, unless `at_closed_pipe` is replaced."""
 
-    at_closed_pipe: Callable[[], Any] = staticmethod(lambda: sys.exit(_pipes.EXIT_CODE))
+    at_closed_pipe: Callable[[], Any] = staticmethod(lambda: sys.exit(_broken_pipe.EXIT_CODE))
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
-        _pipes.discard_closed()
+        _broken_pipe.silence_closed_pipes()
         self.at_closed_pipe()
 
 
 def console_on(file: TextIO | None = None, **options: Any) -> PlainConsole:
-    """A console on `file` or the standard output, which writes plain lines to a launcher's pseudo-terminal."""
+    """Returns a console on `file` or stdout. It writes plain lines to a launcher's pseudo-terminal."""
     return PlainConsole(
         markup=False,  # a path may hold [/x] or :smile:
         emoji=False,
         file=file,
-        force_terminal=False if _is_of_launcher(file or sys.stdout) else None,
+        force_terminal=False if _is_launcher_pty(file or sys.stdout) else None,
         **options,
     )
 
 
-def _is_of_launcher(file: TextIO | None) -> bool:
-    """mpirun, `srun --unbuffered` and a detached `docker -t` give a terminal wherever their own output goes.
-
-    It has no size, or it is not the one that controls the process.
-    """
+def _is_launcher_pty(file: TextIO | None) -> bool:
+    """Returns whether `file` is a sizeless or non-controlling terminal, as mpirun, srun and `docker -t` provide."""
     try:
         if file is None or not os.isatty(descriptor := file.fileno()):
             return False

@@ -1,4 +1,4 @@
-"""Numbers, bytes and seconds in few characters."""
+"""Formats counts, byte sizes and durations compactly."""
 
 
 def quantity(value: float) -> str:

@@ -32,10 +32,10 @@ svg { width: 100%; height: auto }
 
 
 def table(runs: Sequence[RunResults]) -> list[tuple[str, ...]]:
-    """A row for each run under COLUMNS, best validation loss first. Unfinished runs show what they have."""
+    """Returns a row of COLUMNS per run, best validation loss first. Unfinished runs show their latest values."""
     # NaN is neither above nor below a number, and would leave the order to chance.
     ranked = sorted(runs, key=lambda run: (math.isnan(loss := _validation_loss(run)), loss))
-    return [_row(run) for run in ranked]
+    return [_table_row(run) for run in ranked]
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -43,9 +43,9 @@ def _validation_loss(run: RunResults) -> float:
     return run.summary.get("validation_loss", values[-1] if values else float("inf"))
 
 
-def _row(run: RunResults) -> tuple[str, ...]:
+def _table_row(run: RunResults) -> tuple[str, ...]:
     if not run.summary:
-        return _unfinished(run)
+        return _unfinished_run_row(run)
     s = run.summary
     return (
         run.label,
@@ -54,12 +54,12 @@ def _row(run: RunResults) -> tuple[str, ...]:
         f"{s['validation_loss']:.4f}",
         quantity(s["tokens_per_sec"]),
         amount(s["bytes_per_step"]),
-        _fewer(s["dense_bytes_per_step"], s["bytes_per_step"]),
-        _fewer(s["dense_bytes_total"], s["bytes_sent_total"]),
+        _format_ratio(s["dense_bytes_per_step"], s["bytes_per_step"]),
+        _format_ratio(s["dense_bytes_total"], s["bytes_sent_total"]),
     )
 
 
-def _unfinished(run: RunResults) -> tuple[str, ...]:
+def _unfinished_run_row(run: RunResults) -> tuple[str, ...]:
     steps, losses = metrics.series(run.records, "loss_mean")
     last: dict[str, Any] = next(
         (record for record in reversed(run.records) if "tokens_per_sec" in record), {}
@@ -73,16 +73,16 @@ def _unfinished(run: RunResults) -> tuple[str, ...]:
         quantity(last.get("tokens_per_sec", 0)),
         amount(last.get("wire_bytes", 0)),
         "-",
-        _fewer(last.get("dense_bytes_total", 0), last.get("bytes_sent_total", 0)),
+        _format_ratio(last.get("dense_bytes_total", 0), last.get("bytes_sent_total", 0)),
     )
 
 
-def _fewer(dense: float, sent: float) -> str:
+def _format_ratio(dense: float, sent: float) -> str:
     return f"{dense / sent:.1f}" if sent else "-"
 
 
 def figure(runs: Sequence[RunResults]) -> Figure:
-    """Training and validation loss over the steps, and validation loss over time and the bytes that a worker sent."""
+    """Plots training and validation loss against steps, and validation loss against time and bytes sent."""
     clocks = [key for key in _CLOCKS if any(key in record for run in runs for record in run.records)]
     drawing = Figure(figsize=(16 + 5 * len(clocks), 4.6), layout="constrained")
     by_step, validation, by_bytes, *by_time = drawing.subplots(1, 3 + len(clocks))

@@ -1,4 +1,4 @@
-"""The members of a swarm as records of metrics.jsonl, as a table, and in a few words each."""
+"""Formats the status of swarm members for metrics.jsonl, tables and log lines."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from rich.text import Text
 from scape_gasloc.report._units import amount, duration, quantity
 
 HEADINGS = ("member", "state", "round", "loss", "tokens/s", "sent", "received", "last exchange")
-_AS_THEY_ARE = ("name", "phase", "round", "loss", "steps", "tokens", "bytes_sent", "bytes_received")
+_COPIED_FIELDS = ("name", "phase", "round", "loss", "steps", "tokens", "bytes_sent", "bytes_received")
 _SILENT_SECS = 5.0
 _IN_A_LINE = 6  # members
 
@@ -18,9 +18,9 @@ Record = Mapping[str, Any]
 
 
 def as_record(status: Any) -> dict[str, Any]:
-    """A `gasloc_jax.Status` as plain JSON, with its moments as ages."""
+    """Converts a `gasloc_jax.Status` to plain JSON, with timestamps as ages."""
     age = lambda moment: None if moment is None else round(time.monotonic() - moment, 2)  # noqa: E731
-    return {name: getattr(status, name) for name in _AS_THEY_ARE} | {
+    return {name: getattr(status, name) for name in _COPIED_FIELDS} | {
         "tokens_per_sec": round(status.tokens_per_sec, 1),
         "peers": list(status.peers),
         "exchange_age_secs": age(status.met_at),
@@ -29,7 +29,7 @@ def as_record(status: Any) -> dict[str, Any]:
 
 
 def cells(member: Record) -> tuple[str, ...]:
-    """A row under HEADINGS."""
+    """Formats a member as a table row that matches HEADINGS."""
     silent, age = member["silent_secs"], member["exchange_age_secs"]
     return (
         member["name"],
@@ -53,7 +53,7 @@ def table(members: Sequence[Record]) -> Table:
 
 
 def in_a_line(members: Sequence[Record]) -> str:
-    """The first few members, for output that is no terminal."""
+    """Formats the first few members in one line, for output that is not a terminal."""
     words = [
         f"{name} ({state}, round {round}, loss {loss}, {speed}/s, sent {sent}, exchange {met.partition(' with')[0]})"
         for name, state, round, loss, speed, sent, _, met in map(cells, members[:_IN_A_LINE])

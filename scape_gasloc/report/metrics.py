@@ -1,6 +1,6 @@
-"""The numbers of a run on disk: metrics.jsonl with one object per logged step, and the same scalars for trackers.
+"""Writes and reads metrics.jsonl, which has one record per logged step, and forwards scalars to trackers.
 
-The file only grows. Before a run goes on from step n, the lines of later steps, which it will do again, and a line cut short
+The file only grows. Before a run resumes from step n, the lines of later steps, which it will do again, and a line cut short
 by a crash are removed, so that each step appears once.
 """
 
@@ -51,13 +51,13 @@ class MetricsWriter:
         self._file.write(_json.dumps(record) + "\n")
         self._file.flush()  # survives whatever ends the process
         # Lists with a number for each worker have no curve, and trackers have clocks of their own.
-        figures = {
+        scalars = {
             key: value
             for key, value in record.items()
             if key not in ("step", "secs") and not isinstance(value, list)
         }
         for tracker in self._trackers:
-            tracker.write(step, figures)
+            tracker.write(step, scalars)
 
     def close(self) -> None:
         self._file.close()
@@ -81,13 +81,13 @@ class NoWriter:
 
 
 def read(folder: str | Place) -> list[dict[str, Any]]:
-    """All records of a run, in order."""
+    """Reads all metric records of a run, in order."""
     path = place(folder) / METRICS_FILE
     return [record for record, _ in _records(path)] if path.is_file() else []
 
 
 def series(records: list[dict[str, Any]], key: str, over: str = "step") -> tuple[list[Any], list[Any]]:
-    """The steps, or the values of `over`, and those of a key, in the records that have both."""
+    """Returns the values of `over` and of `key`, from the records that have both."""
     found = [(record[over], record[key]) for record in records if key in record and over in record]
     return [step for step, _ in found], [value for _, value in found]
 

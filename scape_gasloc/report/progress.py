@@ -1,4 +1,4 @@
-"""The progress line of a run: live in a terminal, otherwise one plain line per logged step."""
+"""Shows a run's progress: live in a terminal, otherwise as one plain line per logged step."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Progress:
         self._live.update(Group(row, members.table(swarm)) if swarm else row)
 
     def line(self, record: Mapping[str, Any]) -> str:
-        """The text of the line."""
+        """Formats a metrics record as the progress line."""
         step = record["step"]
         loss, speed = record.get("loss_mean", record["loss"]), quantity(record["tokens_per_sec"])
         parts = [f"step {step}/{self.total_steps}", f"mean loss {loss:.3f}", f"{speed} tokens/s"]
@@ -97,7 +97,7 @@ class Progress:
         self._clock = None
 
     def _secs_left(self, step: int) -> float:
-        """An estimate from the smoothed time per step; NaN at the first line, whose time includes the compilation."""
+        """Estimates the time left from an EMA of the step time. It is NaN at first, when that includes compilation."""
         now = time.perf_counter()
         if self._clock is not None and step > self._clock[1]:
             latest = (now - self._clock[0]) / (step - self._clock[1])
@@ -107,7 +107,7 @@ class Progress:
 
 
 def spread(values: Sequence[float], format: str = "") -> str:
-    """The range of several workers' numbers, as "7 to 10" for [10, 7, 10], or the number that all have."""
+    """Formats the range of per-worker values, as "7 to 10" for [10, 7, 10], or their common value."""
     smallest, largest = f"{min(values):{format}}", f"{max(values):{format}}"
     return smallest if smallest == largest else f"{smallest} to {largest}"
 

@@ -1,4 +1,4 @@
-"""Where the figures of a run go besides metrics.jsonl: TensorBoard, Weights & Biases, or a tracker of your own.
+"""Sends a run's metrics to TensorBoard, Weights & Biases or a user-defined tracker.
 
 `--log.trackers wandb my_project.tracking:start` names them. The second is a function (folder, settings) -> Tracker in a
 module that Python finds from the working folder.
@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from scape_gasloc import _compat
-from scape_gasloc._here import install
-from scape_gasloc.distributed._processes import is_first
+from scape_gasloc._shell_commands import install
+from scape_gasloc.distributed._host_collectives import is_first
 
 WANDB = "wandb"
 
 
 class Tracker(Protocol):
-    """Takes the figures of each logged step, in the first process only."""
+    """Receives the metrics of each logged step, on rank 0 only."""
 
     def write(self, step: int, figures: Mapping[str, float]) -> None: ...
 
@@ -29,33 +29,33 @@ class Tracker(Protocol):
 
 
 class TensorBoard:
-    """Files in FOLDER/tensorboard."""
+    """Writes TensorBoard event files to FOLDER/tensorboard."""
 
     def __init__(self, folder: Path, start_step: int):
         self._folder = folder / "tensorboard"
         # purge_step tells TensorBoard to hide what an earlier attempt wrote from this step on
         purge_step = start_step + 1 if start_step else None
-        self._board = _compat.summary_writer()(str(self._folder), purge_step=purge_step)
+        self._board = _compat.import_summary_writer()(str(self._folder), purge_step=purge_step)
         self._thread = _compat.writing_thread(self._board)
 
     def write(self, step: int, figures: Mapping[str, float]) -> None:
-        self._check()
+        self._check_writer_alive()
         for name, value in figures.items():
             self._board.add_scalar(name, value, step)
 
     def close(self) -> None:
-        self._check()
+        self._check_writer_alive()
         self._board.close()
         self._thread = None
 
-    def _check(self) -> None:
+    def _check_writer_alive(self) -> None:
         """Raises OSError if TensorBoard's thread has ended, as it does when it cannot write; a full queue would block."""
         if self._thread is not None and not self._thread.is_alive():
             raise OSError(f"TensorBoard's files in {self._folder} cannot be written")
 
 
 class Wandb:
-    """A run of Weights & Biases, named like the folder. Its variables WANDB_PROJECT, WANDB_MODE and so on are heeded."""
+    """Logs to a Weights & Biases run named after the folder, honouring WANDB_PROJECT, WANDB_MODE and the like."""
 
     def __init__(self, folder: Path, settings: Mapping[str, Any]):
         import wandb
@@ -74,7 +74,7 @@ class Wandb:
                 settings=wandb.Settings(console="off"),
             )
         except wandb.Error as error:
-            raise ValueError(_cannot_start(error)) from error
+            raise ValueError(_wandb_error_message(error)) from error
         # wandb's own step may only grow: it would drop the steps that are taken again after a crash or a rollback.
         self._run.define_metric("*", step_metric="step")
 
@@ -86,22 +86,22 @@ class Wandb:
 
 
 def missing(names: Sequence[str]) -> str | None:
-    """An error message if a tracker is not there, or if wandb has no key or no server."""
+    """Returns an error message if a tracker cannot be imported, or if wandb has no key or server."""
     for name in names:
         try:
             if name == WANDB:
                 if importlib.util.find_spec(WANDB) is None:
                     return f"log.trackers: wandb is not installed. Install it: {install(WANDB)}"
-                if is_first() and (problem := _login_problem()):  # the other hosts need no key
+                if is_first() and (problem := _wandb_login_error()):  # the other hosts need no key
                     return problem
             else:
-                _own(name)
+                _import_tracker(name)
         except (ImportError, AttributeError) as error:
             return f"log.trackers: {name} must be wandb or MODULE:FUNCTION, got: {error}."
     return None
 
 
-def _login_problem() -> str | None:
+def _wandb_login_error() -> str | None:
     import wandb
 
     if os.environ.get("WANDB_MODE") in ("offline", "dryrun", "disabled"):
@@ -109,11 +109,11 @@ def _login_problem() -> str | None:
     try:
         wandb.login(verify=True)
     except wandb.Error as error:
-        return _cannot_start(error)
+        return _wandb_error_message(error)
     return None
 
 
-def _cannot_start(error: Exception) -> str:
+def _wandb_error_message(error: Exception) -> str:
     reason = " ".join(str(error).split()).rstrip(".")
     return (
         f"log.trackers: wandb cannot start ({reason}). Give it a key by `wandb login` or WANDB_API_KEY, or set "
@@ -122,11 +122,14 @@ def _cannot_start(error: Exception) -> str:
 
 
 def start(names: Sequence[str], folder: Path, settings: Mapping[str, Any]) -> list[Tracker]:
-    """Starts those that a run names."""
-    return [Wandb(folder, settings) if name == WANDB else _own(name)(folder, settings) for name in names]
+    """Starts the named trackers."""
+    return [
+        Wandb(folder, settings) if name == WANDB else _import_tracker(name)(folder, settings)
+        for name in names
+    ]
 
 
-def _own(name: str) -> Callable[[Path, Mapping[str, Any]], Tracker]:
+def _import_tracker(name: str) -> Callable[[Path, Mapping[str, Any]], Tracker]:
     module, _, function = name.partition(":")
     if not function:
         raise ImportError("no function after a colon")

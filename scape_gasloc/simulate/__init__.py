@@ -1,10 +1,10 @@
-"""The time and memory of a run, before it starts."""
+"""Predicts the time and memory of a run before it starts."""
 
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import METHODS, Exchange, Method, exchange_of
-from scape_gasloc.simulate._run import Run, Segment
 from scape_gasloc.simulate._simulate import SOCKETS, Comparison, Prediction, compare, predict, simulate
+from scape_gasloc.simulate._timeline import Run, Segment
 
 __all__ = [
     "METHODS", "SOCKETS", "Comparison", "Exchange", "Links", "Machine", "Method", "Network", "Prediction", "Run",

@@ -1,4 +1,4 @@
-"""Training methods that can be simulated, and the bytes that each exchanges, by the libraries' own closed forms."""
+"""Lists the training methods that can be simulated, and computes their traffic with the libraries' formulas."""
 
 import dataclasses
 import functools
@@ -7,16 +7,17 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 import gasloc_jax
 import scape_jax
 from gasloc_jax._round.fragments import Fragments
-from scape_gasloc.config._problems import did_you_mean
+from scape_gasloc.config._validation_errors import did_you_mean
 
 
 @dataclasses.dataclass(frozen=True)
 class Method:
-    """A way for workers to train together.
+    """Describes a distributed training method to simulate.
 
     Attributes:
       name: shown in tables.
@@ -41,10 +42,10 @@ class Method:
 
 @dataclasses.dataclass(frozen=True)
 class Exchange:
-    """Bytes that a worker sends in a step or round.
+    """Holds the bytes that a worker sends in a step or round, by collective.
 
     Attributes:
-      sent_bytes: total of the busiest worker, by the closed form.
+      sent_bytes: total of the busiest worker, computed analytically.
       reduced_bytes: operand of the all-reduce of a step.
       scattered_bytes: operand of a reduce-scatter before it, by which the owners of sharded parameters add gradients.
       gathered_bytes: operand of the all-gather of masks, which may run during the compute.
@@ -66,7 +67,7 @@ ROUNDS = 16  # to simulate by default
 
 
 def exchange_of(method: Method, params: Any, workers: int) -> Exchange:
-    """The exchange of `method` among W workers. `params` may be ShapeDtypeStructs; nothing runs on a device."""
+    """Computes the traffic of `method` among W workers. `params` may be abstract, and nothing runs on a device."""
     optimizer = method.optimizer
     if not method.in_rounds:
         wire = optimizer.wire(params, num_workers=workers, step=None)
@@ -83,16 +84,18 @@ def exchange_of(method: Method, params: Any, workers: int) -> Exchange:
 
 
 def scape_method(name: str, density: float, **options: Any) -> Method:
-    """SCAPE at a density, with further options of `scape_jax.scape`."""
+    """Returns the simulated method for SCAPE at a density, with further options of `scape_jax.scape`."""
     return Method(name, lambda: scape_jax.scape(1e-3, density, axis_name="data", **options))
 
 
 def compressed_method(optimizer: str, bits: int) -> Method:
-    """A dense optimizer with `optimizer.bits`, whose exchange is all that the simulation needs."""
+    """Returns the simulated method for a dense optimizer with `optimizer.bits`. Only its traffic is modelled."""
     return Method(f"{optimizer}_{bits}bit", lambda: scape_jax.compress("data", bits), bits=bits)
 
 
-def _gasloc(topology: Callable[[], gasloc_jax.Topology], payload_dtype: Any = None) -> Callable[[], Any]:
+def _gasloc_factory(
+    topology: Callable[[], gasloc_jax.Topology], payload_dtype: DTypeLike | None = None
+) -> Callable[[], Any]:
     return lambda: gasloc_jax.gasloc(None, topology(), "worker", payload_dtype=payload_dtype)
 
 
@@ -111,16 +114,16 @@ def _make_methods() -> tuple[Method, ...]:
     methods.append(Method("diloco", lambda: gasloc_jax.diloco(axis_name="worker")))
     for peers, topology in ((1, gasloc_jax.random_pairs), (2, gasloc_jax.random_ring)):
         for suffix, dtype in (("", None), ("_bf16", jnp.bfloat16), ("_int8", jnp.int8)):
-            methods.append(Method(f"gasloc_{peers}peer{suffix}", _gasloc(topology, dtype)))
-    methods.append(Method("gasloc_1peer_fragments4", _gasloc(gasloc_jax.random_pairs), 4))
+            methods.append(Method(f"gasloc_{peers}peer{suffix}", _gasloc_factory(topology, dtype)))
+    methods.append(Method("gasloc_1peer_fragments4", _gasloc_factory(gasloc_jax.random_pairs), 4))
     return tuple(methods)
 
 
 METHODS: dict[str, Method] = {method.name: method for method in _make_methods()}
 
 
-def method_of(method: str | Method) -> Method:
-    """The method of this name; raises ValueError with the nearest name for an unknown one."""
+def resolve_method(method: str | Method) -> Method:
+    """Looks up a method by name. For an unknown one, raises ValueError with the closest name."""
     if isinstance(method, Method):
         return method
     if method not in METHODS:

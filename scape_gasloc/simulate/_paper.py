@@ -1,6 +1,6 @@
-"""The step times of SCAPE's paper (arXiv 2607.01678): the sparse ones predicted from the dense ones alone.
+"""Predicts the sparse step times of SCAPE's paper (arXiv 2607.01678) from its dense ones alone.
 
-The paper has three dense figures: two step times at 64 GPUs, and how well 4 to 64 GPUs scale. Three unknowns explain them:
+The paper has three dense results: two step times at 64 GPUs, and how well 4 to 64 GPUs scale. Three unknowns explain them:
 
     secs = compute of a GPU's part  +  a time that no number of workers shortens  +  bytes of the ring / bandwidth
 
@@ -35,13 +35,7 @@ PUBLISHED_SCALING = {0.1: 0.372, 0.01: 0.478}
 
 @dataclasses.dataclass(frozen=True)
 class Fit:
-    """The three unknowns.
-
-    Attributes:
-      compute_secs: forward and backward pass of the larger model at 64 GPUs.
-      fixed_secs: part of every step.
-      bits: payload rate of a GPU's link, bit/s.
-    """
+    """Holds the fit: the larger model's compute time on 64 GPUs, the fixed time per step, and a link's payload bit/s."""
 
     compute_secs: float
     fixed_secs: float
@@ -49,8 +43,8 @@ class Fit:
 
 
 @dataclasses.dataclass(frozen=True)
-class Figure:
-    """A published figure and its prediction; seconds, or for scaling a fraction."""
+class Result:
+    """Pairs a published step time or scaling efficiency with its prediction."""
 
     name: str
     published: float
@@ -63,7 +57,7 @@ class Figure:
 
 @functools.cache
 def fit() -> Fit:
-    """Solves the three equations of the dense figures."""
+    """Fits compute time, fixed overhead and bandwidth to the paper's three dense results."""
     measured = [
         ("llama500m", MANY, DENSE_SECS["llama500m"]),
         (_LARGER, MANY, DENSE_SECS[_LARGER]),
@@ -79,7 +73,7 @@ def fit() -> Fit:
 
 
 def _relative_compute(name: str, workers: int) -> float:
-    """Operations of a GPU in a step, relative to those of the larger model at 64 GPUs."""
+    """Returns the FLOPs per GPU and step, relative to the larger model on 64 GPUs."""
     return _step_flops(name) / _step_flops(_LARGER) * MANY / workers
 
 
@@ -100,16 +94,16 @@ def step_secs(name: str, workers: int, density: float | None) -> float:
     return predict(method, params, workers, Network(upload_bits=fitted.bits), machine).step_secs
 
 
-def figures() -> list[Figure]:
-    """The paper's sparse figures: step times at 64 GPUs, and strong scaling of the larger model."""
+def results() -> list[Result]:
+    """Predicts the paper's sparse results: step times on 64 GPUs, and strong scaling of the larger model."""
     times = [
-        Figure(f"{name}, d={density:g}, {MANY} GPUs, secs", published, step_secs(name, MANY, density))
+        Result(f"{name}, d={density:g}, {MANY} GPUs, secs", published, step_secs(name, MANY, density))
         for (name, density), published in PUBLISHED.items()
     ]
     scaling = []
     for density, published in PUBLISHED_SCALING.items():
         predicted = step_secs(_LARGER, FEW, density) / (step_secs(_LARGER, MANY, density) * MANY / FEW)
-        scaling.append(Figure(f"{_LARGER}, d={density:g}, scaling {FEW} to {MANY}", published, predicted))
+        scaling.append(Result(f"{_LARGER}, d={density:g}, scaling {FEW} to {MANY}", published, predicted))
     return times + scaling
 
 

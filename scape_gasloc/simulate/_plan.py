@@ -33,7 +33,7 @@ CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "d
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Plan:
-    """What is known about a run before it starts.
+    """Predicts the step times of a planned run from its settings, network and devices.
 
     Attributes:
       config: settings of the run; those of the mesh are ignored.
@@ -52,11 +52,11 @@ class Plan:
     local_steps: int = 30
 
     def tokens(self, workers: int | None = None) -> float:
-        """Tokens of one worker in a step."""
+        """Returns the tokens per worker and step."""
         return self.config.tokens_per_step / (workers or self.workers)
 
     def machine(self, optimizer: str, tokens: float) -> Machine:
-        """The times of a worker with this optimizer and this many tokens in a step."""
+        """Returns a worker's compute times for this optimizer and this many tokens per step."""
         secs, parameters = tokens * self.token_secs, models.num_params(self.config.model.build())
         update = outer = 0.0
         if self.device is not None:
@@ -69,18 +69,18 @@ class Plan:
         """Predicts a step with `workers` workers and `tokens` tokens on each, by default those of the plan."""
         inner = "adamw" if method.in_rounds else method.name.partition("_")[0]
         machine = self.machine(inner, tokens or self.tokens(workers))
-        return self._predict(method, machine, workers or self.workers)
+        return self._predict_step(method, machine, workers or self.workers)
 
-    def predict_own(self) -> Prediction:
+    def predict_configured(self) -> Prediction:
         """Predicts a step by the method that the settings name."""
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if config.optimizer.whiten and self.device is not None:
             whitening = whitening_secs(self.device, config.model.build())
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
-        return self._predict(configured(config), machine, self.workers, config.outer.delay)
+        return self._predict_step(method_from_config(config), machine, self.workers, config.outer.delay)
 
-    def _predict(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
+    def _predict_step(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
         model = self.config.model.build()
         if method.bits and self.device is not None:
             secs = cast(float, machine.update_secs) + compression_secs(self.device, model)
@@ -93,22 +93,19 @@ class Plan:
     def curve(
         self, methods: Sequence[Method], workers: Sequence[int], *, strong: bool
     ) -> Iterator[tuple[str, list[Prediction]]]:
-        """Yields the name of each method, and its predictions for each number of workers.
-
-        strong: divide the plan's global batch among the workers, instead of giving each worker its share in the plan.
-        """
+        """Yields each method's name and its predictions by worker count, under strong or weak scaling."""
         for method in methods:
             yield method.name, [self.predict(method, w, None if strong else self.tokens()) for w in workers]
 
 
 def secs_per_token(config: Config, device: Device, utilisation: float) -> float:
-    """Seconds that the devices of a worker take for a token in forward and backward pass, at this share of their peak."""
+    """Returns a worker's forward and backward time per token, at this fraction of its devices' peak FLOP/s."""
     flops = utilisation * device.flops * config.mesh.devices / config.linked_workers
     return flops_per_token(config.model.build(), config.data.length) / flops
 
 
-def configured(config: Config) -> Method:
-    """The method that the settings name."""
+def method_from_config(config: Config) -> Method:
+    """Returns the simulated method that matches a run's settings."""
     if config.outer.name != "none":
         return Method(f"config: {config.outer.name}", lambda: make_outer(config), config.outer.fragments)
     optimizer = config.optimizer
@@ -118,7 +115,7 @@ def configured(config: Config) -> Method:
 
 
 def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
-    """Methods to compare, from the most to the least similar to dense training.
+    """Returns the methods to compare, from the most to the least similar to dense training.
 
     They send narrower numbers, fewer entries, or less often. Signs come before masks, because masks end at a higher loss in
     short runs (docs/benchmarks/loss.md). Methods with more fragments than the model has layers are left out.
@@ -136,7 +133,7 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
 
 
 def swarm_advice(plan: Plan, own: Prediction) -> list[str]:
-    """What the link of a swarm's only reachable member must carry; nothing for a run that looks like no swarm."""
+    """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
     config, bits = plan.config, float(np.min(plan.network.upload_bits))
     is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
     if plan.workers < 3 or not (config.swarm.is_on or is_likely):
@@ -153,15 +150,15 @@ def swarm_advice(plan: Plan, own: Prediction) -> list[str]:
 
 
 def curve_methods() -> list[Method]:
-    """The methods of `CURVES`."""
+    """Returns the methods that the scaling curves show."""
     known = {method.name: method for method in alternatives((0.1, 0.01))}
     return [known[name] for name in CURVES]
 
 
-def advice(
+def recommend(
     rows: Sequence[Prediction], own: OptimizerConfig, has_room: Callable[[str, int], bool]
 ) -> tuple[Prediction, str]:
-    """Chooses among the methods of docs/choosing.md; returns row and reason. has_room: for an optimizer with its bits.
+    """Returns the best method of docs/choosing.md and the reason. `has_room(name, bits)` tells whether one fits.
 
     This is the first in its order that spends a tenth of its step or less on exposed communication: later ones have little
     left to save, and differ more from dense training. If there is none, it is the fastest.
@@ -193,7 +190,7 @@ def advice(
 
 
 def as_dict(row: Prediction) -> dict[str, Any]:
-    """A prediction as plain numbers for JSON."""
+    """Converts a prediction to plain numbers for JSON."""
     fields = dataclasses.asdict(row) | {"step_secs": row.step_secs}
     del fields["idle_share"]
     return fields

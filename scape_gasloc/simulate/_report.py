@@ -12,8 +12,8 @@ import jax
 from scape_gasloc import _json
 from scape_gasloc.report.progress import amount
 from scape_gasloc.simulate import _paper as paper
-from scape_gasloc.simulate._picture import scaling_figure
 from scape_gasloc.simulate._plan import DENSE, Plan, as_dict, curve_methods
+from scape_gasloc.simulate._scaling_plot import scaling_figure
 from scape_gasloc.simulate._simulate import Comparison, Prediction
 
 COLUMNS = ("method", "step ms", "compute ms", "exposed ms", "update ms", "to dense", "sent")
@@ -24,12 +24,15 @@ GOAL = 0.15  # relative error of a prediction
 
 
 def plan_rows(rows: Sequence[Prediction]) -> list[tuple[str, ...]]:
-    """Table cells under `COLUMNS`; `rows` must include dense AdamS."""
+    """Formats predictions as table rows that match `COLUMNS`. They must include dense AdamS."""
     dense = next(row for row in rows if row.method == DENSE.name)
     return [
         (
             row.method,
-            *(_ms(secs) for secs in (row.step_secs, row.compute_secs, row.exposed_secs, row.update_secs)),
+            *(
+                _format_ms(secs)
+                for secs in (row.step_secs, row.compute_secs, row.exposed_secs, row.update_secs)
+            ),
             f"{dense.step_secs / row.step_secs:.2f}x",
             amount(row.sent_bytes),
         )
@@ -38,17 +41,17 @@ def plan_rows(rows: Sequence[Prediction]) -> list[tuple[str, ...]]:
 
 
 def curve_rows(curves: Mapping[str, Sequence[Prediction]]) -> list[tuple[str, ...]]:
-    """Table cells: the step time in milliseconds for each number of workers."""
-    return [(name, *(_ms(row.step_secs) for row in rows)) for name, rows in curves.items()]
+    """Formats each method's step times in milliseconds, with a column per worker count."""
+    return [(name, *(_format_ms(row.step_secs) for row in rows)) for name, rows in curves.items()]
 
 
 def paper_rows() -> list[tuple[str, ...]]:
-    """Table cells under `PAPER_COLUMNS`."""
-    return [(f.name, f"{f.published:.3f}", f"{f.predicted:.3f}", f"{f.error:+.0%}") for f in paper.figures()]
+    """Formats the paper's results and their predictions as rows that match `PAPER_COLUMNS`."""
+    return [(f.name, f"{f.published:.3f}", f"{f.predicted:.3f}", f"{f.error:+.0%}") for f in paper.results()]
 
 
 def measured_rows(comparisons: Sequence[Comparison]) -> list[tuple[str, ...]]:
-    """Table cells under `MEASURED_COLUMNS`; a last row counts the predictions within the goal."""
+    """Formats comparisons as rows that match `MEASURED_COLUMNS`, and counts those within the goal in a last row."""
     rows = []
     for c in comparisons:
         secs = (f"{value:.3f}" for value in (c.predicted_secs, c.measured_secs))
@@ -57,12 +60,12 @@ def measured_rows(comparisons: Sequence[Comparison]) -> list[tuple[str, ...]]:
     return [*rows, (f"{near} of {len(comparisons)} within {GOAL:.0%}", "", "", "", "")]
 
 
-def _ms(secs: float) -> str:
+def _format_ms(secs: float) -> str:
     return f"{secs * 1e3:,.0f}" if secs >= 0.1 else f"{secs * 1e3:.3g}"
 
 
 def markdown(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
-    """The lines of a Markdown table."""
+    """Returns the lines of a Markdown table."""
     return [f"| {' | '.join(line)} |" for line in (columns, ["---"] * len(columns), *rows)]
 
 
@@ -77,13 +80,7 @@ def write_scaling(
     command: str,
     with_paper: bool,
 ) -> None:
-    """Writes the plan's rows and its scaling over `workers` to scaling.md, scaling.json and scaling.png.
-
-    Args:
-      text: paragraphs above the tables.
-      title: of the picture.
-      with_paper: append the paper's figures.
-    """
+    """Writes scaling.md, scaling.json and scaling.png, with `text` above the tables and optionally the paper's results."""
     methods, columns = curve_methods(), ("method", *(f"{w}" for w in workers))
     strong, weak = (dict(plan.curve(methods, workers, strong=kind)) for kind in (True, False))
     versions = (
@@ -106,7 +103,7 @@ def write_scaling(
         result[kind] = {name: [as_dict(row) for row in curve] for name, curve in curves.items()}
     if with_paper:
         paragraphs += [PAPER, "\n".join(markdown(PAPER_COLUMNS, paper_rows())), paper.explanation()]
-        result["paper"] = [dataclasses.asdict(f) | {"error": f.error} for f in paper.figures()]
+        result["paper"] = [dataclasses.asdict(f) | {"error": f.error} for f in paper.results()]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8", errors="replace")
     (folder / "scaling.json").write_text(_json.dumps(result, indent=1) + "\n")

@@ -6,7 +6,7 @@
     prediction = simulate.predict("scape_d0.01_index", params, 64, network, machine)
 
 Every message is followed over its sender's and its receiver's link (scape_gasloc/network). Workers that differ are
-followed one by one, which shows how long each waits for others (_run.py). Bytes are the libraries' closed forms
+followed one by one, which shows how long each waits for others (_timeline.py). Bytes are the libraries' closed forms
 (_methods.py). `compare` checks all this against measurements; scape-gasloc plan prints it before a run.
 """
 
@@ -18,17 +18,17 @@ from typing import Any
 
 import numpy as np
 
-from scape_gasloc.launch._links import MTU_BYTES
+from scape_gasloc.launch._network_namespaces import MTU_BYTES
 from scape_gasloc.network._links import Links, Machine, Network, tcp_share
-from scape_gasloc.simulate._methods import ROUNDS, Method, exchange_of, method_of
-from scape_gasloc.simulate._run import Run, run_rounds, run_steps
+from scape_gasloc.simulate._methods import ROUNDS, Method, exchange_of, resolve_method
+from scape_gasloc.simulate._timeline import Run, run_rounds, run_steps
 
 _STEPS = 3  # to simulate by default: the first one includes the start, the others show the long run
 
 
 @dataclasses.dataclass(frozen=True)
 class Prediction:
-    """Time and bytes of one inner step, as means over the workers; of a method in rounds, the step's share of a round.
+    """Holds the mean time and bytes of one inner step. For a method in rounds, they are the step's share of a round.
 
     Attributes:
       method: name of the method.
@@ -37,7 +37,7 @@ class Prediction:
       compute_secs: forward and backward pass.
       exposed_secs: communication and waiting that no computation hides.
       update_secs: the optimizer, and in rounds the outer one.
-      sent_bytes: what a worker sends, by the closed form.
+      sent_bytes: what a worker sends, computed analytically.
       idle_share: float64 (W,), the share of each worker's time in which it neither computes nor moves its bytes as fast as
         its own links could.
     """
@@ -94,7 +94,7 @@ def simulate(
       >>> round(run.secs, 3)  # 0.1 s and 1.5 * 32 Mbit
       0.58
     """
-    method = method_of(method)
+    method = resolve_method(method)
     if isinstance(workers, bool) or not isinstance(workers, int) or workers < 1:
         raise ValueError(f"workers must be a whole number >= 1, got {workers!r}. One worker sends nothing.")
     repeats = (ROUNDS if method.in_rounds else _STEPS) if repeats is None else repeats
@@ -140,7 +140,7 @@ def predict(
       >>> round(step.exposed_secs, 3), step.sent_bytes  # 32 Mbit in four steps
       (0.08, 1000000.0)
     """
-    method = method_of(method)
+    method = resolve_method(method)
     run = simulate(method, params, workers, network, machine, local_steps=local_steps, delay=delay)
     steps = float(np.mean(local_steps)) if method.in_rounds else 1.0
     steps_taken = len(run.ends) * steps
@@ -155,7 +155,7 @@ def predict(
 
 @dataclasses.dataclass(frozen=True)
 class Comparison:
-    """A measured time of a step or round, with its prediction."""
+    """Pairs the measured time of a step or round with its prediction."""
 
     method: str
     bandwidth: float
@@ -164,7 +164,7 @@ class Comparison:
 
     @property
     def error(self) -> float:
-        """Relative error; positive if the prediction is too slow."""
+        """Returns the relative error, which is positive if the prediction is too slow."""
         return self.predicted_secs / self.measured_secs - 1.0
 
 
@@ -205,7 +205,7 @@ def compare(
         for key in _CELL[1:]:
             if isinstance(cell[key], bool) or not isinstance(cell[key], numbers.Real):
                 raise ValueError(f"{key} of a cell must be a number, got {cell[key]!r}: {dict(cell)}.")
-        method = method_of(str(cell["method"]))
+        method = resolve_method(str(cell["method"]))
         sent, measured_bytes = exchange_of(method, params, workers).sent_bytes, float(cell["bytes_per_step"])
         if not (math.isfinite(cell["step_secs"]) and cell["step_secs"] > 0):
             raise ValueError(
@@ -221,15 +221,15 @@ def compare(
             )
         link = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
         secs = (
-            simulate(method, params, workers, link, _machine_of(cell, machine), local_steps=steps).secs
+            simulate(method, params, workers, link, _with_timings(cell, machine), local_steps=steps).secs
             / steps
         )
         rows.append(Comparison(method.name, float(cell["bandwidth"]), secs, float(cell["step_secs"])))
     return rows
 
 
-def _machine_of(cell: Mapping[str, Any], machine: Machine) -> Machine:
-    """The machine with the times that a cell has measured."""
+def _with_timings(cell: Mapping[str, Any], machine: Machine) -> Machine:
+    """Returns `machine` with the compute and update times that a benchmark cell measured."""
     return dataclasses.replace(
         machine,
         forward_secs=0.0,

@@ -1,4 +1,4 @@
-"""The memory of a step or round on a device, from the program that XLA compiles for H100s; no GPU is needed.
+"""Reads the device memory of a step or round from XLA's compiled program for H100s. No GPU is needed.
 
 `estimate_memory` in scape_gasloc/train/_memory.py counts what must be there. This is XLA's own plan of the memory:
 arguments, which stay between steps, and temporary buffers.
@@ -27,7 +27,7 @@ from scape_gasloc.train.schedules import make_schedule
 
 @dataclasses.dataclass(frozen=True)
 class CompiledMemory:
-    """Bytes on one device."""
+    """Holds the bytes that a compiled program needs on one device."""
 
     kept_bytes: int
     """Kept between steps: parameters, the optimizer's state and a batch."""
@@ -54,18 +54,15 @@ def compiled_memory(config: settings.Config) -> CompiledMemory:
     return CompiledMemory(**fields)
 
 
-# In a process that has the compiler -------------------------------------------------------------------------------
-
-
 def main(values: str) -> None:
-    """Prints the fields of CompiledMemory as a line of JSON."""
+    """Prints the fields of CompiledMemory as a line of JSON. It runs in the compiler's subprocess."""
     config = settings.update(settings.Config(), json.loads(values))
     jax.config.update("jax_num_cpu_devices", config.mesh.devices)
     if _has_attention_kernel(config, on_gpu=True):
         gpu_compiler.allow_cudnn()
         config = settings.update(config, {"model.attention": "cudnn"})
     began = time.perf_counter()
-    stats = _memory_of(config)
+    stats = _compiled_memory_stats(config)
     memory = CompiledMemory(
         kept_bytes=stats.argument_size_in_bytes,
         temporary_bytes=stats.temp_size_in_bytes,
@@ -75,29 +72,29 @@ def main(values: str) -> None:
     print(json.dumps(dataclasses.asdict(memory)), flush=True)
 
 
-def _memory_of(config: settings.Config) -> Any:
+def _compiled_memory_stats(config: settings.Config) -> Any:
     count = devices_for(config, config.mesh.devices)
     if config.optimizer.offload == "off" or count != config.mesh.devices:
-        return _compiled(config, count).memory_analysis()
+        return _compile_step(config, count).memory_analysis()
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
     config = _with_kernels(config)
-    step = _step(config, jax.devices("cpu")[:count])
-    return gpu_compiler.compiled(_lowered(config, step, step.mesh), count).get_compiled_memory_stats()
+    step = _build_step(config, jax.devices("cpu")[:count])
+    return gpu_compiler.compiled(_lower_step(config, step, step.mesh), count).get_compiled_memory_stats()
 
 
-def _step(config: settings.Config, devices: list[Any]) -> Any:
+def _build_step(config: settings.Config, devices: list[jax.Device]) -> Any:
     return make_step(config, make_schedule(config.schedule, config.run.steps), mesh_of(config, devices))[1]
 
 
-def _compiled(config: settings.Config, count: int) -> jax.stages.Compiled:
-    """The step or round for so many H100s."""
-    step = _step(config, gpu_compiler.devices(count))
+def _compile_step(config: settings.Config, count: int) -> jax.stages.Compiled:
+    """Compiles the step or round for `count` H100s."""
+    step = _build_step(config, gpu_compiler.devices(count))
     with jax.sharding.use_abstract_mesh(step.mesh.abstract_mesh):
-        return _lowered(config, step, step.mesh).compile()
+        return _lower_step(config, step, step.mesh).compile()
 
 
 def _with_kernels(config: settings.Config) -> settings.Config:
-    """Names SCAPE's kernels in the settings, because on CPU devices it does not take them by itself."""
+    """Selects the Pallas kernels explicitly, since "auto" would not choose them on CPU devices."""
     if config.optimizer.implementation != "auto" or config.mesh.devices_of_worker > 1:
         return config
     try:
@@ -108,10 +105,10 @@ def _with_kernels(config: settings.Config) -> settings.Config:
     return named
 
 
-def _lowered(config: settings.Config, step: Any, mesh: Mesh) -> jax.stages.Lowered:
+def _lower_step(config: settings.Config, step: Any, mesh: Mesh) -> jax.stages.Lowered:
     params, rows = models.abstract_params(config.model.build()), config.data.global_batch
 
-    def batch(sharding: Any, *leading: int) -> dict[str, Any]:
+    def batch(sharding: NamedSharding, *leading: int) -> dict[str, Any]:
         ids = lambda n: jax.ShapeDtypeStruct((*leading, config.data.length + n), np.int32, sharding=sharding)  # noqa: E731
         return {"tokens": ids(1)} | ({"documents": ids(0)} if config.data.mask_documents else {})
 

@@ -52,23 +52,23 @@ _WITHOUT_DEVICE = (
 
 
 def folder() -> Path:
-    """The folder into which `make gpu-compile` installs the compiler for the JAX that runs here."""
+    """Returns the folder into which `make gpu-compile` installs the compiler for this JAX version."""
     return Path(os.environ.get("GPU_COMPILE_DIR") or ROOT / ".gpu-compile").absolute() / jax.__version__
 
 
 def triton_folder() -> Path:
-    """The folder of Triton and jax-triton, separate because a process that sees the compiler has a GPU plugin."""
+    """Returns the folder of Triton and jax-triton. It is separate, since the compiler's folder brings a GPU plugin."""
     return folder().with_name(f"{jax.__version__}-triton")
 
 
 def missing() -> list[str]:
-    """Parts of the compiler that `folder` lacks."""
+    """Lists the compiler's components that are missing from `folder`."""
     parts = ("jax_plugins/xla_cuda13", "nvidia/cu13/bin/ptxas", "nvidia/cu13/nvvm/libdevice")
     return [str(folder() / part) for part in parts if not (folder() / part).exists()]
 
 
 def installed() -> bool:
-    """Whether this environment includes the compiler, by the extra `cuda`."""
+    """Returns whether this environment includes the compiler, through the `cuda` extra."""
     try:
         return importlib.util.find_spec("jax_plugins.xla_cuda13") is not None
     except ModuleNotFoundError:  # jax_plugins itself is missing
@@ -119,11 +119,8 @@ def run(
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-# Inside that process ---------------------------------------------------------------------------------------------
-
-
 def devices(count: int, target: str = H100) -> list[Any]:
-    """GPUs that exist only for the compiler."""
+    """Returns compile-only GPU devices. Call it in the subprocess that `run` starts."""
     from jax.experimental import topologies
 
     return topologies.get_topology_desc(
@@ -133,7 +130,7 @@ def devices(count: int, target: str = H100) -> list[Any]:
 
 def allow_cudnn() -> None:
     """Lets JAX lower cuDNN's attention as for an H100, although there is no GPU. The program can be inspected, not run."""
-    _compat.pretend_cudnn(_CUDNN, 9.0)
+    _compat.mock_cudnn_checks(_CUDNN, 9.0)
 
 
 def compiled(lowered: jax.stages.Lowered, count: int = 1) -> Any:

@@ -5,9 +5,9 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from scape_gasloc._here import install
-from scape_gasloc.text._columns import columns_to_read, texts_of
-from scape_gasloc.text._sources import START, Block, Position, packed
+from scape_gasloc._shell_commands import install
+from scape_gasloc.text._columns import columns_to_read, iter_texts
+from scape_gasloc.text._sources import START, Block, Position, batch_by_size
 
 PRESETS: dict[str, tuple[str, str, str]] = {
     "openwebtext": ("Skylion007/openwebtext", "", "train"),
@@ -19,15 +19,9 @@ _ROWS = 128
 
 
 class HubSource:
-    """A split of a data set, which is read file by file.
+    """Streams a split of a hub data set, or of a folder with the same layout, file by file.
 
-    Args:
-      name: OWNER/NAME on the hub, or a folder.
-      subset: the subset, or "" if there is only one.
-      split: the split, such as "train".
-      column: the column of text.
-      revision: a branch, tag or commit, or "" for the newest commit. The commit is recorded.
-      limit_bytes: the maximum size of a document.
+    `subset` is "" if there is only one. An empty `revision` means the newest commit, and the commit is recorded.
     """
 
     def __init__(
@@ -49,7 +43,7 @@ class HubSource:
         self.name, self.subset, self.split, self.column = name, subset, split, column
         self._limit_bytes = limit_bytes
         try:
-            self.revision = "" if pathlib.Path(name).is_dir() else _commit(name, revision)
+            self.revision = "" if pathlib.Path(name).is_dir() else _resolve_commit(name, revision)
             data = datasets.load_dataset(
                 name, subset or None, split=split, revision=self.revision or None, streaming=True
             )
@@ -78,13 +72,13 @@ class HubSource:
         files = self._data.num_shards
         for index in range(first, files):
             part = self._data.shard(num_shards=files, index=index)
-            for rows in packed(texts_of(part.skip(done).iter(_ROWS), limit=self._limit_bytes)):
+            for rows in batch_by_size(iter_texts(part.skip(done).iter(_ROWS), limit=self._limit_bytes)):
                 done, row = done + len(rows), row + len(rows)
                 yield Block("rows", self.name, row - len(rows) + 1, rows, (index, done, row), row)
             done = 0
 
 
-def _commit(name: str, revision: str) -> str:
+def _resolve_commit(name: str, revision: str) -> str:
     from huggingface_hub import HfApi
 
     return HfApi().dataset_info(name, revision=revision or None).sha or revision

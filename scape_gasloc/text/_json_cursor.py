@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text._stored import Refused
+from scape_gasloc.text._raw_files import Unreadable
 
 _CHUNK_CHARACTERS = 2**20
 _BLANKS = " \t\n"
@@ -21,19 +21,13 @@ JSON = json.JSONDecoder(strict=False)
 
 
 class Cursor:
-    """A place in a file of JSON. Its methods raise EOFError if the file ends too early.
-
-    Args:
-      file: the text.
-      name: what errors call the file.
-      limit: how many characters of a value are held in memory.
-    """
+    """Reads JSON incrementally, buffering `limit` characters of a value. Its methods raise EOFError on a truncated file."""
 
     def __init__(self, file: TextIO, name: str, limit: int):
         self._file, self.name, self._limit = file, name, limit
         self._text, self._at, self._passed_lines = "", 0, 0
 
-    def _more(self, characters: int = 0) -> bool:
+    def _refill_buffer(self, characters: int = 0) -> bool:
         if not (data := self._file.read(max(characters, _CHUNK_CHARACTERS))):
             return False
         self._passed_lines += self._text.count("\n", 0, self._at)
@@ -47,20 +41,20 @@ class Cursor:
                 if self._text[self._at] not in _BLANKS:
                     return self._text[self._at]
                 self._at += 1
-            if not self._more():
+            if not self._refill_buffer():
                 return ""
 
     def take(self, expected: str) -> None:
-        """Passes the next character, which must be the `expected` one."""
+        """Consumes the next character, which must be `expected`."""
         character = self.peek()
         if not character:
             raise EOFError
         if character != expected:
-            raise self._error(f"{expected!r} is missing before {character!r}")
+            raise self._syntax_error(f"{expected!r} is missing before {character!r}")
         self._at += 1
 
     def value(self) -> tuple[str, Any] | None:
-        """Passes the next value and returns it, as written and parsed. Stays before one that is too long, with None."""
+        """Consumes the next value and returns it raw and parsed. If it is too long, returns None without advancing."""
         self.peek()
         while True:
             size = len(self._text)
@@ -68,51 +62,51 @@ class Cursor:
             try:
                 value, end = JSON.raw_decode(self._text, self._at)
             except RecursionError as error:
-                raise self._error("values inside each other too deeply") from error
+                raise self._syntax_error("values inside each other too deeply") from error
             except json.JSONDecodeError as error:
                 # Either the value goes on after the text that was read so far, or it is wrong.
                 open_string = error.msg.startswith("Unterminated string")
                 if open_string or error.pos > size - _CUT_CHARACTERS:
                     if held > self._limit + _CUT_CHARACTERS:
                         return None
-                    if self._more(min(held, self._limit - held)):
+                    if self._refill_buffer(min(held, self._limit - held)):
                         continue
                     if open_string or error.pos >= len(self._text.rstrip()):
                         raise EOFError from error
-                raise self._error(error.msg, error.pos) from error
+                raise self._syntax_error(error.msg, error.pos) from error
             if end <= size - _CUT_CHARACTERS or not isinstance(value, int | float):
                 break
             if held > self._limit + _CUT_CHARACTERS:
                 return None
-            if not self._more():
+            if not self._refill_buffer():
                 break
         start, self._at = self._at, end
         return self._text[start:end], value
 
     def back(self, written: str) -> None:
-        """Returns to the start of the value that was just passed."""
+        """Rewinds to the start of the value that was just consumed."""
         self._at -= len(written)
 
     def skip(self) -> None:
-        """Passes the next value, however long it is. Only its quotes and brackets are looked at."""
+        """Skips the next value, however long, by matching only quotes and brackets."""
         if self.peek() not in ('"', "[", "{"):
-            self._run(_WORD, "")
+            self._skip_matching(_WORD, "")
             return
         depth = 0
         while True:
             sign = self._text[self._at]
             self._at += 1
             if sign == '"':
-                self._run(_IN_STRING, "\\")
+                self._skip_matching(_IN_STRING, "\\")
                 self._at += 1
             else:
                 depth += 1 if sign in "[{" else -1
             if not depth:
                 return
-            self._run(_TO_BRACKET, "")
+            self._skip_matching(_TO_BRACKET, "")
 
-    def _run(self, pattern: re.Pattern[str], unfinished: str) -> None:
-        """Passes all that matches, up to a character that does not. A match may stop early before `unfinished`."""
+    def _skip_matching(self, pattern: re.Pattern[str], unfinished: str) -> None:
+        """Skips all text that matches `pattern`, across buffer refills. A match may stop early before `unfinished`."""
         while True:
             start = self._at
             match = pattern.match(self._text, start, start + _MATCHED_CHARACTERS)
@@ -120,14 +114,11 @@ class Cursor:
             following = self._text[self._at : self._at + 1]
             if self._at == start and following not in ("", unfinished):
                 return
-            if self._at == start and not self._more():
+            if self._at == start and not self._refill_buffer():
                 raise EOFError
 
     def items(self) -> Iterator[str | None]:
-        """Enters the next object or array, and stops before each of its values, which the caller must pass.
-
-        Yields their keys, or None in an array.
-        """
+        """Yields the next object's keys, or None per array element. The caller must consume each value."""
         start, end = "{}" if self.peek() == "{" else "[]"
         self.take(start)
         while self.peek() != end:  # This allows a comma after the last value.
@@ -142,8 +133,8 @@ class Cursor:
                 self.take(",")
         self.take(end)
 
-    def _error(self, problem: str, at: int | None = None) -> Refused:
+    def _syntax_error(self, problem: str, at: int | None = None) -> Unreadable:
         line = self._passed_lines + self._text.count("\n", 0, self._at if at is None else at) + 1
-        return Refused(
+        return Unreadable(
             f"{self.name} must be valid JSON, which it is not in line {line}: {problem}. Repair it there."
         )

@@ -14,24 +14,31 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, BinaryIO, Literal, Protocol
 
 from scape_gasloc.data import corpus
-from scape_gasloc.text import _json_records, _splits, _tables
+from scape_gasloc.text import _csv_tables, _json_records, _splits
 from scape_gasloc.text._columns import arrow_texts, parquet_column, parquet_rows, parquet_texts
-from scape_gasloc.text._stored import bytes_before, catch_corruption, cut, opened, skip, suffixes
-from scape_gasloc.text._tree import (
+from scape_gasloc.text._discovery import (
     PARQUET,
     TABLES,
     Kind,
     NoText,
     all_names,
     check_text,
-    head_of,
-    is_accessory,
-    is_manuscript,
+    detect_format,
+    filter_by_glob,
+    is_auxiliary,
+    is_code_or_docs,
     is_records,
     is_text_name,
-    kind_of,
-    matching,
-    names_below,
+    read_head,
+    select_files,
+)
+from scape_gasloc.text._raw_files import (
+    bytes_before,
+    catch_corruption,
+    open_decompressed,
+    skip,
+    split_blocks,
+    suffixes,
 )
 from scape_gasloc.text._utf8 import as_text, open_utf8
 
@@ -43,7 +50,7 @@ BLOCK_BYTES = 2**21
 
 @dataclasses.dataclass(frozen=True)
 class Block:
-    """Consecutive documents, and the position after them."""
+    """Holds consecutive unparsed documents, and the read position after them."""
 
     kind: Literal["lines", "records", "rows", "cells", "files", "library", "damaged", "too long"]
     name: str
@@ -66,7 +73,7 @@ class Block:
 
 
 class Source(Protocol):
-    """A source of documents."""
+    """Defines the interface of a document source."""
 
     total: int | None
     """The size in the unit of `Block.read`, if it is known."""
@@ -79,16 +86,10 @@ class Source(Protocol):
 
 
 class Files:
-    """Files below a folder, in the order of `names`.
+    """Reads documents from the files below a folder, in the order of `names`.
 
-    Args:
-      folder: the folder.
-      names: the paths of the files, relative to the folder.
-      column: the column of text in JSON, tables, parquet and Arrow files.
-      separator: separates the documents of a text file. With "", a file is one document.
-      limit_bytes: the maximum size of a document. Longer ones are skipped.
-      encoding: the encoding of text that is not Unicode.
-      validation: the files for validation, which are read first; if there are any, all others are for training.
+    An empty `separator` makes each text file one document. Documents over `limit_bytes` are skipped. `encoding` applies to
+    text that is not Unicode. Any `validation` files are read first, and all others are then for training.
     """
 
     def __init__(
@@ -115,21 +116,21 @@ class Files:
         self._kinds: dict[int, Kind] = {}
         for index, name in enumerate(names):
             if suffixes(name)[0] in (PARQUET, *TABLES):
-                self._check(index)
+                self._check_has_column(index)
 
-    def _check(self, index: int) -> None:
+    def _check_has_column(self, index: int) -> None:
         """Raises ValueError if a file has no such column. A long run would notice it only when it reaches the file."""
         path = self.folder / self.names[index]
         if self.kind(index) == "parquet":
             parquet_column(path, self.column)
         elif self.kind(index) == "table":
-            self._table(index)
+            self._table_layout(index)
 
     def kind(self, index: int) -> Kind:
         """Returns the format of a file."""
         if index not in self._kinds:
             path = self.folder / self.names[index]
-            self._kinds[index] = kind_of(path, self.column, self.separator, self.encoding)
+            self._kinds[index] = detect_format(path, self.column, self.separator, self.encoding)
         return self._kinds[index]
 
     def describe(self) -> dict[str, Any]:
@@ -137,12 +138,12 @@ class Files:
         return found | ({"validation": [*self.validation]} if self.validation else {})
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
-        for block in self._blocks(position):
+        for block in self._read_blocks(position):
             is_held_out = block.after <= (len(self.validation), 0, 0)
             split: corpus.Split = "validation" if is_held_out else "train"
             yield dataclasses.replace(block, split=split) if self.validation else block
 
-    def _blocks(self, position: Position) -> Iterator[Block]:
+    def _read_blocks(self, position: Position) -> Iterator[Block]:
         index, offset, line = position
         while index < len(self.names):
             kind, before = self.kind(index), self._before[index]
@@ -151,8 +152,13 @@ class Files:
                 yield block
                 index = block.after[0]
                 continue
-            readers = {"parquet": self._rows, "arrow": self._rows, "table": self._items, "json": self._items}
-            read = readers.get(kind, self._records)
+            readers = {
+                "parquet": self._arrow_blocks,
+                "arrow": self._arrow_blocks,
+                "table": self._item_blocks,
+                "json": self._item_blocks,
+            }
+            read = readers.get(kind, self._delimited_blocks)
             with catch_corruption() as intact:
                 for block in read(index, offset, line):
                     line = block.after[2]
@@ -162,26 +168,23 @@ class Files:
                 yield Block("damaged", self.names[index], line + 1, b"", end, before + self.sizes[index])
             index, offset, line = index + 1, 0, 0
 
-    def position_of(self, before: Position) -> Position | None:
-        """Converts a position of an earlier version, which counted the bytes of the stored file.
-
-        Returns None where that version misread the files: it took arrays and tables for lines and text.
-        """
+    def migrate_position(self, before: Position) -> Position | None:
+        """Converts a legacy position in stored bytes. Returns None for arrays and tables, which that version misread."""
         index, offset, line = before
         begun = range(min(index + 1, len(self.names)))
         if any(self.kind(done) in ("json", "table", "arrow") for done in begun):
             return None
         if not offset or self.kind(index) == "parquet":
             return before
-        with self._open(index) as (file, _):
-            return index, bytes_before(file, self._separator_of(index), line), line
+        with self._open_utf8(index) as (file, _):
+            return index, bytes_before(file, self._record_separator(index), line), line
 
-    def _open(self, index: int) -> contextlib.AbstractContextManager[tuple[io.BufferedReader, BinaryIO]]:
+    def _open_utf8(self, index: int) -> contextlib.AbstractContextManager[tuple[io.BufferedReader, BinaryIO]]:
         # A line of blanks looks like an empty one, so it separates documents, too.
         blank_lines = self.kind(index) == "text" and "\n\n" in self.separator
         return open_utf8(self.folder / self.names[index], self.names[index], self.encoding, blank_lines)
 
-    def _separator_of(self, index: int) -> bytes:
+    def _record_separator(self, index: int) -> bytes:
         """Returns the bytes between the records of a file."""
         return b"\n" if self.kind(index) == "lines" else self.separator.encode()
 
@@ -194,7 +197,7 @@ class Files:
             path = self.folder / self.names[index]
             with (
                 catch_corruption() as intact,
-                opened(path) if self.library else self._open(index) as (file, _),
+                open_decompressed(path) if self.library else self._open_utf8(index) as (file, _),
             ):
                 # One more byte shows whether the file is longer than the limit.
                 data = file.read(self.limit_bytes + 1)
@@ -204,12 +207,12 @@ class Files:
             index += 1
         return Block("library" if self.library else "files", "", 1, files, (index, 0, 0), before)
 
-    def _records(self, index: int, offset: int, line: int) -> Iterator[Block]:
+    def _delimited_blocks(self, index: int, offset: int, line: int) -> Iterator[Block]:
         """Yields lines of JSON, or the text between separators."""
-        name, separator, lines = self.names[index], self._separator_of(index), self.kind(index) == "lines"
-        with self._open(index) as (file, stored):
+        name, separator, lines = self.names[index], self._record_separator(index), self.kind(index) == "lines"
+        with self._open_utf8(index) as (file, stored):
             skip(file, offset)
-            for data, size in cut(file, separator, self.limit_bytes, BLOCK_BYTES):
+            for data, size in split_blocks(file, separator, self.limit_bytes, BLOCK_BYTES):
                 offset += size
                 count = 1 if data is None else data.count(separator)
                 kind = "too long" if data is None else "lines" if lines else "records"
@@ -217,35 +220,39 @@ class Files:
                 yield Block(kind, name, line + 1, data, after, min(stored.tell(), self.sizes[index]))  # type: ignore[arg-type]
                 line += count
 
-    def _items(self, index: int, done: int, line: int) -> Iterator[Block]:
+    def _item_blocks(self, index: int, done: int, line: int) -> Iterator[Block]:
         """Yields records of other JSON, or the column of a table."""
         name, is_json = self.names[index], self.kind(index) == "json"
-        with self._open(index) as (file, stored):
+        with self._open_utf8(index) as (file, stored):
             text = as_text(file)
             if is_json:
                 items: Iterator[Any] = _json_records.records(text, name, self.column, self.limit_bytes)
-            elif table := self._table(index):
-                items = _tables.cells(text, name, self._with_quotes(index, table), self.limit_bytes)
+            elif table := self._table_layout(index):
+                items = _csv_tables.cells(text, name, self._detect_quoting(index, table), self.limit_bytes)
             else:
                 items = iter(())
                 text.read()  # This raises an error if the file is damaged, not empty.
             kind: Literal["lines", "cells"] = "lines" if is_json else "cells"
-            for data in packed(itertools.islice(items, done, None)):
+            for data in batch_by_size(itertools.islice(items, done, None)):
                 done += len(data)
                 yield Block(kind, name, done - len(data) + 1, data, (index, done, done), stored.tell())
 
-    def _table(self, index: int) -> _tables.Table | None:
+    def _table_layout(self, index: int) -> _csv_tables.Table | None:
         """Returns the layout of a table, or None if the file is empty."""
-        head, complete = head_of(self.folder / self.names[index], self.encoding)
-        return _tables.table_of(head, complete, self.column, self.names[index]) if head.strip() else None
+        head, complete = read_head(self.folder / self.names[index], self.encoding)
+        return (
+            _csv_tables.require_layout(head, complete, self.column, self.names[index])
+            if head.strip()
+            else None
+        )
 
-    def _with_quotes(self, index: int, table: _tables.Table) -> _tables.Table:
+    def _detect_quoting(self, index: int, table: _csv_tables.Table) -> _csv_tables.Table:
         # Damage is reported when the rows are read.
-        with catch_corruption(), self._open(index) as (file, _):
-            table = _tables.with_quotes_of(as_text(file), self.names[index], table, self.limit_bytes)
+        with catch_corruption(), self._open_utf8(index) as (file, _):
+            table = _csv_tables.fit_quoting(as_text(file), self.names[index], table, self.limit_bytes)
         return table
 
-    def _rows(self, index: int, done: int, line: int) -> Iterator[Block]:
+    def _arrow_blocks(self, index: int, done: int, line: int) -> Iterator[Block]:
         """Yields the column of text of a parquet or Arrow file."""
         path, size = self.folder / self.names[index], self.sizes[index]
         if self.kind(index) == "parquet":
@@ -253,7 +260,7 @@ class Files:
         else:
             texts = arrow_texts(path, self.column, done, self.limit_bytes)
             total = 0  # Only reading the file would tell its rows.
-        for rows in packed(texts):
+        for rows in batch_by_size(texts):
             done += len(rows)
             read = size * done // total if total else size
             yield Block("rows", self.names[index], done - len(rows) + 1, rows, (index, done, done), read)
@@ -267,7 +274,7 @@ def stdlib(limit_bytes: int) -> Files:
     return source
 
 
-def local(
+def open_local(
     path: pathlib.Path,
     column: str,
     separator: str,
@@ -276,7 +283,7 @@ def local(
     encoding: str = "",
     by_names: bool = False,
 ) -> Files:
-    """Opens a file, or the files below a folder that `names_below` chooses.
+    """Opens a file, or the files below a folder that `select_files` chooses.
 
     `pattern` chooses the files whose names match it, such as "*.log", whatever they contain. With `by_names`, those of
     a folder that are named for validation are used as that, and those for testing are left in `Files.unread`.
@@ -285,21 +292,21 @@ def local(
         check_text(path)
         return Files(path.parent, [path.name], column, separator, limit_bytes, encoding)
     everything = all_names(path)
-    names = matching(everything, pattern) if pattern else [*filter(is_text_name, everything)]
-    uses = _splits.uses_of(names, is_records, is_manuscript) if by_names else {}
+    names = filter_by_glob(everything, pattern) if pattern else [*filter(is_text_name, everything)]
+    uses = _splits.infer_splits(names, is_records, is_code_or_docs) if by_names else {}
     held_out = [x for x in names if uses.get(x, "train") != "train"]
     if not held_out:
-        names = names_below(path, column, pattern, encoding, everything)
+        names = select_files(path, column, pattern, encoding, everything)
         return Files(path, names, column, separator, limit_bytes, encoding)
 
     def chosen(use: _splits.Use) -> list[str]:
         among = [x for x in names if uses[x] == use]
         with contextlib.suppress(NoText):
-            return names_below(path, column, pattern, encoding, among)
+            return select_files(path, column, pattern, encoding, among)
         return []
 
     train, any_records = chosen("train"), any(map(is_records, held_out))
-    is_no_corpus = all(is_accessory(x) and not is_records(x) for x in train) and len(train) < 3
+    is_no_corpus = all(is_auxiliary(x) and not is_records(x) for x in train) and len(train) < 3
     if not train or (any_records and is_no_corpus):
         raise ValueError(
             f"{path} has nothing to train on, only files that are named for validation or testing, such as {held_out[0]}. "
@@ -312,7 +319,7 @@ def local(
     return files
 
 
-def packed(items: Iterable[Any]) -> Iterator[list[Any]]:
+def batch_by_size(items: Iterable[Any]) -> Iterator[list[Any]]:
     """Yields texts, records, or lines with their cells, in lists of about a block's size."""
     block, size = [], 0
     try:

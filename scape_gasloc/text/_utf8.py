@@ -15,7 +15,7 @@ import unicodedata
 from collections.abc import Iterator
 from typing import Any, BinaryIO, TextIO
 
-from scape_gasloc.text._stored import Refused, opened
+from scape_gasloc.text._raw_files import Unreadable, open_decompressed
 
 _CHUNK_BYTES = 2**18
 _MARK = codecs.BOM_UTF8
@@ -59,11 +59,11 @@ def open_utf8(
       encoding: the encoding of text that is not Unicode. Such text is refused by "", and treated as broken by "utf-8".
       blank_lines: whether lines that hold only blanks become empty.
     """
-    with opened(path) as (file, stored):
-        text = _Utf8(file, name, codecs.lookup(encoding).name if encoding else "", blank_lines)
+    with open_decompressed(path) as (file, stored):
+        text = _Utf8Transcoder(file, name, codecs.lookup(encoding).name if encoding else "", blank_lines)
         try:
             yield io.BufferedReader(text, _CHUNK_BYTES), stored
-        except Refused as error:  # The damage may be the cause.
+        except Unreadable as error:  # The damage may be the cause.
             raise text.damage or error from None
         if text.damage is not None:
             raise text.damage
@@ -74,7 +74,7 @@ def as_text(file: io.BufferedReader) -> TextIO:
     return io.TextIOWrapper(file, "utf-8", "surrogateescape", newline="\n")
 
 
-class _Utf8(io.RawIOBase):
+class _Utf8Transcoder(io.RawIOBase):
     """Converts a file chunk by chunk. The first chunk that is not ASCII decides the encoding."""
 
     def __init__(self, file: BinaryIO, name: str, encoding: str, blank_lines: bool):
@@ -91,13 +91,13 @@ class _Utf8(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         while not self._ready and not self._ended:
-            self._ready = memoryview(self._next())
+            self._ready = memoryview(self._transcode_next_chunk())
         count = min(len(buffer), len(self._ready))
         buffer[:count] = self._ready[:count]
         self._ready = self._ready[count:]
         return count
 
-    def _chunk(self) -> bytes:
+    def _read_chunk(self) -> bytes:
         """Reads a full chunk. Decisions depend on it, so it must not depend on how many bytes each read returns."""
         parts, size = [], 0
         try:
@@ -109,34 +109,34 @@ class _Utf8(io.RawIOBase):
         self._ended = size < _CHUNK_BYTES
         return b"".join(parts)
 
-    def _next(self) -> bytes:
-        data = self._chunk()
+    def _transcode_next_chunk(self) -> bytes:
+        data = self._read_chunk()
         if not self._started:
             self._started = True
-            data = self._start(data)
+            data = self._sniff_first_chunk(data)
         if not self._encoding and not data.isascii():
-            self._encoding = self._decide(data)
-            self._decoder = _decoder(self._encoding)
+            self._encoding = self._detect_encoding(data)
+            self._decoder = _make_decoder(self._encoding)
         if self._decoder is not None:
             data = self._decoder.decode(data, self._ended).encode("utf-8", "surrogateescape")
         elif not self._encoding:
             self._line += data.count(b"\n")
-        return self._repaired(self._held + data)
+        return self._normalize(self._held + data)
 
-    def _start(self, data: bytes) -> bytes:
+    def _sniff_first_chunk(self, data: bytes) -> bytes:
         """Recognizes the encoding from the first chunk where that is possible; returns the chunk without its mark."""
         for mark, encoding in _MARKS.items():
             if data.startswith(mark):
                 self._encoding, data = encoding, data[len(mark) :]
                 break
         else:
-            self._encoding = _wide(data, self._ended) or _declared(data, self._name)
+            self._encoding = _detect_utf16_or_32(data, self._ended) or _declared_encoding(data, self._name)
             if not self._encoding and data.isascii():
-                self._encoding = _ascii_based(data, self._fallback)
-        self._decoder = _decoder(self._encoding)
+                self._encoding = _detect_7bit_encoding(data, self._fallback)
+        self._decoder = _make_decoder(self._encoding)
         return data
 
-    def _decide(self, data: bytes) -> str:
+    def _detect_encoding(self, data: bytes) -> str:
         """Returns the encoding of a file, given the first chunk that is not ASCII."""
         if _is_utf8(data, self._ended):
             return "utf-8"
@@ -151,9 +151,9 @@ class _Utf8(io.RawIOBase):
         if not re.search(rb"[\x80-\xfe]", rest) or not re.search(rb"[A-Za-z]|[\x80-\xff]{2}", rest):
             return "utf-8"
         line = self._line + text.count("\n", 0, text.index("\ufffd"))
-        raise Refused(_refusal(self._name, line, data))
+        raise Unreadable(_unknown_encoding_message(self._name, line, data))
 
-    def _repaired(self, data: bytes) -> bytes:
+    def _normalize(self, data: bytes) -> bytes:
         """Unifies line ends and removes byte order marks. Holds back the last bytes if the next chunk may change them."""
         self._held = b""
         if not self._ended and (match := _UNFINISHED.search(data, len(data) - 2)):
@@ -178,18 +178,15 @@ def _is_utf8(data: bytes, complete: bool) -> bool:
         return False
 
 
-def _decoder(encoding: str) -> codecs.IncrementalDecoder | None:
-    """Returns None for text that is UTF-8 or may be: it needs no conversion."""
+def _make_decoder(encoding: str) -> codecs.IncrementalDecoder | None:
+    """Returns an incremental decoder, or None if the text is or may be UTF-8 already."""
     if encoding in ("", "utf-8"):
         return None
     return codecs.getincrementaldecoder(encoding)("scape_gasloc.undecodable")
 
 
-def _wide(data: bytes, complete: bool) -> str:
-    """Returns the encoding of UTF-16 or UTF-32 without a byte order mark, or "" for other text.
-
-    Such text has zeros in spaces and line ends. Of the encodings that can decode it, the right one gives the most ASCII.
-    """
+def _detect_utf16_or_32(data: bytes, complete: bool) -> str:
+    """Detects UTF-16 or UTF-32 without a BOM by its zero bytes. Returns the variant that gives the most ASCII, or ""."""
     if b"\0" not in data or (complete and len(data) % 2):
         return ""
     head = data[:_WIDE_BYTES]
@@ -210,7 +207,7 @@ def _wide(data: bytes, complete: bool) -> str:
     return best[1]
 
 
-def _declared(data: bytes, name: str) -> str:
+def _declared_encoding(data: bytes, name: str) -> str:
     """Returns the encoding that a Python source file declares in its first lines, or ""."""
     if not name.endswith(".py"):
         return ""
@@ -222,7 +219,7 @@ def _declared(data: bytes, name: str) -> str:
     return "" if encoding.startswith("utf-8") else encoding
 
 
-def _ascii_based(data: bytes, fallback: str) -> str:
+def _detect_7bit_encoding(data: bytes, fallback: str) -> str:
     """Returns an encoding that writes all letters in ASCII, if the bytes look like it or the user named it, or else ""."""
     if any(escape in data for escape in _JAPANESE_ESCAPES):
         return "iso2022_jp"
@@ -230,13 +227,13 @@ def _ascii_based(data: bytes, fallback: str) -> str:
     return fallback if sample and sample.isascii() else ""
 
 
-def _refusal(name: str, line: int, data: bytes) -> str:
+def _unknown_encoding_message(name: str, line: int, data: bytes) -> str:
     """Returns the error for text of another encoding. It shows one of its lines in the most likely encodings."""
     lines = [text.strip() for text in data.split(b"\n") if not text.isascii()]
     sample = b"\n".join(lines)[:_SAMPLE_BYTES]
     shown = max(sample.split(b"\n"), key=lambda text: len(set(text) - _ASCII))[:_SHOWN_BYTES]
     readings: dict[str, str] = {}
-    for encoding in _likely(sample):
+    for encoding in _guess_encodings(sample):
         reading = sample.decode(encoding, "replace")
         if reading not in readings or (encoding in _USUAL and readings[reading] not in _USUAL):
             readings[reading] = encoding
@@ -250,7 +247,7 @@ def _refusal(name: str, line: int, data: bytes) -> str:
     )
 
 
-def _likely(data: bytes) -> list[str]:
+def _guess_encodings(data: bytes) -> list[str]:
     """Returns Python's names of the encodings that the text may have, the most likely first."""
     names = []
     try:

@@ -1,7 +1,7 @@
-"""The run: set-up, steps or rounds, the loop and its log."""
+"""Sets up a run, and runs its training loop in steps or rounds."""
 
 from _scape_common.legacy import legacy_getattr
-from scape_gasloc.train._run import Outcome
+from scape_gasloc.train._run_context import Outcome
 from scape_gasloc.train._setup import Setup, build
 from scape_gasloc.train._sharing import prepare_for
 from scape_gasloc.train._state import State, abstract_state, restore, save, start

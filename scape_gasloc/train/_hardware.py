@@ -1,4 +1,4 @@
-"""What devices can do by their data sheets, and what a step asks of them: operations, bytes, memory."""
+"""Lists GPU specifications, and estimates the FLOPs, memory traffic and time of a step."""
 
 import dataclasses
 import os
@@ -15,14 +15,14 @@ except ImportError:  # Windows
 from pallas_kernels.low_rank.reference import BLOCK
 from scape_gasloc import models
 from scape_gasloc.config._optimizers import OPTIMIZERS
-from scape_gasloc.config._problems import did_you_mean
+from scape_gasloc.config._validation_errors import did_you_mean
 from scape_jax._compress.layout import leaf_stacks
 from scape_jax._whiten.cost import whitening_cost
 
 
 @dataclasses.dataclass(frozen=True)
 class Device:
-    """An accelerator, by its data sheet.
+    """Holds an accelerator's data sheet values.
 
     Attributes:
       flops: peak dense bfloat16 operations a second with sums in float32; those in float32 for a card without bfloat16.
@@ -64,12 +64,12 @@ _COMPRESS_BYTES = 100.0
 
 
 def usable_share() -> float:
-    """The share of a GPU's memory that JAX takes at its start."""
+    """Returns the fraction of a GPU's memory that JAX preallocates."""
     return float(os.environ.get("XLA_CLIENT_MEM_FRACTION") or 0.75)
 
 
 def device_of(name: str) -> Device:
-    """The device of a name such as rtx4090, 12gb or a100-80gb; raises ValueError for an unknown one."""
+    """Parses a device name such as rtx4090, 12gb or a100-80gb. Raises ValueError for an unknown one."""
     pattern = r"(?s)^(.*?)(?:(?:^|-)([1-9][0-9]*(?:\.[0-9]+)?)gb)?$"
     card, size = re.findall(pattern, name.lower().replace(" ", ""))[0]
     device = DEVICES.get(card or (size and "rtx4090"))
@@ -81,19 +81,16 @@ def device_of(name: str) -> Device:
     return dataclasses.replace(device, memory_bytes=float(size) * 1e9) if size else device
 
 
-def peak_share(model: models.Config, length: int, kind: str, count: int) -> float | None:
-    """The share of the devices' peak that one token a second takes (model FLOPs utilisation); None for unknown devices.
-
-    kind: what JAX calls the device, such as "NVIDIA H100 80GB HBM3".
-    """
+def mfu_per_token(model: models.Config, length: int, kind: str, count: int) -> float | None:
+    """Returns the model FLOPs utilization of one token per second, or None if JAX's device `kind` is unknown."""
     device = next((DEVICES[word] for word in re.findall(r"\w+", kind.lower()) if word in DEVICES), None)
     if device is None or model.dtype != "bfloat16":
         return None
     return flops_per_token(model, length) / (count * device.flops)
 
 
-def memory_in_use() -> int:
-    """Most bytes that a device of this process has held so far; on CPUs, most that the process has."""
+def peak_memory() -> int:
+    """Returns the peak bytes used by any local device, or the process's peak RSS on CPUs."""
     stats = [device.memory_stats() for device in jax.local_devices()]
     used = [found["peak_bytes_in_use"] for found in stats if found and "peak_bytes_in_use" in found]
     if used or resource is None:
@@ -102,10 +99,7 @@ def memory_in_use() -> int:
 
 
 def flops_per_token(model: models.Config, length: int) -> float:
-    """Operations of forward and backward pass: 6 for each multiplied parameter, and causal attention over `length` tokens.
-
-    Recomputation to save memory does not count; it lowers the utilisation.
-    """
+    """Returns the training FLOPs per token: 6 per multiplied parameter plus attention, excluding rematerialization."""
     multiplied = models.num_params(model)
     if not model.tied_head:
         multiplied -= model.vocab_size * model.width  # the embedding is only looked up
@@ -115,15 +109,15 @@ def flops_per_token(model: models.Config, length: int) -> float:
 
 
 def update_secs(device: Device, optimizer: str, parameters: int) -> float:
-    """Seconds of one update by the optimizer of this `optimizer.name`, or by the "outer" optimizer."""
+    """Estimates the seconds of one update by the named optimizer, or by the "outer" optimizer."""
     moved = _OUTER_BYTES if optimizer == "outer" else OPTIMIZERS[optimizer].update_bytes
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)
 
 
 def compression_secs(device: Device, model: models.Config) -> float:
-    """Seconds that `optimizer.bits` adds to a step, without its small QR decompositions."""
+    """Estimates the seconds that `optimizer.bits` adds to a step, ignoring its small QR decompositions."""
     stacks = filter(None, leaf_stacks(models.abstract_params(model)))
-    # Five products with the strong directions and three rotations, in full precision: at a sixteenth of the peak.
+    # Five products with the low-rank bases and three rotations, in full precision: at a sixteenth of the peak.
     operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * BLOCK) for x in stacks)
     moved = _COMPRESS_BYTES * models.num_params(model)
     products = 16 * operations / (UTILISATION * device.flops)
@@ -131,7 +125,7 @@ def compression_secs(device: Device, model: models.Config) -> float:
 
 
 def whitening_secs(device: Device, model: models.Config) -> float:
-    """Seconds that `optimizer.whiten` adds to a step, on average."""
+    """Estimates the mean seconds that `optimizer.whiten` adds to a step."""
     cost = whitening_cost(models.abstract_params(model))
     # Products in float32 run on tensor cores at half the peak; those of the roots, in full precision, at a sixteenth.
     products = (2 * cost.operations + 16 * cost.root_operations) / (UTILISATION * device.flops)

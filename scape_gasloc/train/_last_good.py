@@ -11,11 +11,10 @@ _BEST, _GOOD, _BEFORE = "best_saved_loss", "good_step", "good_step_before"
 _WORSE, _LEAST_RISE = 0.2, 0.5
 
 
-def judge(totals: MutableMapping[str, float], step: int, loss: float | None, saved: Sequence[int]) -> str:
-    """Notes whether the checkpoint of `step` is good. Returns a warning for the first one in a row that is not.
-
-    saved: the steps of the earlier checkpoints.
-    """
+def record_loss(
+    totals: MutableMapping[str, float], step: int, loss: float | None, saved: Sequence[int]
+) -> str:
+    """Records whether checkpoint `step` has a good loss, given the `saved` steps. Returns a warning when it turns bad."""
     if loss is None or step in saved:
         return ""
     best = totals.get(_BEST, loss)
@@ -26,11 +25,11 @@ def judge(totals: MutableMapping[str, float], step: int, loss: float | None, sav
         return ""
     return (
         f"WARNING: the training loss is {loss:.4g}, after {best:.4g} at an earlier checkpoint. That of step {saved[-1]} is "
-        "kept until the loss is back. To go on from it, stop the run, move the later ones out of its folder "
+        "kept until the loss is back. To resume from it, stop the run, move the later ones out of its folder "
         "checkpoints, and use --resume"
     )
 
 
 def steps_to_keep(totals: Mapping[str, float], step: int) -> list[int]:
-    """The steps whose checkpoints that of `step` must not displace."""
+    """Returns the steps of the last good checkpoints, which saving `step` must not delete."""
     return [] if totals.get(_GOOD, step) == step else [int(totals[_GOOD]), int(totals[_BEFORE])]

@@ -1,4 +1,4 @@
-"""The time that a run would take if each worker had a device of its own, and a link of `link.bandwidth` to the others.
+"""Simulates a run's wall time as if each worker had its own device and a link of `link.bandwidth`.
 
 A worker's step takes the time that it takes here, where the workers of a device share it. Messages go over the links of
 scape_gasloc/network after the steps, or with `outer.delay` beside them. Each worker has its own clock, and waits for its
@@ -22,13 +22,7 @@ _RECENT = 9  # measurements of which the median counts: a few include a compilat
 
 
 class LinkClock:
-    """Follows the steps or rounds of a run.
-
-    Args:
-      workers_per_device: that share the measured time.
-      step: from which the run goes on.
-      totals: of the run; the clock starts from its entry `SIMULATED` and keeps it up to date.
-    """
+    """Advances each worker's simulated clock from `step` onwards, starting from and updating `totals[SIMULATED]`."""
 
     def __init__(self, config: Config, workers_per_device: int, step: int, totals: dict[str, float]):
         link, outer, workers = config.link, config.outer, config.linked_workers
@@ -47,12 +41,9 @@ class LinkClock:
     def add(
         self, local_steps: int | Sequence[int], sent_bytes: float, secs: float | None
     ) -> dict[str, float]:
-        """Advances by a step or round, and returns figures for its line of metrics.
+        """Advances the clocks by a step or round, and returns the simulated time as a metric.
 
-        Args:
-          local_steps: of all workers, or of each.
-          sent_bytes: by the busiest worker.
-          secs: that it took here; None if that includes a compilation.
+        `sent_bytes` are the busiest worker's. `secs` is the measured time, or None if that includes a compilation.
         """
         steps = np.broadcast_to(local_steps, self._now.shape)
         self._waiting.append((steps, sent_bytes))
@@ -61,7 +52,7 @@ class LinkClock:
         step_secs = self._given_secs or statistics.median_low(self._step_secs or [0.0])
         before = self._now, self._round
         for waiting in self._waiting:
-            self._advance(*waiting, step_secs)
+            self._advance_clocks(*waiting, step_secs)
         self._totals[SIMULATED] = float(self._now.max())
         # The second step may wait for a second program, so the first ones are counted again until three are timed.
         if self._given_secs or len(self._step_secs) >= 3:
@@ -70,11 +61,11 @@ class LinkClock:
             self._now, self._round = before
         return {SIMULATED: self._totals[SIMULATED]}
 
-    def _advance(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
+    def _advance_clocks(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
         delay, pool = self._outer.delay, self._pool
         graph = self._round // self._outer.fragments if pool.in_turn else self._round
         ready = self._now if delay else self._now + steps * step_secs
-        done = collectives.over_graph(self._links, ready, pool, graph, sent_bytes)
+        done = collectives.gossip_round(self._links, ready, pool, graph, sent_bytes)
         if delay:
             done = np.maximum(done, ready + delay * step_secs) + (steps - delay) * step_secs
         self._now, self._round = done, self._round + 1

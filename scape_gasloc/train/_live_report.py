@@ -15,7 +15,7 @@ class LiveReport:
         self._thread = threading.Thread()  # never started: there is nothing to wait for yet
 
     def refresh(self) -> None:
-        """Begins to write it, unless that is still going on."""
+        """Starts writing the report in the background, unless a write is in progress."""
         if not self._thread.is_alive():
             self._thread = threading.Thread(target=write, args=(self._folder,), daemon=True, name="report")
             self._thread.start()
@@ -27,6 +27,6 @@ class LiveReport:
 
 
 def write(folder: Path) -> None:
-    """Writes it now, if the disk takes it: a report can be made again."""
+    """Writes the report now, ignoring disk errors, since it can be regenerated."""
     with contextlib.suppress(OSError):
         report.write_report(folder)

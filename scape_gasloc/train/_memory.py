@@ -1,7 +1,6 @@
-"""The memory that a run needs on each device, estimated from its settings, and settings that fit into what is available.
+"""Estimates a run's memory per device from its settings, and searches for settings that fit.
 
-For a GPU it counts the buffers that XLA assigns, and tests/gpu_compile/compile_memory.py compares it with XLA's own plan.
-For a CPU it is meant to be right within a third.
+On GPUs it models XLA's buffers (checked by tests/gpu_compile/compile_memory.py). On CPUs it is right within a third.
 """
 
 import dataclasses
@@ -21,18 +20,18 @@ from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device, usable_share
-from scape_gasloc.train._sharing import devices_for, devices_here, works_together
+from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_workers
 from scape_jax._compress.layout import state_entries
 from scape_jax._whiten.cost import Cost, whitening_cost
 
-_TRUSTED = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
+_BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
 
 
 @dataclasses.dataclass(frozen=True)
 class MemoryEstimate:
-    """Bytes that one device holds during a step, by part."""
+    """Breaks down the bytes that one device holds during a step."""
 
     parameters_bytes: int
     gradients_bytes: int
@@ -55,7 +54,7 @@ class MemoryEstimate:
 def estimate_memory(
     config: Config, *, on_gpu: bool | None = None, devices: int | None = None
 ) -> MemoryEstimate:
-    """Estimates from shapes alone; nothing is allocated.
+    """Estimates the memory per device from shapes alone, without allocating.
 
     Args:
       on_gpu: by default the kind of device that JAX found.
@@ -69,7 +68,7 @@ def estimate_memory(
     # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
     has_loop = config.data.accumulate > 1 or model.scan_unroll == 1
     has_zeros = on_gpu and optimizer.name != "scape" and has_loop
-    zeros = has_zeros * 4 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_part(config))}))
+    zeros = has_zeros * 4 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
     gradients = parameters * 4 * (2 if config.data.accumulate > 1 else 1) + zeros
     fetched = int(parameters * max(offloaded, outer_offloaded))
     of_one = MemoryEstimate(
@@ -83,22 +82,22 @@ def estimate_memory(
     )
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
     if sharing > 1:
-        of_one = _shared(config, of_one, sharing, parameters, works_together(config, on_gpu))
+        of_one = _scale_to_workers(config, of_one, sharing, parameters, vmaps_workers(config, on_gpu))
     else:  # The update works in the memory that all but the final gradients have left.
         left = of_one.activations_bytes + gradients - 4 * parameters
         least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
         of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - left))
     gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
-    # A swarm member's first device holds three whole models, however they are sharded: its own proposal, a peer's, and their
+    # A swarm member's first device holds three full models, however they are sharded: its own proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from.
     swarm = 12 * models.num_params(model) if config.swarm.is_on else 0
     return dataclasses.replace(of_one, swarm_bytes=swarm, other_bytes=on_gpu * int(gaps + _WORKSPACE_BYTES))
 
 
-def _shared(
+def _scale_to_workers(
     config: Config, one: MemoryEstimate, workers: int, parameters: int, together: bool
 ) -> MemoryEstimate:
-    """The bytes of a device with this many workers, from those of a device with one."""
+    """Scales a one-worker memory estimate to a device that several workers share."""
     kind, model_bytes = OPTIMIZERS[config.optimizer.name], 4 * parameters
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
@@ -122,11 +121,11 @@ def _shared(
 
 
 def _activations_bytes(config: Config, on_gpu: bool) -> int:
-    """What is kept for the backward pass, and what the loss or the backward pass of one layer needs beside it."""
+    """Estimates the activations saved for the backward pass, plus the peak of the loss or of one layer's backward."""
     model, length, mesh = config.model.build(), config.data.length, config.mesh
     tokens = config.tokens_per_step // (mesh.batch_parts * config.data.accumulate)
     size = 2 if model.dtype == "bfloat16" and on_gpu else 4  # XLA:CPU computes bfloat16 in float32
-    # Entries for each token. The tensor axis divides all but the width.
+    # Entries for each token. The tensor axis shards all but the width.
     width, ff, heads = model.width, model.ff_width / mesh.tensor, model.n_heads / mesh.tensor
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / mesh.tensor
     normed = (queries + keys) * model.has_qk_norm
@@ -167,7 +166,7 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
 
 
 def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
-    """Whether attention does without its scores in memory, as `attention_implementation` and `attend_within` decide."""
+    """Returns whether attention runs in a fused kernel that does not materialize its scores."""
     model = config.model.build()
     if model.attention is not None:
         return model.attention == "cudnn"
@@ -178,7 +177,7 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
 
 
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
-    """What update and exchange need beside the gradients, by the most that XLA plans for each parameter."""
+    """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
     has_kernels = (
         kind.takes("implementation") and optimizer.implementation != "xla" and old_gpu_reason() is None
@@ -192,17 +191,17 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         each = 13 if optimizer.whiten and is_plain else 8
     else:  # the new bfloat16 copy of sharded parameters, or the parameters that a round receives
         each = 3 if optimizer.sharded else 1 if config.outer.name == "none" else 4
-    total = _whitening(config).scratch_bytes
+    total = _whitening_cost(config).scratch_bytes
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
-        each, total = max(each, 6), total + 2 * whitening_cost(_part(config)["layers"]).state_bytes
+        each, total = max(each, 6), total + 2 * whitening_cost(_local_params(config)["layers"]).state_bytes
     return total + each * models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
-    """Bytes of the optimizer's state on a device, and those that `optimizer.offload` fetches for the update."""
+    """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers = config.optimizer, config.mesh.data
     parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
-    whitening = _whitening(config).state_bytes / parameters
+    whitening = _whitening_cost(config).state_bytes / parameters
     replays = optimizer.rule != "paper"
     ages = optimizer.staleness_power > 0 or replays
     kind = OPTIMIZERS[optimizer.name]
@@ -212,18 +211,18 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     if optimizer.sharded or replays:
         offloadable = 4 + (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
         size = offloadable + 0.25 + ages / workers
-    size += whitening + (4 * state_entries(_part(config)) / parameters if config._bits else 0)
+    size += whitening + (4 * state_entries(_local_params(config)) / parameters if config._bits else 0)
     offloaded = offloadable * (optimizer.offload != "off" and on_gpu and config.outer.name == "none")
     return size - offloaded, offloaded
 
 
-def _whitening(config: Config) -> Cost:
-    """What `optimizer.whiten` costs for a device's part of the model; nothing if it is off."""
-    return whitening_cost(_part(config) if config.optimizer.whiten else {})
+def _whitening_cost(config: Config) -> Cost:
+    """Returns the cost of `optimizer.whiten` for one device's shard, which is zero if it is off."""
+    return whitening_cost(_local_params(config) if config.optimizer.whiten else {})
 
 
-def _part(config: Config) -> Any:
-    """The shapes of the parameters on one device."""
+def _local_params(config: Config) -> Any:
+    """Returns the abstract parameters of one device's shard."""
     model, division = config.model.build(), division_of(config)
     params = models.abstract_params(model)
     if division is not None:
@@ -234,7 +233,7 @@ def _part(config: Config) -> Any:
 
 
 def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
-    """The same for outer momentum, residual and anchors (the parameters before the round), which XLA hardly offloads."""
+    """Returns the resident and offloaded bytes per parameter of the outer momentum, residual and anchor."""
     outer = config.outer
     has_trace = outer.momentum_in_use > 0 or outer.momentum == 0  # optax keeps one for a momentum of 0, too
     size = 0 if outer.name == "none" else 4 * (1 + has_trace + outer.has_residual)
@@ -243,15 +242,15 @@ def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
 
 
 def memory_problem(config: Config) -> str | None:
-    """An error message with settings that would fit, if the run does not fit into this machine's memory."""
-    on_cpu, available, needed = _on_cpu(None), _available(None), _needed_bytes(config)
+    """Returns an error message with settings that would fit, if the run exceeds this machine's memory."""
+    on_cpu, available, needed = _on_cpu(None), _memory_limit(None), _needed_bytes(config)
     if available is None or needed <= available:
         return None
     workers, kind = config.mesh.devices // jax.process_count(), jax.default_backend().upper()
     who = f"{workers} workers on one CPU need" if on_cpu else f"each {kind} needs"
     lines = [f"memory: {who} about {amount(needed)}, {amount(available)} are available."]
-    lines.append(f"Estimated: {estimate_memory(config, devices=devices_here(config))}.")
-    fitting = what_fits(config, _TRUSTED * available) or what_fits(config, available)
+    lines.append(f"Estimated: {estimate_memory(config, devices=devices_in_use(config))}.")
+    fitting = what_fits(config, _BUDGET * available) or what_fits(config, available)
     if fitting is None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
@@ -270,53 +269,53 @@ def as_flags(values: Mapping[str, Any]) -> str:
 
 
 def _on_cpu(gpu: Device | None) -> bool:
-    """Here and below, `gpu` is the kind of card that a run is planned for, or None for the devices of this machine."""
+    """Returns whether the run is on CPUs. In this module, `gpu` is the planned card, or None for this machine."""
     return gpu is None and jax.default_backend() == "cpu"
 
 
-def _available(gpu: Device | None) -> int | None:
+def _memory_limit(gpu: Device | None) -> int | None:
     if gpu:
         return int(usable_share() * gpu.memory_bytes)
     return available_bytes() if _on_cpu(gpu) else device_bytes()
 
 
-def _devices(config: Config, gpu: Device | None) -> int:
-    return devices_for(config, config.mesh.devices) if gpu else devices_here(config)
+def _device_count(config: Config, gpu: Device | None) -> int:
+    return devices_for(config, config.mesh.devices) if gpu else devices_in_use(config)
 
 
 def fits_with_checkpoint(config: Config, gpu: Device | None = None) -> bool:
-    """Whether the run fits with room to spare, on a CPU beside the copy of its state that a checkpoint is written from."""
+    """Returns whether the run fits with headroom, including on a CPU the snapshot that a checkpoint needs."""
     try:
         needed = _needed_bytes(config, gpu)
-    except ValueError:  # its workers cannot be dealt over these devices
+    except ValueError:  # its workers cannot be spread over these devices
         return False
     if _on_cpu(gpu):
         one = estimate_memory(config, devices=config.mesh.devices)
         needed += config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes)
-    return (available := _available(gpu)) is None or needed <= _TRUSTED * available
+    return (available := _memory_limit(gpu)) is None or needed <= _BUDGET * available
 
 
 def _needed_bytes(config: Config, gpu: Device | None = None) -> int:
-    """Bytes for one device, or on a CPU for all workers of this process, which share the machine's memory."""
-    devices = _devices(config, gpu)
+    """Returns the bytes needed per device, or on a CPU by all local workers, since they share the host's memory."""
+    devices = _device_count(config, gpu)
     sharing = min(devices, jax.local_device_count()) if _on_cpu(gpu) else 1
     estimate = estimate_memory(config, on_gpu=not _on_cpu(gpu), devices=devices)
     return (estimate.total_bytes - estimate.swarm_bytes) * sharing + estimate.swarm_bytes
 
 
 def what_fits(config: Config, available: float, gpu: Device | None = None) -> dict[str, Any] | None:
-    """The settings to change so that the run fits into `available` bytes; None if nothing helps.
+    """Returns the settings to change so that the run fits in `available` bytes, or None if nothing helps.
 
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
-    batch, devices = config.data.global_batch, _devices(config, gpu)
+    batch, devices = config.data.global_batch, _device_count(config, gpu)
     # With a list of steps or links for each worker, these have to stay as many.
     alike = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
     # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
     alike &= not gpu and not 1 < config.mesh.workers_per_device < config.mesh.workers
     name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
     counts = [dotted(config)[name]]
-    # Fewer workers help only where they share the memory, and must still be dealt evenly over the GPUs.
+    # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
     step = 1 if _on_cpu(gpu) else devices
     while alike and (_on_cpu(gpu) or devices < config.mesh.devices) and counts[-1] % (2 * step) == 0:
         counts.append(counts[-1] // 2)

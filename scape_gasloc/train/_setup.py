@@ -1,4 +1,4 @@
-"""The part of a run that is fixed before its first step: data, model, mesh, optimizer and the compiled step."""
+"""Builds what is fixed before a run's first step: data, model, mesh, optimizer and step function."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from _scape_common.mesh.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.train import preflight
-from scape_gasloc.train._sharing import devices_here, works_together
+from scape_gasloc.train._sharing import devices_in_use, vmaps_workers
 from scape_gasloc.train._swarm_step import clocked_optimizer
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.optimizers import make_optimizer
@@ -33,10 +33,10 @@ def build(config: Config) -> Setup:
     return Setup(config, config.model.build(), step.mesh, preflight.open_data(config), schedule, tx, step)
 
 
-def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Workers:
-    """The mesh of the workers that the settings describe, over the given devices or those of all processes."""
+def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Workers:
+    """Builds the configured worker mesh over the given devices, or over those of all processes."""
     mesh, in_rounds = config.mesh, config.outer.name != "none"
-    count = devices_here(config) if devices is None else len(devices)
+    count = devices_in_use(config) if devices is None else len(devices)
     if count < mesh.devices:
         devices = devices or jax.devices()[:count]
         if len(devices) < count:
@@ -45,13 +45,13 @@ def mesh_of(config: Config, devices: Sequence[Any] | None = None) -> Workers:
                 f"{len(devices)} ({jax.default_backend()}). Use 0 to share those."
             )
         shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
-        return shared_mesh(shape, devices, together=works_together(config, devices[0].platform != "cpu"))
+        return shared_mesh(shape, devices, together=vmaps_workers(config, devices[0].platform != "cpu"))
     islands = mesh.worker if in_rounds else None
     return make_mesh(mesh.data, islands=islands, fsdp=mesh.fsdp, tensor=mesh.tensor, devices=devices)
 
 
 def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
-    """`tx` and `step` of a Setup: an optimizer, and the step or round that applies it."""
+    """Builds the optimizer, and the step or round that applies it."""
     if config.swarm.is_on:
         tx = clocked_optimizer(config, schedule)
     else:
@@ -73,7 +73,7 @@ def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, A
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """Everything that stays fixed during a run.
+    """Holds everything that stays fixed during a run.
 
     Attributes:
       mesh: the devices; `step.workers` is the mesh of the workers, which may be more.
@@ -92,7 +92,7 @@ class Setup:
 
     @property
     def parameters(self) -> int:
-        """Number of parameters of the model."""
+        """Returns the model's parameter count."""
         return models.num_params(self.model)
 
     @property
@@ -105,17 +105,17 @@ class Setup:
 
     @property
     def unit(self) -> str:
-        """The unit in which the loop advances: step or round."""
+        """Returns the unit in which the loop advances: "step" or "round"."""
         return "round" if self.in_rounds else "step"
 
     @property
     def division(self) -> models.Division | None:
-        """How the model is split over the devices of a worker; None if a worker is one device."""
+        """Returns how the model is sharded over a worker's devices, or None if a worker has one device."""
         return division_of(self.config)
 
     @property
     def param_shardings(self) -> Any:
-        """Shardings of one model's parameters: one for all leaves, or a tree if workers have several devices."""
+        """Returns the parameters' shardings: one for all leaves, or a tree if workers have several devices."""
         if self.division is None:
             return NamedSharding(self.mesh, PartitionSpec())
         specs = models.param_specs(self.model, self.division)
@@ -129,5 +129,5 @@ class Setup:
 
 
 def batch_axes(mesh: Mesh) -> tuple[str, ...]:
-    """The mesh axes over which the rows of a batch are spread."""
+    """Returns the mesh axes over which a batch is sharded."""
     return tuple(name for name in mesh.axis_names if name != TENSOR_AXIS)

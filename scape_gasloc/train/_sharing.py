@@ -1,4 +1,4 @@
-"""How many devices a run takes: one for each worker, or fewer that the workers share."""
+"""Decides how many devices a run uses: one per worker, or fewer that the workers share."""
 
 import contextlib
 import os
@@ -16,9 +16,9 @@ _FEW_ACTIVATIONS = 2**26  # roughly, values of all workers together: 256 MiB
 
 
 def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = None) -> None:
-    """`prepare_devices` for a run; call it before the first use of JAX.
+    """Prepares the devices and the heap for a run. Call it before the first use of JAX.
 
-    cpu_devices: the virtual devices of a run that goes on, which then rounds as before on a machine with other cores. By
+    cpu_devices: the virtual devices of a resumed run, which then rounds as before on a machine with other cores. By
       default a CPU gets as many as are fastest.
     """
     mesh = config.mesh
@@ -33,7 +33,7 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
         except TooFewDevices as error:
             raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
         return
-    _make_cpu_devices(_on_cpu(config, cpu_devices or cores()))
+    _make_cpu_devices(_cpu_device_count(config, cpu_devices or cores()))
     prepare_devices(1, mesh.platform)
 
 
@@ -44,14 +44,14 @@ def prepare_heap() -> None:
 
 
 def keep_heap_for(config: Config) -> None:
-    """`keep_heap` if the run is on CPUs and does not forbid it."""
+    """Calls `keep_heap` if the run is on CPUs and its settings allow it."""
     platform = config.mesh.platform
     if config.run.keep_heap and platform != "tpu" and (platform == "cpu" or left_out() or not gpu_models()):
         keep_heap()
 
 
 def mesh_for(shape: Mapping[str, int]) -> SharedMesh:
-    """These workers on as many of the devices as divide them, for programs that train without a run's settings."""
+    """Builds a mesh of these workers on as many devices as divide them, for programs without a run's settings."""
     first = next(iter(shape.values()))
     if left_out() or not gpu_models():
         keep_heap()
@@ -61,7 +61,7 @@ def mesh_for(shape: Mapping[str, int]) -> SharedMesh:
 
 
 def cores() -> int:
-    """The best number of virtual devices: XLA spreads the small operations of one badly over cores, and more repeat work."""
+    """Returns the usable CPU cores, the best virtual device count: fewer parallelize badly, and more repeat work."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
@@ -73,12 +73,12 @@ def _make_cpu_devices(count: int) -> None:
 
 
 def devices_for(config: Config, available: int) -> int:
-    """The number of devices that a run takes where there are `available`; its settings may ask for more.
+    """Returns how many of `available` devices a run uses. Its settings may ask for more.
 
     Raises:
-      ValueError: the workers cannot be dealt evenly, or are told to share devices and cannot.
+      ValueError: the workers cannot be spread evenly, or are told to share devices and cannot.
     """
-    mesh, (name, parts) = config.mesh, _dealt(config)
+    mesh, (name, parts) = config.mesh, _distributed_axis(config)
     _check_may_share(config, 1)
     if mesh.workers_per_device == 1 or _needs_own_devices(config, 1):
         return mesh.devices
@@ -87,7 +87,7 @@ def devices_for(config: Config, available: int) -> int:
         each = min(mesh.workers_per_device, mesh.workers)
         if each not in possible:
             raise ValueError(
-                f"mesh.workers_per_device must deal {name} = {parts} evenly over the devices, got {each}. Use one of "
+                f"mesh.workers_per_device must spread {name} = {parts} evenly over the devices, got {each}. Use one of "
                 f"{', '.join(map(str, sorted({1, *possible})))}."
             )
         return mesh.workers // each
@@ -103,16 +103,16 @@ def devices_for(config: Config, available: int) -> int:
     return available
 
 
-def devices_here(config: Config) -> int:
-    """`devices_for` those that JAX has. Workers of several processes exchange for real, so each has its own."""
+def devices_in_use(config: Config) -> int:
+    """Returns how many of JAX's devices a run uses. With several processes, each worker has its own."""
     _check_may_share(config, jax.process_count())
     if jax.process_count() > 1:
         return config.mesh.devices
-    return (_on_cpu if jax.default_backend() == "cpu" else devices_for)(config, jax.device_count())
+    return (_cpu_device_count if jax.default_backend() == "cpu" else devices_for)(config, jax.device_count())
 
 
-def works_together(config: Config, on_gpu: bool) -> bool:
-    """Whether the workers of a device compute at once. By default they do where that was measured to be faster."""
+def vmaps_workers(config: Config, on_gpu: bool) -> bool:
+    """Returns whether a device's workers compute at once, by default where that was measured to be faster."""
     if config.mesh.together is not None:
         return config.mesh.together
     model, tokens = config.model.build(), config.tokens_per_step // config.data.accumulate
@@ -122,22 +122,22 @@ def works_together(config: Config, on_gpu: bool) -> bool:
     return not on_gpu and config.outer.name == "none" and tokens * of_token <= _FEW_ACTIVATIONS
 
 
-def _on_cpu(config: Config, available: int) -> int:
-    """`devices_for` virtual devices, of which some may stay idle: the others then use their cores."""
+def _cpu_device_count(config: Config, available: int) -> int:
+    """Returns how many virtual CPU devices a run uses. Some may stay idle, leaving their cores to the others."""
     if available < config.mesh.workers:
         available = (
-            1 if works_together(config, on_gpu=False) else largest_divisor(config.linked_workers, available)
+            1 if vmaps_workers(config, on_gpu=False) else largest_divisor(config.linked_workers, available)
         )
     return devices_for(config, available)
 
 
-def _dealt(config: Config) -> tuple[str, int]:
-    """Name and value of the setting whose parts are dealt over the devices: workers, or in rounds whole islands."""
+def _distributed_axis(config: Config) -> tuple[str, int]:
+    """Returns the name and size of the mesh setting that is spread over devices: workers, or islands in rounds."""
     return "mesh.data" if config.outer.name == "none" else "mesh.worker", config.linked_workers
 
 
 def _needs_own_devices(config: Config, processes: int) -> str | None:
-    """The setting with which workers cannot share devices, if there is one."""
+    """Names the setting that prevents workers from sharing devices, or returns None."""
     implementation = config.optimizer.implementation
     reasons = {
         "several processes": processes > 1,

@@ -1,4 +1,4 @@
-"""The part of a run that changes from step to step: made before the first one, saved, and read when the run resumes."""
+"""Initializes, saves and restores the training state."""
 
 import dataclasses
 import functools
@@ -14,8 +14,8 @@ from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._link_clock import SIMULATED
-from scape_gasloc.train._member import MemberRounds
 from scape_gasloc.train._setup import Setup
+from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds
 from scape_gasloc.train.schedules import change_of_rate
@@ -23,7 +23,7 @@ from scape_gasloc.train.schedules import change_of_rate
 
 @dataclasses.dataclass
 class State:
-    """Everything that changes from step to step; a checkpoint holds all of it.
+    """Holds everything that changes from step to step, all of which is checkpointed.
 
     Attributes:
       params, opt_state: in the form that `method` works on.
@@ -46,7 +46,7 @@ class State:
 
     @property
     def bytes_so_far(self) -> dict[str, float]:
-        """Totals for a line of metrics.jsonl."""
+        """Returns the cumulative byte counts for metrics.jsonl."""
         return {
             "bytes_sent_total": self.totals["bytes_sent"],
             "dense_bytes_total": self.totals["dense_bytes"],
@@ -54,12 +54,12 @@ class State:
 
     @property
     def simulated_time(self) -> dict[str, float]:
-        """The time over `link.bandwidth` for metrics and summary, as of the last completed step; {} if it is not known."""
+        """Returns the simulated time up to the last completed step as a metric, or {} if it is unknown."""
         return {SIMULATED: self.totals[SIMULATED]} if self.totals.get(SIMULATED) else {}
 
 
 def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
-    """The state before the first step; during the run, `note` gets messages for the user.
+    """Returns the state before the first step. During the run, `note` receives messages for the user.
 
     Raises:
       ValueError: the workers' parameters differ, or the data do not fit.
@@ -67,7 +67,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
     config, loader, method = setup.config, _make_loader(setup), make_method(setup)
     method.check(0, note)
     if config.checkpoint.parameters_from:
-        params, source = _params_from(place(config.checkpoint.parameters_from), setup)
+        params, source = _load_pretrained(place(config.checkpoint.parameters_from), setup)
     else:
         params, source = models.init_params(setup.model, config.run.seed, setup.param_shardings), ""
     totals = {"bytes_sent": 0.0, "dense_bytes": 0.0, "secs": 0.0, "rollbacks": 0.0}
@@ -75,7 +75,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
 
 
 def make_method(setup: Setup) -> Method:
-    """The workers exchange in every step, or train in rounds, among themselves or in a swarm."""
+    """Creates the training method: data-parallel steps, rounds, or rounds in a swarm."""
     in_rounds = MemberRounds if setup.config.swarm.is_on else Rounds
     method: Method = in_rounds(setup) if setup.in_rounds else DataParallel(setup)
     vars(setup)["method"] = method  # that of the newest state, for programs written before `State.method`
@@ -88,7 +88,7 @@ Setup.method.__set_name__(Setup, "method")
 
 
 def _make_loader(setup: Setup) -> BatchLoader:
-    """The training data, at the first batch."""
+    """Creates the training data loader, positioned at the first batch."""
     config = setup.config
     return make_loader(
         setup.data.train,
@@ -104,8 +104,8 @@ def _make_loader(setup: Setup) -> BatchLoader:
     )
 
 
-def _params_from(folder: Place, setup: Setup) -> tuple[Any, str]:
-    """The parameters of a run or of a Hugging Face model, placed on the devices, and a description of their source."""
+def _load_pretrained(folder: Place, setup: Setup) -> tuple[Any, str]:
+    """Loads the parameters of a run or Hugging Face model onto the devices, and describes their source."""
     if trained.is_hf(folder):
         trained.check_tokens(folder, setup.data.train.files[0])
         return trained.start_params(folder, setup.model, "", setup.param_shardings), str(folder)
@@ -118,15 +118,8 @@ def _params_from(folder: Place, setup: Setup) -> tuple[Any, str]:
 
 
 @dataclasses.dataclass(frozen=True)
-class Trouble:
-    """Too many steps or rounds in a row were skipped.
-
-    Attributes:
-      first_step: the first skipped step.
-      rollbacks: how often the run has gone back already.
-      data_state: position of the data after the last skipped step.
-      text: an explanation for the user.
-    """
+class SkipStreak:
+    """Describes too many consecutive skipped steps: the first one, the rollbacks so far, and the data position after."""
 
     first_step: int
     rollbacks: int
@@ -135,11 +128,11 @@ class Trouble:
 
 
 def restore(
-    setup: Setup, checkpoints: Checkpoints, note: Callable[[str], Any] = print, back: Trouble | None = None
+    setup: Setup, checkpoints: Checkpoints, note: Callable[[str], Any] = print, back: SkipStreak | None = None
 ) -> State:
-    """The state of the newest whole checkpoint; one that does not fit is refused before anything is allocated.
+    """Restores the newest intact checkpoint. An incompatible one is rejected before anything is allocated.
 
-    back: take the newest checkpoint from before this trouble, and the data that come after it.
+    back: take the newest checkpoint from before this streak, and the data that come after it.
     """
     method = make_method(setup)
     before = None if back is None else back.first_step
@@ -157,13 +150,13 @@ def restore(
         totals["rollbacks"] = back.rollbacks + 1
         left_out = back.data_state["step"] - saved.data_state["step"]
         note_for_user = (
-            f"{back.text}: going back to step {saved.step}, and on without the {left_out} batches since"
+            f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
         )
     return State(saved.step, saved.params, saved.opt_state, loader, totals, told=note_for_user, method=method)
 
 
 def abstract_state(setup: Setup) -> tuple[Any, Any]:
-    """Shapes and shardings of parameters and optimizer state."""
+    """Returns the shapes and shardings of the parameters and optimizer state."""
     return make_method(setup).abstract()
 
 

@@ -1,4 +1,4 @@
-"""What a run's settings mean for a member of a swarm: its terms, and a local step that follows the swarm's clock."""
+"""Builds a swarm membership from a run's settings, and a local step that follows the swarm's step count."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 
 import gasloc_jax
@@ -18,14 +19,14 @@ from scape_gasloc.train.schedules import Schedule
 
 CLOCK = "swarm_step"  # entry of a batch, int32 (rows,): the swarm's steps before this one
 _SETTLING_STEPS = 20  # of a joiner's new moments, during which its learning rate rises
-_OWN_CHOICE = ("init_std", "dtype", "attention", "remat", "scan_unroll", "loss_chunk")  # of a model
+_PER_MEMBER = ("init_std", "dtype", "attention", "remat", "scan_unroll", "loss_chunk")  # of a model
 
 
 def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
-    """The membership that the settings describe, which opens nothing yet."""
+    """Creates the configured swarm membership, without opening any connection."""
     outer, model = config.outer, dataclasses.asdict(config.model.build())
     terms = {
-        **{f"model.{key}": value for key, value in model.items() if key not in _OWN_CHOICE},
+        **{f"model.{key}": value for key, value in model.items() if key not in _PER_MEMBER},
         **dotted(config.schedule, "schedule."),
         "run.steps": config.run.steps,
         "run.seed": config.run.seed,
@@ -49,25 +50,25 @@ def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
 
 
 def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer:
-    """The inner optimizer whose `update` and `apply` take `now`, the swarm's step, by which the learning rate goes.
+    """Builds an inner optimizer whose learning rate follows the swarm's step, passed to `update` and `apply` as `now`.
 
     A member that joined late or takes fewer steps has made fewer updates than the schedule has steps.
     """
 
-    def at(now: Any) -> Any:
-        def rate(updates: Any) -> Any:
+    def optimizer_at(now: jax.Array) -> Any:
+        def rate(updates: jax.Array) -> jax.Array:
             return schedule(now) * jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, _SETTLING_STEPS))
 
         return make_optimizer(config, rate, AXIS_NAME)
 
     def method(name: str) -> Callable[..., Any]:
-        return lambda *args, now, **extra: getattr(at(now), name)(*args, **extra)
+        return lambda *args, now, **extra: getattr(optimizer_at(now), name)(*args, **extra)
 
     return with_methods(make_optimizer(config, schedule, AXIS_NAME), method("update"), method("apply"))
 
 
 def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
-    """The local step that gives the batch's CLOCK to a `clocked_optimizer`."""
+    """Builds a local step that passes the batch's CLOCK entry to a `clocked_optimizer`."""
     plain = step_of(tx)
 
     @functools.wraps(plain.step)

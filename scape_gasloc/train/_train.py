@@ -1,9 +1,9 @@
-"""The trainer: one loop of batch, step (or round), log, evaluation and checkpoint, with what has to surround it.
+"""Runs a training from start to finish, including locking, resuming, rollbacks and the final report.
 
     setup = build(config)                              # mesh, data, model, optimizer, compiled step
     outcome = train(setup, folder, resume=False)
 
-Measurements stay on the device until a step is long done (_log.py), so that no step waits for the host.
+Measurements stay on the device until a step is long done (_step_log.py), so that no step waits for the host.
 """
 
 import contextlib
@@ -18,18 +18,18 @@ from typing import Any, TextIO
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
-from scape_gasloc.checkpoint._sight import require_shared
-from scape_gasloc.checkpoint._writer import NotWritten, not_written
+from scape_gasloc.checkpoint._shared_fs import require_shared
+from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
-from scape_gasloc.distributed._processes import from_first, is_first
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _live_report
 from scape_gasloc.train._loop import Loop
-from scape_gasloc.train._run import Outcome, Run, begin_run
+from scape_gasloc.train._run_context import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train._state import State, Trouble, restore, start
+from scape_gasloc.train._state import SkipStreak, State, restore, start
 from scape_gasloc.train.summary import BEFORE, summarise
 
 NOT_WRITTEN = 74  # exit code: EX_IOERR of sysexits.h
@@ -42,7 +42,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
     process at once, and so does the first until one step is done, since nothing is lost by that. Several processes that
     train together all call this function with the same folder, shared or in a bucket: the first process writes and prints,
     and a signal to any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the
-    folder cannot be written, the run ends with exit code 74 and keeps the checkpoints that are whole. A run in which nothing
+    folder cannot be written, the run ends with exit code 74 and keeps the intact checkpoints. A run in which nothing
     was finite, or whose final validation loss is not, ends with exit code 1.
 
     After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead goes
@@ -56,22 +56,24 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
             held = stack.enter_context(runs.held(folder))
             require_shared(folder, lambda: None if resume else runs.discard(folder))
         except OSError as error:
-            return _unwritable(folder, finished(folder) if isinstance(folder, Path) else (), error)
+            return _write_failure_outcome(folder, finished(folder) if isinstance(folder, Path) else (), error)
         with contextlib.ExitStack() as training:
             run = begin_run(setup, folder, held, out, training)
             try:
                 result = _attempt(run, resume)
-                while isinstance(result, Trouble):
+                while isinstance(result, SkipStreak):
                     result = _attempt(run, True, back=result)
             except NotWritten as error:
-                return _unwritable(folder, (), error)
-        return _conclude(run, result)
+                return _write_failure_outcome(folder, (), error)
+        return _write_results(run, result)
 
 
-def _conclude(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
+def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
     """Writes the report, and the summary if all steps were taken."""
     files = run.held.files
-    outcome = result if isinstance(result, Outcome) else _finished(run.folder, result[0].step, result[1].loss)
+    outcome = (
+        result if isinstance(result, Outcome) else _final_outcome(run.folder, result[0].step, result[1].loss)
+    )
     if not is_first():
         return outcome
     try:
@@ -83,26 +85,26 @@ def _conclude(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
             report.write_report(files)
         run.held.publish()
     except OSError as error:
-        return _unwritable(run.folder, [outcome.step], error)
+        return _write_failure_outcome(run.folder, [outcome.step], error)
     return outcome
 
 
-def _finished(folder: Place, step: int, loss: float, summary: dict[str, Any] | None = None) -> Outcome:
-    """The outcome of a run that took all its steps."""
+def _final_outcome(folder: Place, step: int, loss: float, summary: dict[str, Any] | None = None) -> Outcome:
+    """Returns the outcome of a run that took all its steps, which is a failure if the loss is not finite."""
     if math.isfinite(loss):
         return Outcome(folder, step, summary, 0)
     failure = f"the run diverged: its validation loss is {loss}. Start again with a smaller --schedule.learning_rate."
     return Outcome(folder, step, summary, 1, failure)
 
 
-def _unwritable(folder: Place, steps: Sequence[int], error: OSError) -> Outcome:
-    return Outcome(folder, 0, None, NOT_WRITTEN, str(not_written(folder, steps, error)))
+def _write_failure_outcome(folder: Place, steps: Sequence[int], error: OSError) -> Outcome:
+    return Outcome(folder, 0, None, NOT_WRITTEN, str(explain_save_error(folder, steps, error)))
 
 
 def _attempt(
-    run: Run, resume: bool, back: Trouble | None = None
-) -> Outcome | Trouble | tuple[State, Evaluation]:
-    """Trains from the start or a checkpoint to the end, or until the run has to go back."""
+    run: Run, resume: bool, back: SkipStreak | None = None
+) -> Outcome | SkipStreak | tuple[State, Evaluation]:
+    """Trains from the start or a checkpoint until the end, or until a rollback is needed."""
     began, setup, folder, note = time.perf_counter(), run.setup, run.folder, run.progress.note
     config, total, files = setup.config, setup.config.run.steps, run.held.files
     with contextlib.ExitStack() as stack:
@@ -119,11 +121,13 @@ def _attempt(
                 f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
                 "Use a larger --run.steps to continue."
             )
-        saved_summary = from_first(lambda: _text(files / report.SUMMARY_FILE)) if state.step == total else ""
+        saved_summary = (
+            from_first(lambda: _read_or_empty(files / report.SUMMARY_FILE)) if state.step == total else ""
+        )
         if saved_summary:
             note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
             summary = _json.loads(saved_summary)
-            return _finished(folder, total, summary["validation_loss"], summary if is_first() else None)
+            return _final_outcome(folder, total, summary["validation_loss"], summary if is_first() else None)
         stack.callback(state.method.leave)
         try:
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
@@ -150,18 +154,17 @@ def _attempt(
                     )
                 )
             loop = Loop(run, state, checkpoints, writer, began)
-            trouble = loop.steps()
-            if trouble is not None and loop.may_go_back(trouble):
+            streak = loop.steps()
+            if streak is not None and loop.can_roll_back(streak):
                 state.params = state.opt_state = None  # free their memory before the saved ones are read
-                return trouble
-            end = loop.end(trouble)
+                return streak
+            end = loop.end(streak)
         except BrokenPipeError:  # raised by the output, not by the folder
             raise
         except OSError as error:
-            raise not_written(folder, checkpoints.steps, error) from error
+            raise explain_save_error(folder, checkpoints.steps, error) from error
     return end if isinstance(end, Outcome) else (state, end)
 
 
-def _text(path: Path) -> str:
-    """The content of a file; empty if there is none."""
+def _read_or_empty(path: Path) -> str:
     return path.read_text() if path.exists() else ""

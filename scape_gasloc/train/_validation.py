@@ -1,4 +1,4 @@
-"""Validation during a run: the loss on held-out text, its record, and the line that reports it."""
+"""Computes, records and prints the validation loss during a run."""
 
 import dataclasses
 import functools
@@ -8,8 +8,8 @@ from pathlib import Path
 import jax
 
 from scape_gasloc.data import EvalBatches, eval_batches
-from scape_gasloc.data._likeness import maker_of
 from scape_gasloc.data._text_bytes import TextBytes
+from scape_gasloc.data._tokenizer_comparison import source_tokenizer
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import ByteTokenizer
 from scape_gasloc.evaluate import Evaluation, evaluate
@@ -22,17 +22,14 @@ from scape_gasloc.train._state import State
 def validate(
     setup: Setup, state: State, batches: int, should_stop: Callable[[], bool] = lambda: False
 ) -> Evaluation | None:
-    """Loss on up to `batches` batches of held-out text (0: all of it); None if `should_stop` interrupted it.
-
-    In rounds this is the loss of the mean over workers, with measures of their disagreement.
-    """
+    """Evaluates the mean model and the workers' spread on `batches` batches (0: all). Returns None if interrupted."""
     method = state.method or setup.method  # a State made by hand may have none
-    own_rows = _held_out(setup, batches, jax.process_index(), jax.process_count())
+    local_rows = _validation_batches(setup, batches, jax.process_index(), jax.process_count())
     params = method.model(state.params, state.opt_state)
     result = evaluate(
         setup.model,
         params,
-        own_rows,
+        local_rows,
         setup.step.workers,
         setup.batch_axes,
         division=setup.division,
@@ -41,8 +38,8 @@ def validate(
     if result is None:
         return None
     del params  # frees memory for the next evaluation
-    all_rows = _held_out(setup, batches, 0, 1)
-    if counter := _text_bytes(setup.data.validation.tokenizer_name, setup.data.validation.files[0].path):
+    all_rows = _validation_batches(setup, batches, 0, 1)
+    if counter := _byte_counter(setup.data.validation.tokenizer_name, setup.data.validation.files[0].path):
         result = dataclasses.replace(result, text_bytes=counter.of_batches(all_rows))
     if state.step == 0:  # All workers have the same model.
         return result
@@ -51,13 +48,15 @@ def validate(
 
 
 @functools.lru_cache(maxsize=1)
-def _text_bytes(tokenizer_name: str, tokens: Path) -> TextBytes | None:
-    """None if the token file came without its tokenizer."""
-    tokenizer = ByteTokenizer() if tokenizer_name == "byte" else maker_of(open_tokens(tokens, verify=False))
+def _byte_counter(tokenizer_name: str, tokens: Path) -> TextBytes | None:
+    """Returns the text byte counter for a token file, or None if the file came without its tokenizer."""
+    tokenizer = (
+        ByteTokenizer() if tokenizer_name == "byte" else source_tokenizer(open_tokens(tokens, verify=False))
+    )
     return None if tokenizer is None else TextBytes(tokenizer)
 
 
-def _held_out(setup: Setup, batches: int, process_index: int, process_count: int) -> EvalBatches:
+def _validation_batches(setup: Setup, batches: int, process_index: int, process_count: int) -> EvalBatches:
     config = setup.config
     return eval_batches(
         setup.data.validation,
@@ -79,16 +78,16 @@ def record_validation(
     record = {"step": state.step, "validation_loss": result.loss, "validation_perplexity": result.perplexity}
     if result.bits_per_byte is not None:
         record["bits_per_byte"] = result.bits_per_byte
-    apart = result.disagreement
-    writer.write({**record, **apart, **state.bytes_so_far, **state.simulated_time})
+    spread = result.disagreement
+    writer.write({**record, **spread, **state.bytes_so_far, **state.simulated_time})
     text = f"step {state.step}  validation loss {result.loss:.4f} ({quantity(result.tokens)} tokens)"
-    if apart:
-        progress.consensus_distance = apart["consensus_distance"]
+    if spread:
+        progress.consensus_distance = spread["consensus_distance"]
         text += " of the mean model"
-        if "validation_loss_worker_min" in apart:
-            lowest, highest = apart["validation_loss_worker_min"], apart["validation_loss_worker_max"]
+        if "validation_loss_worker_min" in spread:
+            lowest, highest = spread["validation_loss_worker_min"], spread["validation_loss_worker_max"]
             text += f", single workers {lowest:.4f} to {highest:.4f}"
-        text += f", consensus distance {apart['consensus_distance']:.3g}"
+        text += f", consensus distance {spread['consensus_distance']:.3g}"
     for secs in state.simulated_time.values():
         text += f", after {duration(secs)} over the simulated links"
     progress.note(text)

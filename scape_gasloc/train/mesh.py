@@ -1,11 +1,11 @@
-"""The devices of a run, with virtual CPU devices if there are too few real ones, and the mesh over them.
+"""Prepares a run's devices, with virtual CPU devices where needed, and builds their mesh.
 
 The number of CPU devices can only be chosen before JAX starts its backends, so a script calls `prepare_devices` first.
 """
 
 import os
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Literal
 
 import jax
 import numpy as np
@@ -45,18 +45,18 @@ def prepare_devices(
             f"{name} must be divisible by the processes, {processes}, got {parts}. Use "
             f"{-(-parts // processes) * processes}, or another number of processes."
         )
-    own_devices = devices // processes
+    local_devices = devices // processes
     _extend_timeouts()
     if platform == "cpu":  # JAX takes GPUs by itself if there are any
         jax.config.update("jax_platforms", "cpu")
-    if jax.config.jax_num_cpu_devices < own_devices <= _MAX_VIRTUAL:
+    if jax.config.jax_num_cpu_devices < local_devices <= _MAX_VIRTUAL:
         try:
-            jax.config.update("jax_num_cpu_devices", own_devices)
+            jax.config.update("jax_num_cpu_devices", local_devices)
         except RuntimeError:  # JAX is already running, which is fine if it has enough devices
             if len(jax.devices()) < devices:
                 advice = "JAX had already started, so no more virtual CPU devices can be made. "
                 advice += "Call prepare_devices first, or set JAX_NUM_CPU_DEVICES before the process starts."
-                raise ValueError(_too_few(workers, islands, devices_of_worker, advice)) from None
+                raise ValueError(_too_few_devices(workers, islands, devices_of_worker, advice)) from None
     available, kind = len(jax.devices()), jax.default_backend()
     idle = idle_gpus() if kind == "cpu" and platform != "cpu" else None
     if platform == "auto" and idle:
@@ -76,7 +76,7 @@ def prepare_devices(
             possible = available // devices_of_worker
             fitting = f"--mesh.data {possible}" if possible else "a smaller --mesh.fsdp or --mesh.tensor"
         advice = f"Use {fitting}, or --mesh.platform cpu for up to {_MAX_VIRTUAL} virtual workers."
-        raise TooFewDevices(_too_few(workers, islands, devices_of_worker, advice))
+        raise TooFewDevices(_too_few_devices(workers, islands, devices_of_worker, advice))
 
 
 def _extend_timeouts() -> None:
@@ -92,7 +92,7 @@ def _extend_timeouts() -> None:
 
 
 def idle_gpus() -> str | None:
-    """An error message if JAX could not start the GPUs of this machine, in which case it silently uses the CPU.
+    """Returns an error message if JAX failed to start this machine's GPUs and silently fell back to the CPU.
 
     None if there are no GPUs, if JAX is installed without support for them, or if they were excluded on purpose.
     """
@@ -106,11 +106,12 @@ def idle_gpus() -> str | None:
 
 
 def left_out() -> bool:
-    """Whether the environment or JAX's settings hide the GPUs from this process."""
+    """Returns whether the environment or JAX's settings hide the GPUs from this process."""
     return os.environ.get("CUDA_VISIBLE_DEVICES", "0") in ("", "-1") or jax.config.jax_platforms == "cpu"
 
 
-def _too_few(workers: int, islands: int, devices_of_worker: int, advice: str) -> str:
+def _too_few_devices(workers: int, islands: int, devices_of_worker: int, advice: str) -> str:
+    """Formats the error for a mesh that needs more devices than there are."""
     kind, available = jax.default_backend(), len(jax.devices())
     wanted = f"mesh.data = {workers}" if islands == 1 else f"mesh.worker x mesh.data = {islands} x {workers}"
     if devices_of_worker > 1:
@@ -126,7 +127,7 @@ def make_mesh(
     islands: int | None = None,
     fsdp: int = 1,
     tensor: int = 1,
-    devices: Sequence[Any] | None = None,
+    devices: Sequence[jax.Device] | None = None,
 ) -> Mesh:
     """Makes a mesh over the given devices, or over the first ones of each process.
 
@@ -139,7 +140,7 @@ def make_mesh(
         by_process = [[d for d in jax.devices() if d.process_index == p] for p in range(processes)]
         if needed > processes * min(map(len, by_process)):
             advice = "Call prepare_devices before the first use of JAX."
-            raise ValueError(_too_few(workers, islands or 1, fsdp * tensor, advice))
+            raise ValueError(_too_few_devices(workers, islands or 1, fsdp * tensor, advice))
         devices = [d for own in by_process for d in own[: -(-needed // processes)]][:needed]
     sizes = {axis_name: workers}
     if islands is not None:

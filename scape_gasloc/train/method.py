@@ -1,4 +1,4 @@
-"""How workers train: the interface that the loop drives, and its form for workers that exchange in every step.
+"""Defines the training interface that the loop drives, and implements it for data-parallel steps.
 
 The loop asks how many steps come next, has their batches read and the steps taken, and collects what was measured and sent.
 `params` and `opt_state` mean nothing to it; a checkpoint holds both. Training in rounds is in rounds.py.
@@ -24,11 +24,11 @@ _LONG_WARM_UP = 50  # steps, which take about as long as a compilation
 
 @dataclasses.dataclass(frozen=True)
 class Sent:
-    """Bytes that a worker sent in the latest steps.
+    """Holds the bytes that a worker sent in the latest steps.
 
     Attributes:
       dense_bytes: what a dense all-reduce in each of these steps would have sent.
-      line: further figures for metrics.jsonl.
+      line: further values for metrics.jsonl.
     """
 
     total_bytes: float
@@ -37,7 +37,7 @@ class Sent:
 
 
 class Method(Protocol):
-    """A way for workers to train. One "advance" is a step, or a round of several steps."""
+    """Defines how workers train. One "advance" is a step, or a round of several steps."""
 
     unit: str
     """The name of an advance: step or round."""
@@ -47,19 +47,19 @@ class Method(Protocol):
     """Whether the first advance gets a line of metrics, since it may be the only one."""
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
-        """Raises ValueError if a run cannot go on from `step`. From now on `note` gets messages for the user."""
+        """Raises ValueError if a run cannot resume from `step`. From now on `note` gets messages for the user."""
 
     def begin(self, params: Any) -> tuple[Any, Any]:
         """Returns (params, opt_state) before the first step, from the parameters of one model."""
 
     def abstract(self) -> tuple[Any, Any]:
-        """Shapes and shardings of what `begin` returns; nothing is allocated."""
+        """Returns the shapes and shardings of `begin`'s result, without allocating."""
 
     def resize(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
         """Converts the state of another number of workers to that of this run; traced by JAX."""
 
     def steps_ahead(self, step: int) -> int:
-        """How many steps the next advance takes, after `step` steps."""
+        """Returns how many steps the next advance takes, after `step` steps."""
 
     def read(self, loader: BatchLoader, steps: int) -> Any:
         """Reads the batches of the next `steps` steps and places them on the devices."""
@@ -80,25 +80,25 @@ class Method(Protocol):
         """
 
     def sent(self, step: int, steps: int) -> Sent:
-        """Bytes of the `steps` steps up to `step`. Call it once for each advance, since it may keep totals."""
+        """Returns the bytes sent in the `steps` steps up to `step`. Call it once per advance, since it may keep totals."""
 
     def sent_per_step(self, step: int) -> Sent:
-        """Bytes of step number `step`; in rounds its share of the round."""
+        """Returns the bytes sent in step `step`, or that step's share of its round."""
 
     def skipped(self, opt_state: Any) -> int:
-        """Steps skipped so far by all workers together; 0 if each worker counts its own."""
+        """Returns the number of steps that all workers skipped together, or 0 if each counts its own."""
 
     def failure(self, step: int, opt_state: Any) -> str | None:
-        """An error message if all `step` steps were skipped, so that nothing was trained; all processes call it."""
+        """Returns an error message if all `step` steps were skipped. All processes must call it."""
 
     def telemetry(self, opt_state: Any) -> dict[str, Any]:
-        """Figures about the optimizer state for a line of metrics.jsonl."""
+        """Returns metrics of the optimizer state for metrics.jsonl."""
 
     def times(self) -> dict[str, Any]:
-        """Seconds of the latest advance for a line of metrics.jsonl; all processes call it after the same step."""
+        """Returns the latest advance's timings for metrics.jsonl. All processes call it after the same step."""
 
     def model(self, params: Any, opt_state: Any) -> Any:
-        """The parameters to evaluate, on every device."""
+        """Returns the parameters to evaluate, on every device."""
 
     def disagreement(
         self, params: Any, opt_state: Any, batches: Any, should_stop: Callable[[], bool]
@@ -106,7 +106,7 @@ class Method(Protocol):
         """Measures how far the workers' models are apart; None if `should_stop` interrupted it."""
 
     def get_state(self) -> dict[str, Any]:
-        """Counts and decisions of the host as plain JSON; all processes call it after the same step."""
+        """Returns the host-side state as plain JSON. All processes call it after the same step."""
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         """Restores what `get_state` returned."""
@@ -116,19 +116,19 @@ class Method(Protocol):
     def enter(
         self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
     ) -> None:
-        """Is called before the first advance. `on_wait` is to be called before each wait for others."""
+        """Joins the other members before the first advance. `on_wait` must be called before each wait for them."""
         return None
 
     def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
-        """The state and the step to go on from, which may be a later one."""
+        """Returns the state and step to continue from, which may be later after catching up."""
         return params, opt_state, step
 
     def finish(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
-        """The state that is saved and evaluated once all steps are taken."""
+        """Returns the state to save and evaluate once all steps are taken."""
         return params, opt_state
 
     def leave(self) -> None:
-        """Is called, perhaps twice, when no more advances follow."""
+        """Leaves the other members when no more advances follow. It may be called twice."""
         return None
 
 
@@ -167,28 +167,28 @@ class DataParallel(Method):
 
     def advance(self, params: Any, opt_state: Any, batch: Any, steps: int) -> tuple[Any, Any, dict[str, Any]]:
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
-        if left and self._has_time_after_first(left):
+        if left and self._can_defer_compile(left):
             self._note("compiling the step ...")
             self._steps_after_first = left - 1
         elif left:
             self.before_first(params, opt_state, batch, left)
         elif self._steps_after_first:
-            self._compile_final(params, opt_state, batch, self._steps_after_first)
+            self._precompile_final_step(params, opt_state, batch, self._steps_after_first)
             self._steps_after_first = 0
         return self._setup.step(params, opt_state, batch)
 
     def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
-        two = self._compile_final(params, opt_state, batch, left)
+        two = self._precompile_final_step(params, opt_state, batch, left)
         what = "two programs, for the first steps and for the final density" if two else "the step"
         self._note(f"compiling {what} ...")
 
-    def _has_time_after_first(self, left: int) -> bool:
-        """Whether the second program can wait for the first step. Of several processes, a busy one would hold up all."""
+    def _can_defer_compile(self, left: int) -> bool:
+        """Returns whether the final-density program can compile after the first step. It would stall other processes."""
         config = self._setup.config
         warm_up = density_warmup_steps(config) - (config.run.steps - left)
         return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
 
-    def _compile_final(self, params: Any, opt_state: Any, batch: Any, left: int) -> bool:
+    def _precompile_final_step(self, params: Any, opt_state: Any, batch: Any, left: int) -> bool:
         # While the density falls, the steps need another program than afterwards. Compiled in the background, the second
         # program does not interrupt the run.
         return self._setup.step.compile_ahead(

@@ -18,16 +18,16 @@ from scape_jax._core.chain import chain_with_metadata
 
 
 def density_warmup_steps(config: Config) -> int:
-    """Steps during which the density falls from 1 to its final value."""
+    """Returns the number of steps in which the density falls from 1 to its final value."""
     return round(config.optimizer.density_warmup_fraction * config.run.steps)
 
 
 def make_optimizer(
     config: Config, schedule: Schedule, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-    """The optimizer that `config.optimizer` describes, with its exchange over `axis_name`."""
+    """Builds the optimizer that `config.optimizer` describes, communicating over `axis_name`."""
     bits, factor = config._bits, config.optimizer.embedding_factor
-    tx = _at_one_rate(config, schedule, None if bits else axis_name)
+    tx = _build_base_optimizer(config, schedule, None if bits else axis_name)
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
     plain: Any = "xla" if config.optimizer.implementation == "xla" else None
     tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=plain), tx) if bits else tx
@@ -35,30 +35,30 @@ def make_optimizer(
 
 
 def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:
-    """`tx` with another `update`, and another `apply` if it has one. It keeps all that it knows of its exchange."""
+    """Returns `tx` with `update` replaced, and `apply` if it has one, keeping its communication metadata."""
     made = scape_jax.Optimizer(tx.init, update)
     made.__dict__.update(vars(tx), apply=tx.apply and apply)
     return made
 
 
 def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
-    """`tx` with longer steps for the embedding. They are stretched afterwards, since the kernels take one rate."""
+    """Scales the embedding's updates by `factor` after `tx`, since the kernels accept only one learning rate."""
 
     def update(grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
         updates, state = tx.update(grads, state, params, **extra)
         return updates | {"embed": optax.tree.scale(factor, updates["embed"])}, state
 
-    def stretched(old: jax.Array, new: jax.Array) -> jax.Array:
+    def scale_step(old: jax.Array, new: jax.Array) -> jax.Array:
         return jnp.where(new == old, old, old + factor * (new - old))  # a skipped step keeps every bit
 
     def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
         new, state = tx.apply(grads, state, params, **extra)
-        return new | {"embed": jax.tree.map(stretched, params["embed"], new["embed"])}, state
+        return new | {"embed": jax.tree.map(scale_step, params["embed"], new["embed"])}, state
 
     return with_methods(tx, update, apply)
 
 
-def _at_one_rate(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
+def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
     o = config.optimizer
     arguments = dataclasses.asdict(o) | dict(
         weight_decay_mask=decay_mask(o),

@@ -17,7 +17,7 @@ from scape_jax._core.exchange import step_stats
 
 
 def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
-    """Rounds of the model in `config`, with the inner optimizer `tx` of `inner_optimizer`."""
+    """Builds the round for the model in `config`, given the optimizer `tx` from `inner_optimizer`."""
     o, loss_fn = config.outer, models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
     in_swarm = config.swarm.is_on
@@ -43,7 +43,7 @@ def inner_optimizer(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> s
 
 
 def replica_of(config: Config, mesh: Workers) -> Any:
-    """How the parameters are split over the devices of a worker; None if a worker is one device."""
+    """Returns how the parameters are sharded over a worker's devices, or None if a worker has one device."""
     division, model = division_of(config), config.model.build()
     if division is None:
         return None
@@ -52,12 +52,12 @@ def replica_of(config: Config, mesh: Workers) -> Any:
 
 
 def local_step(loss_fn: Any, tx: optax.GradientTransformation, accumulate: int) -> gasloc_jax.LocalStep:
-    """`gasloc_jax.make_local_step` with micro-batches and the inner optimizer's own figures."""
+    """Builds a local step with gradient accumulation, which also reports the gradient norm and clip factor."""
 
-    def in_parts(loss_fn):
+    def accumulate_grads(loss_fn):
         return functools.partial(scape_jax.loss_and_grads, loss_fn, accumulate=accumulate)
 
-    plain = gasloc_jax.make_local_step(loss_fn, tx, value_and_grad=in_parts)
+    plain = gasloc_jax.make_local_step(loss_fn, tx, value_and_grad=accumulate_grads)
 
     @functools.wraps(plain.step)  # keeps its attributes, which describe the batches
     def step(params, state, batch, *share):
@@ -69,11 +69,11 @@ def local_step(loss_fn: Any, tx: optax.GradientTransformation, accumulate: int) 
 
 
 def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
-    """The outer optimizer that `config.outer` describes, with its exchange over the workers' axis."""
+    """Builds the outer optimizer that `config.outer` describes, communicating over the worker axis."""
     o = config.outer
     exchange: dict[str, Any] = dict(
         payload_dtype=o.payload_dtype,
-        # In an island of several devices, each device sends its own part of the parameters.
+        # In an island of several devices, each device sends its shard of the parameters.
         island_axis=AXIS_NAME if config.mesh.data > 1 else None,
     )
     topology, momentum = make_topology(config), o.momentum_in_use
@@ -95,7 +95,7 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
 
 
 def make_topology(config: Config) -> gasloc_jax.Topology:
-    """Which workers exchange in a round; random graphs are seeded by run.seed."""
+    """Builds the gossip topology. Random graphs are seeded by run.seed."""
     name = config.outer.topology or "random_pairs"
     if name == "random_ring":
         return gasloc_jax.random_ring(config.run.seed, peers=config.outer.peers)
@@ -103,7 +103,7 @@ def make_topology(config: Config) -> gasloc_jax.Topology:
 
 
 def disagreement_growth(config: Config) -> float | None:
-    """The factor by which the workers' squared disagreement changes in a round without drift (`gasloc_jax.Pool.growth`).
+    """Returns the per-round growth factor of the squared consensus distance, without local updates (`Pool.growth`).
 
     None if the workers take the mean of their neighbours as it is, which never lets the disagreement grow, and for
     SPICE, whose mixing depends on the data.
@@ -121,9 +121,9 @@ def disagreement_growth(config: Config) -> float | None:
 
 
 def growth_warning(config: Config) -> str | None:
-    """A warning if the workers' disagreement grows by itself.
+    """Returns a warning if the outer step alone makes the workers diverge.
 
-    This is no error: with a factor near 1 a short run ends before it matters, and drift is not in the calculation.
+    This is no error: with a factor near 1 a short run ends before it matters, and local updates are not modelled.
     """
     growth, o, momentum = disagreement_growth(config), config.outer, config.outer.momentum_in_use
     if growth is None or growth < 1.0:
@@ -135,6 +135,6 @@ def growth_warning(config: Config) -> str | None:
     advice = "Use a smaller outer.learning_rate" if lower is None else f"Use outer.momentum {lower}"
     return (
         f"the squared disagreement of the workers grows by a factor of {growth:.3f} a round, 10^"
-        f"{rounds * math.log10(growth):.1f} over the run, even where none of them drifts. {advice}, or a denser "
+        f"{rounds * math.log10(growth):.1f} over the run, even without local updates. {advice}, or a denser "
         "outer.topology."
     )

@@ -16,19 +16,19 @@ import numpy as np
 from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._files import place
-from scape_gasloc._here import here, quoted
+from scape_gasloc._shell_commands import here, quoted
 from scape_gasloc.config import Config
 from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
 from scape_gasloc.data._downloads import tokens_here
-from scape_gasloc.data._likeness import are_alike
-from scape_gasloc.data._marks import PROMPTS
 from scape_gasloc.data._mixture import Mixture, mixture
+from scape_gasloc.data._packing import PROMPTS
+from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
-from scape_gasloc.distributed._facts import numbered
-from scape_gasloc.distributed._processes import gathered, is_first
-from scape_gasloc.distributed._texts import of_all
+from scape_gasloc.distributed._consistency import numbered
+from scape_gasloc.distributed._host_collectives import gathered, is_first
+from scape_gasloc.distributed._kv_store import of_all
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer
@@ -49,30 +49,30 @@ def check(config: Config) -> None:
 
 
 def lacking_source(config: Config) -> str | None:
-    """The first folder of `data.source` that lacks token files."""
+    """Returns the first folder of `data.source` that lacks token files, or None."""
     return next(
-        (source for source in config.data.sources if source != "stdlib" and _missing_in(source)), None
+        (source for source in config.data.sources if source != "stdlib" and _missing_files(source)), None
     )
 
 
-def _missing_in(source: str) -> list[str]:
+def _missing_files(source: str) -> list[str]:
     return [f"{split}.tokens" for split in SPLITS if not (place(source) / f"{split}.tokens").is_file()]
 
 
 def has_chats(config: Config) -> bool:
-    """Whether one of the run's sources has chats."""
+    """Returns whether any of the run's sources contains chats."""
     return any(
         (place(source) / f"train{PROMPTS}").is_file() for source in config.data.sources if source != "stdlib"
     )
 
 
 def missing_data(config: Config) -> str | None:
-    """An error message if a folder of `data.source` lacks token files."""
+    """Returns an error message if a folder of `data.source` lacks token files."""
     source = lacking_source(config)
     if source is None:
         return None
-    folder, missing, vocabulary = place(source), _missing_in(source), config.model.build().vocab_size
-    if isinstance(folder, Path) and (others := _other_files(folder)):
+    folder, missing, vocabulary = place(source), _missing_files(source), config.model.build().vocab_size
+    if isinstance(folder, Path) and (others := _unprepared_files(folder)):
         command = f"scape-gasloc prepare --source {quoted(folder)} --out {quoted(f'{folder}-tokens')}"
         return (
             f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {', '.join(others[:3])}"
@@ -92,8 +92,8 @@ def missing_data(config: Config) -> str | None:
     )
 
 
-def _other_files(source: Path) -> list[str]:
-    """The files that a file, a prefix or a folder names, unless it is one that `prepare` has begun."""
+def _unprepared_files(source: Path) -> list[str]:
+    """Lists the files at a path or prefix, unless it is a folder that `prepare` has written to."""
     if not source.is_dir():
         return sorted(
             x.name
@@ -106,7 +106,7 @@ def _other_files(source: Path) -> list[str]:
 
 
 def missing_kernel(config: Config) -> str | None:
-    """An error message if the settings name a kind of kernel that cannot run with them or on these devices."""
+    """Returns an error message if the requested kernels cannot run with these settings or devices."""
     name, platform = config.optimizer.implementation, jax.default_backend()
     if name in ("auto", "xla"):
         return None
@@ -159,7 +159,7 @@ def require_same_tokens(config: Config, data: Data) -> None:
 
 
 def old_gpu(config: Config) -> str | None:
-    """An error message if the model computes in a dtype that these GPUs cannot multiply."""
+    """Returns an error message if these GPUs do not support the model's compute dtype."""
     version = capability()
     if version is None or version >= MIN_CAPABILITY or config.model.build().dtype != "bfloat16":
         return None
@@ -171,7 +171,7 @@ def old_gpu(config: Config) -> str | None:
 
 @dataclasses.dataclass(frozen=True)
 class Data:
-    """The opened token files. `end_of_text` is set if attention must stay within a document."""
+    """Holds the open token files. `end_of_text` is set if attention must stay within a document."""
 
     train: Mixture
     validation: Mixture

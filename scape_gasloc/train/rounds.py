@@ -1,4 +1,4 @@
-"""Training in rounds: every island takes its local steps, then all exchange by an outer optimizer (gasloc_jax).
+"""Trains in rounds: each island takes local steps, and then an outer optimizer (gasloc_jax) synchronizes them.
 
 Data: the global batch of each nominal step is divided among the workers, so no two of them read the same sequence in an
 epoch. A round reads all rows up to the largest number of local steps at once. A worker that takes fewer steps leaves the
@@ -22,16 +22,16 @@ from _scape_common.mesh.shard_map import shard_map_any_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader
-from scape_gasloc.distributed._processes import gathered
+from scape_gasloc.distributed._host_collectives import gathered
 from scape_gasloc.evaluate import evaluate_each
-from scape_gasloc.train._pace import Pace
+from scape_gasloc.train._adaptive_steps import Pace
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train._worker_figures import WorkerFigures, own_bits, skipped_steps
+from scape_gasloc.train._worker_metrics import WorkerFigures, own_bits, skipped_steps
 from scape_gasloc.train.method import Method, Sent, resize_workers
 
 
 class Rounds(Method):
-    """The `Method` of an outer optimizer.
+    """Implements `Method` for training with an outer optimizer.
 
     `params` holds the parameters of every worker, (W, *shape), and `opt_state` the rest of a gasloc_jax.RoundState.
     """
@@ -44,11 +44,11 @@ class Rounds(Method):
         self._model, self._params = setup.model, models.abstract_params(setup.model)
         self._tx = setup.tx
         self._workers = config.mesh.worker
-        self._own_workers = self._workers // jax.process_count()
-        first = jax.process_index() * self._own_workers
+        self._local_workers = self._workers // jax.process_count()
+        first = jax.process_index() * self._local_workers
         pool = self._round.worker.outer.pool(self._workers)
-        self._pace = Pace(self._outer, pool, slice(first, first + self._own_workers))
-        self._figures = WorkerFigures(setup.mesh)
+        self._pace = Pace(self._outer, pool, slice(first, first + self._local_workers))
+        self._metrics = WorkerFigures(setup.mesh)
         self._note: Callable[[str], Any] = lambda text: None
         self._compiles = False  # from `check` to the first round
         self._counts: list[int] = []  # local steps of each worker in the round that was read last
@@ -64,7 +64,7 @@ class Rounds(Method):
 
     @property
     def local_steps(self) -> list[int]:
-        """H_i of every worker in a whole round."""
+        """Returns each worker's number of local steps in a full round."""
         return self._pace.local_steps
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
@@ -80,7 +80,7 @@ class Rounds(Method):
             raise ValueError(problem)
 
     def begin(self, params: Any) -> tuple[Any, Any]:
-        self._figures.start()
+        self._metrics.start()
         return split(self._round.init(params))
 
     def abstract(self) -> tuple[Any, Any]:
@@ -97,20 +97,20 @@ class Rounds(Method):
         return min(self._outer.steps_per_round, self._config.run.steps - step)
 
     def read(self, loader: BatchLoader, steps: int) -> Any:
-        """Batches (W, H, rows, length + 1), always of one shape; rows that no worker takes stay zero."""
+        """Reads a round's batches with the fixed shape (W, H, rows, length + 1). Unused rows stay zero."""
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
         if steps != self._outer.steps_per_round:
             self._note(f"the last round takes the {steps} steps that are left")
-        taken, max_steps, own = max(self._counts), self._outer.steps_per_round, self._own_workers
+        taken, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
         batches = self._next_batches(loader, taken)
-        rows = len(batches[0]["tokens"]) // own  # of a worker in a step
+        rows = len(batches[0]["tokens"]) // local  # of a worker in a step
         self._left_out += (self._workers * taken - sum(self._counts)) * rows
         sharding = sharding_of_batches(self._round)
         placed = {}
         for name, like in batches[0].items():
-            of_round = np.zeros((own, max_steps, rows, *like.shape[1:]), like.dtype)
+            of_round = np.zeros((local, max_steps, rows, *like.shape[1:]), like.dtype)
             for i, batch in enumerate(batches):
-                of_round[:, i] = batch[name].reshape(own, rows, *like.shape[1:])
+                of_round[:, i] = batch[name].reshape(local, rows, *like.shape[1:])
             placed[name] = jax.make_array_from_process_local_data(sharding, of_round)
         return placed
 
@@ -122,12 +122,12 @@ class Rounds(Method):
             self.before_first(params, opt_state, batch, steps)
             self._compiles = False
         state, measured, counts = self._run_round(opt_state._replace(params=params), batch, self._counts)
-        figures = self._figures.measure(measured, state)
+        metrics = self._metrics.measure(measured, state)
         if self._waits:
-            jax.block_until_ready(figures)
+            jax.block_until_ready(metrics)
         rows = self._config.data.global_batch // self._workers
         tokens = sum(counts) * rows * self._config.data.length
-        return *split(state), {"figures": figures, "local_steps": counts, "tokens": tokens}
+        return *split(state), {"figures": metrics, "local_steps": counts, "tokens": tokens}
 
     def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
         self._note("compiling the round ...")
@@ -155,7 +155,7 @@ class Rounds(Method):
         return state, measured
 
     def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        records = self._figures.collect([measured["figures"] for measured in window], self._note)
+        records = self._metrics.collect([measured["figures"] for measured in window], self._note)
         known = [{name: x for name, x in measured.items() if name != "figures"} for measured in window]
         return [record | more for record, more in zip(records, known, strict=True)]
 
@@ -189,32 +189,32 @@ class Rounds(Method):
         return Sent(self._round_bytes / self._last_steps, self._dense_bytes, {})
 
     def telemetry(self, opt_state: Any) -> dict[str, Any]:
-        """Means over the islands of SCAPE's figures, and the largest max_age. Communicates a few scalars."""
+        """Returns SCAPE's metrics averaged over the islands, and the largest max_age. Communicates a few scalars."""
         if self._telemetry is None:
             replica = self._round.replica
             of_all = shard_map_any_mesh(
-                functools.partial(_telemetry, None if replica is None else replica.parts),
+                functools.partial(_reduce_telemetry, None if replica is None else replica.parts),
                 mesh=self._round.workers,
                 in_specs=(self._round.specs(opt_state).inner,),
                 out_specs=PartitionSpec(),
                 check_vma=False,
             )
             self._telemetry = jax.jit(of_all)
-        figures = self._telemetry(opt_state.inner)
-        return jax.block_until_ready(figures) if self._waits else figures
+        metrics = self._telemetry(opt_state.inner)
+        return jax.block_until_ready(metrics) if self._waits else metrics
 
     def times(self) -> dict[str, Any]:
         return self._pace.line()
 
     def model(self, params: Any, opt_state: Any) -> Any:
-        """The mean over the workers, by one all-reduce of the parameters."""
+        """Returns the mean of the workers' parameters, using one all-reduce."""
         return self._round.mean_params(opt_state._replace(params=params))
 
     def disagreement(
         self, params: Any, opt_state: Any, batches: Any, should_stop: Callable[[], bool]
     ) -> dict[str, float] | None:
         state = opt_state._replace(params=params)
-        apart = {"consensus_distance": float(self._round.consensus_distance(state))}
+        spread = {"consensus_distance": float(self._round.consensus_distance(state))}
         if self._outer.evaluate_workers:
             losses = evaluate_each(
                 self._model,
@@ -228,9 +228,9 @@ class Rounds(Method):
             )
             if losses is None:
                 return None
-            apart["validation_loss_worker_min"] = float(losses.min())
-            apart["validation_loss_worker_max"] = float(losses.max())
-        return apart
+            spread["validation_loss_worker_min"] = float(losses.min())
+            spread["validation_loss_worker_max"] = float(losses.max())
+        return spread
 
     def get_state(self) -> dict[str, Any]:
         return self._pace.get_state() | {
@@ -241,25 +241,25 @@ class Rounds(Method):
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         self._pace.set_state(state)
-        self._figures.start()
+        self._metrics.start()
         self._island_bytes, self._left_out = state["island_bytes"], state["sequences_left_out"]
         self._last_steps = state["last_steps"]
 
 
 def split(state: gasloc_jax.RoundState) -> tuple[Any, Any]:
-    """A round's state as the `params` and `opt_state` of a `Method`."""
+    """Splits a round's state into the `params` and `opt_state` of a `Method`."""
     return state.params, state._replace(params=None)
 
 
-def _telemetry(parts: Any, inner: Any) -> dict[str, Any]:
-    """Figures of one device's inner state, which has a leading axis of workers, combined over the islands."""
-    figures = scape_jax.telemetry(jax.tree.map(lambda x: x[0], inner), AXIS_NAME, parts)
+def _reduce_telemetry(parts: Any, inner: Any) -> dict[str, Any]:
+    """Computes the metrics of one device's inner optimizer state, and reduces them over the islands."""
+    metrics = scape_jax.telemetry(jax.tree.map(lambda x: x[0], inner), AXIS_NAME, parts)
     combine = lambda name: lax.pmax if name == "max_age" else lax.pmean  # noqa: E731
-    return {name: combine(name)(x, WORKER_AXIS) for name, x in figures.items()}
+    return {name: combine(name)(x, WORKER_AXIS) for name, x in metrics.items()}
 
 
 def sharding_of_batches(whole: gasloc_jax.Round) -> NamedSharding:
-    """The sharding of batches (W, H, rows, length + 1), with each row on the device that reads it."""
+    """Returns the sharding of batches (W, H, rows, length + 1) that puts each row on the device that reads it."""
     if whole.replica is None:
         return whole.batch_sharding
     return NamedSharding(whole.mesh, PartitionSpec(WORKER_AXIS, None, (AXIS_NAME, FSDP_AXIS)))

@@ -1,4 +1,4 @@
-"""Learning rates as functions of the inner step: warm-up, then a cosine, a constant, or stable and decay.
+"""Builds learning rate schedules: a warm-up, followed by cosine decay, a constant, or a plateau and linear decay.
 
 A schedule is called with the optimizer's own count of updates, which does not depend on the number of workers or
 micro-batches, and does not grow when a step is skipped. Count c is the (c+1)-th update: the first update of a warm-up of T
@@ -22,12 +22,12 @@ _MIN_CHANGE = 0.01  # smaller changes of the rate, relative to it, are not repor
 
 
 def warmup_steps(config: ScheduleConfig, steps: int) -> int:
-    """Steps of linear warm-up in a run of `steps` steps."""
+    """Returns the number of linear warm-up steps in a run of `steps` steps."""
     return round(config.warmup_fraction * steps)
 
 
 def decay_steps(config: ScheduleConfig, steps: int) -> int:
-    """Steps of the final decay of the schedule "wsd"."""
+    """Returns the length of the final decay of the "wsd" schedule."""
     return max(1, round(config.decay_fraction * steps))
 
 
@@ -41,7 +41,7 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
     warmup = warmup_steps(config, steps)
 
     def after_warmup(update):
-        """Learning rate of an update, counted from 1, as if there were no warm-up."""
+        """Returns the learning rate of an update, counted from 1, ignoring the warm-up."""
         if config.name == "constant":
             return jnp.full_like(update, peak)
         if config.name == "cosine":

@@ -1,4 +1,4 @@
-"""A run in a few lines: what is about to start, how to resume it, and its results."""
+"""Formats a run's startup summary and resume hint, and computes its final results."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import jax
 
 from scape_gasloc import models
 from scape_gasloc._files import Place
-from scape_gasloc._here import here, quoted
+from scape_gasloc._shell_commands import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
-from scape_gasloc.config._tuned import outer_step
-from scape_gasloc.config._words import idle_words
+from scape_gasloc.config._tuned_defaults import outer_step
+from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
 from scape_gasloc.report.progress import amount
@@ -47,7 +47,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
     if setup.in_rounds:
-        rows += _rows_of_rounds(setup, devices, optimizer)
+        rows += _describe_rounds(setup, devices, optimizer)
     else:
         wire = setup.step.wire_bytes(config.run.steps)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
@@ -83,8 +83,8 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
 
-def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
-    """Rows about islands, rounds and the outer optimizer, with warnings about settings that work against each other."""
+def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
+    """Returns the startup rows on islands, rounds and the outer optimizer, with warnings about conflicting settings."""
     config, outer = setup.config, setup.config.outer
     workers, data = config.mesh.worker, config.mesh.data
     params, steps = models.abstract_params(setup.model), outer.steps_per_round
@@ -129,7 +129,7 @@ def _rows_of_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[st
 
 
 def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
-    """A warning if the run ended above the loss that it started from."""
+    """Returns a warning if the run ended with a higher loss than it started with."""
     before, after = summary.get(BEFORE), summary["validation_loss"]
     if before is None or after < before + 5e-5:
         return None
@@ -143,7 +143,7 @@ def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
 
 
 def resume_hint(folder: Place) -> str:
-    """The command that goes on with the run, started by this Python."""
+    """Returns the command that resumes the run with this interpreter."""
     count = jax.process_count()
     where = f", in all {count} processes" if count > 1 else ""
     return here(f"to resume{where}: scape-gasloc train --resume {quoted(folder)}")
@@ -155,7 +155,7 @@ _ROUNDS = (
 
 
 def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[str, Any]]) -> dict[str, Any]:
-    """The results of a finished run. The training loss is the mean over the last twentieth of the steps."""
+    """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     logged = [record for record in records if "loss_mean" in record]
     tail = [r["loss_mean"] for r in logged if r["step"] > 0.95 * state.step] or [logged[-1]["loss_mean"]]
@@ -172,7 +172,7 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         **state.simulated_time,
         "parameters": setup.parameters,
         "workers": config.mesh.worker * config.mesh.data,
-        **(_settings_of_rounds(config) if setup.in_rounds else {}),
+        **(_round_settings(config) if setup.in_rounds else {}),
         "bytes_per_step": sent.total_bytes,
         "dense_bytes_per_step": sent.dense_bytes,
         "bytes_sent_total": state.totals["bytes_sent"],
@@ -183,8 +183,8 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
     }
 
 
-def _settings_of_rounds(config: Config) -> dict[str, Any]:
-    """Settings that the report compares the last round with."""
+def _round_settings(config: Config) -> dict[str, Any]:
+    """Returns the settings with which the report compares the last round."""
     return {
         "islands": config.mesh.worker,
         "island_devices": config.mesh.data,

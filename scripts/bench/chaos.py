@@ -36,7 +36,7 @@ from typing import Any, Literal
 from rich.console import Console
 
 from scape_gasloc.checkpoint import _integrity, finished
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
 from scripts.bench._chaos_report import markdown
 from scripts.bench._lib.common import provenance, save, write_report
@@ -356,6 +356,6 @@ def bring_back(folder: pathlib.Path) -> None:
 
 
 if __name__ == "__main__":
-    result = _command.run(main, Settings, __doc__)
+    result = _cli.run(main, Settings, __doc__)
     is_kept = result["kept"] if "kept" in result else not result["different"]
     sys.exit(0 if is_kept and all(f["as_documented"] for f in result["faults"]) else 1)

@@ -22,7 +22,7 @@ from rich.table import Table
 from scape_gasloc import config as configs
 from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._leaves import by_path
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train import State, build, save, start
@@ -154,4 +154,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -17,7 +17,7 @@ import statistics
 import time
 from typing import Any
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scape_gasloc.report._terminal import console_on
@@ -128,4 +128,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 if __name__ == "__main__":
     with stopped_by_hand():
-        _command.run(main, Settings, __doc__)
+        _cli.run(main, Settings, __doc__)

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._compress.run import Run, train
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import bind_to_text, claim
@@ -140,4 +140,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -24,7 +24,7 @@ from rich.console import Console
 
 import scape_jax
 from scape_gasloc import _json, models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.config import Config, OptimizerConfig, preset, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.launch import parse_bandwidth
@@ -244,4 +244,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

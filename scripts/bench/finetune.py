@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc import _json
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import claim
 from scripts.bench._lib.study import Row, Study, finished, rank, write_table
@@ -180,4 +180,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

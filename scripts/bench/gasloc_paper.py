@@ -13,7 +13,7 @@ import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._gossip_run import Run, train
 from scripts.bench._lib.study import Row, Study
 
@@ -256,4 +256,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -27,7 +27,7 @@ from matplotlib.ticker import EngFormatter
 
 import gasloc_jax
 from scape_gasloc import _json, models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.config import ScheduleConfig
 from scape_gasloc.data import eval_batches
 from scape_gasloc.data.corpus import prepare_stdlib
@@ -332,4 +332,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

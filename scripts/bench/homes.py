@@ -26,7 +26,7 @@ from collections.abc import Callable
 from typing import Any
 
 from scape_gasloc import _json
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.report import SUMMARY_FILE, metrics
@@ -181,4 +181,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

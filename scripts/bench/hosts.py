@@ -24,7 +24,7 @@ from scape_gasloc import _json
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, names_below, place
 from scape_gasloc.checkpoint import finished
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report import SUMMARY_FILE
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.common import provenance, save
@@ -136,4 +136,4 @@ def _summary(run: Place) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

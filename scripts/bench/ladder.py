@@ -15,7 +15,7 @@ import dataclasses
 import functools
 import pathlib
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._ladder import plan
 from scripts.bench._ladder.picture import picture
 from scripts.bench._ladder.results import Results
@@ -90,4 +90,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import optax
 
 from scape_gasloc import models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.train import prepare_for
 from scape_gasloc.train.optimizers import decay_mask
 from scape_gasloc.train.preflight import open_data
@@ -114,4 +114,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -15,7 +15,7 @@ from typing import Any
 from rich.table import Table
 
 from scape_gasloc import config as configs
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import Setup, build, start
 from scape_gasloc.train.mesh import prepare_devices
@@ -94,4 +94,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -24,7 +24,7 @@ from rich.table import Table
 
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib.common import provenance, save
 
@@ -182,4 +182,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

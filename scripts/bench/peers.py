@@ -35,7 +35,7 @@ import numpy as np
 
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import _json, models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.launch._cluster import _free_port
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.common import provenance, save
@@ -269,4 +269,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

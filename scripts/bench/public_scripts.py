@@ -22,7 +22,7 @@ import jax
 import numpy as np
 
 import scape_jax
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._lib.study import Missing, Row, Study, with_error, write_table
 from scripts.bench._public import tasks
 
@@ -147,4 +147,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

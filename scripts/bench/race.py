@@ -17,7 +17,7 @@ import dataclasses
 import math
 import pathlib
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.launch.workers import stopped_by_hand
 from scripts.bench._lib import journal
 from scripts.bench._lib.english import SHAPES
@@ -138,4 +138,4 @@ def main(settings: Settings) -> None:
 
 if __name__ == "__main__":
     with stopped_by_hand():
-        _command.run(main, Settings, __doc__)
+        _cli.run(main, Settings, __doc__)

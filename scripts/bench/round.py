@@ -23,7 +23,7 @@ from rich.table import Table
 import gasloc_jax
 from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.models._presets import of_size as model
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train.mesh import prepare_devices
@@ -152,4 +152,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -23,7 +23,7 @@ from jax.flatten_util import ravel_pytree
 
 from pallas_kernels.few_bits import hadamard
 from scape_gasloc import models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._baselines.demo import dct_basis
@@ -360,4 +360,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

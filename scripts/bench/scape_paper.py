@@ -20,7 +20,7 @@ import optax
 
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.config import Config, RunConfig
 from scape_gasloc.train.optimizers import make_optimizer
 from scripts.bench._lib import loop
@@ -118,4 +118,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -20,7 +20,7 @@ from typing import Any
 
 import jax
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.config import Config, preset, update
 from scape_gasloc.train import build, prepare_for, start
 from scripts.bench._lib.common import save
@@ -119,4 +119,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._lib.processes import Group, last_step
 
 Strike = Literal["stop", "kill"]
@@ -154,4 +154,4 @@ def main(settings: Settings) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if _command.run(main, Settings, __doc__) else 1)
+    sys.exit(0 if _cli.run(main, Settings, __doc__) else 1)

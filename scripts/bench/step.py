@@ -26,7 +26,7 @@ import optax
 from rich.table import Table
 
 import scape_jax
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scape_jax._core import collectives
 from scripts.bench._lib.common import save
@@ -235,4 +235,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

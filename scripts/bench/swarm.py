@@ -30,7 +30,7 @@ from typing import Any
 from rich.console import Console
 
 from _scape_common.memory.heap import keep_heap
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench
 from scripts.bench._lib.processes import ROOT, torchft_versions
@@ -145,4 +145,4 @@ def main(settings: Settings) -> dict[str, Any]:
 
 if __name__ == "__main__":
     with stopped_by_hand():
-        _command.run(main, Settings, __doc__)
+        _cli.run(main, Settings, __doc__)

@@ -14,7 +14,7 @@ import shutil
 from gasloc_jax.swarm._access import free_address
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.report import metrics
 from scape_gasloc.train._memory import estimate_memory
@@ -85,4 +85,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -23,7 +23,7 @@ import optax
 from matplotlib.figure import Figure
 
 import gasloc_jax
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
 from scripts.bench._lib import journal
@@ -184,4 +184,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -19,7 +19,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from scape_gasloc import _json
-from scape_gasloc._pipes import until_closed
+from scape_gasloc._broken_pipe import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Row, markdown

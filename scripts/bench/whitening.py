@@ -16,7 +16,7 @@ import functools
 import pathlib
 from typing import Any
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import bind_to_text, claim
@@ -96,4 +96,4 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    _command.run(main, Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

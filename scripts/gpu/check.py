@@ -41,7 +41,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from scape_gasloc import _json  # noqa: E402
-from scape_gasloc._pipes import until_closed  # noqa: E402
+from scape_gasloc._broken_pipe import until_closed  # noqa: E402
 from scripts.gpu import _report, _tasks  # noqa: E402
 from scripts.gpu._calls import OPS  # noqa: E402
 from scripts.gpu._run import Limits, Row  # noqa: E402

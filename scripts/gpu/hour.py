@@ -32,7 +32,7 @@ import jax
 from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import _json
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.report import read_run
@@ -270,4 +270,4 @@ if __name__ == "__main__":
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # as nohup sets it
             signal.signal(number, signal.default_int_handler)
-    sys.exit(_command.run(main, Settings, __doc__))
+    sys.exit(_cli.run(main, Settings, __doc__))

@@ -11,7 +11,7 @@ import pytest
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import names_below, place, write_whole
-from scape_gasloc.checkpoint import Checkpoints, NotWritten, _holding, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, finished, runs
 from scape_gasloc.commands import compare, export_hf, generate, pretrain
 from scape_gasloc.config import Config, update
 from scape_gasloc.data import _downloads
@@ -202,8 +202,8 @@ def test_a_bucket_that_stays_away_is_no_damage_and_one_clear_error(server, bucke
 
 @long
 def test_one_run_at_a_time(bucket, monkeypatch):
-    monkeypatch.setattr(_holding, "_BEAT_SECS", 0.2)
-    monkeypatch.setattr(_holding, "_STALE_SECS", 2.0)
+    monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 0.2)
+    monkeypatch.setattr(_run_lock, "_STALE_SECS", 2.0)
     (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")
     refusal = r"must be its own, but process \d+ on .* is training in s3"
     with runs.held(bucket), pytest.raises(ValueError, match=refusal), runs.held(bucket):
@@ -215,8 +215,8 @@ def test_one_run_at_a_time(bucket, monkeypatch):
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkeypatch):
     """It was cut off or suspended, and another one went on from its last checkpoint."""
-    monkeypatch.setattr(_holding, "_BEAT_SECS", 1000.0)
-    monkeypatch.setattr(_holding, "_STALE_SECS", 0.0)
+    monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 1000.0)
+    monkeypatch.setattr(_run_lock, "_STALE_SECS", 0.0)
     with runs.held(bucket) as old, contextlib.ExitStack() as stack:
         earlier = Checkpoints(bucket, own=True, held=old)
         with Checkpoints(bucket, own=True, held=stack.enter_context(runs.held(bucket))) as later:
@@ -266,7 +266,7 @@ def test_errors_name_the_cause(bucket, monkeypatch):
     with pytest.raises(ValueError, match=r"no run in s3://"):
         runs.load_config(bucket)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another")
-    _buckets._opened.cache_clear()
+    _buckets._open_kvstore.cache_clear()
     with pytest.raises(OSError, match=r"access to s3://.* was denied: .* Set AWS_ACCESS_KEY_ID"):
         runs.load_config(bucket)
 

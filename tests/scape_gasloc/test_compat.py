@@ -15,7 +15,7 @@ from jax._src.lib import _jax
 from numpy._core import _multiarray_umath
 
 from scape_gasloc import _compat
-from scape_gasloc.distributed import _processor, _texts, programs
+from scape_gasloc.distributed import _cpu_isa, _kv_store, programs
 from scape_gasloc.report.trackers import TensorBoard
 from scape_gasloc.simulate import gpu_compiler
 from tests.scape_gasloc.runs_for_tests import environment
@@ -55,24 +55,24 @@ def test_without_the_service_one_process_goes_on_and_several_are_told(monkeypatc
     assert _compat.coordination() == (None, 0, 1)
     monkeypatch.delattr(distributed, "global_state")
     with pytest.raises(RuntimeError, match="can have only one process"):
-        _texts.of_all("topic", "text")
+        _kv_store.of_all("topic", "text")
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: False)
-    assert _texts.of_all("topic", "text") == ["text"]
+    assert _kv_store.of_all("topic", "text") == ["text"]
 
 
 def test_gloo_gets_its_address_or_a_warning_says_so(monkeypatch):
     assert "hostname" in _jax.make_gloo_tcp_collectives.__doc__
-    _compat.give_gloo("127.0.0.1")
+    _compat.set_gloo_address("127.0.0.1")
     assert _jax.make_gloo_tcp_collectives.keywords == {"hostname": "127.0.0.1"}
     monkeypatch.delattr(_jax, "make_gloo_tcp_collectives")
     with pytest.warns(UserWarning, match="only by what their names resolve to"):
-        _compat.give_gloo("127.0.0.1")
+        _compat.set_gloo_address("127.0.0.1")
 
 
 def test_the_key_to_a_program_has_the_processor():
     keys = []
     for processor in ("old", "new", "old"):
-        assert _compat.key_programs_by(processor)
+        assert _compat.set_cache_key_processor(processor)
         cache_key._hash_accelerator_config(digest := hashlib.sha256(), np.array(jax.devices()))
         keys.append(digest.digest())
     assert keys[0] == keys[2] != keys[1]
@@ -102,12 +102,12 @@ def test_without_numpys_features_no_two_hosts_count_as_alike(monkeypatch):
     def of_hosts():
         for name in ("ada", "bob"):
             monkeypatch.setattr("platform.node", lambda name=name: name)
-            yield _processor.fingerprint.__wrapped__()
+            yield _cpu_isa.fingerprint.__wrapped__()
 
     assert len(set(of_hosts())) == 1
     monkeypatch.delattr(_multiarray_umath, "__cpu_features__")
     with pytest.warns(UserWarning, match="hosts share no programs"):
-        _processor.use_common_instructions()
+        _cpu_isa.use_common_instructions()
         assert len(set(of_hosts())) == 2
 
 
@@ -132,7 +132,7 @@ def test_tensorboard_imports_torch_only_if_it_must(needs_torch, tmp_path):
     (tmp_path / "torch.py").write_text("Tensor = None")
     if needs_torch:
         (tmp_path / "tensorboardX.py").write_text("import torch\nclass SummaryWriter: ...")
-    code = "import sys, scape_gasloc._compat as c; print(c.summary_writer().__name__, 'torch' in sys.modules)"
+    code = "import sys, scape_gasloc._compat as c; print(c.import_summary_writer().__name__, 'torch' in sys.modules)"
     assert output_of(code, tmp_path) == f"SummaryWriter {needs_torch}"
 
 

@@ -27,9 +27,9 @@ from scape_gasloc.config._outer_section import OuterConfig
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.distributed import join
-from scape_gasloc.distributed._processes import gathered
+from scape_gasloc.distributed._host_collectives import gathered
 from scape_gasloc.launch.workers import answer, commands
-from scape_gasloc.train._pace import ADAPT_EVERY, Pace
+from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
 from scripts.bench.gossip import Task as Model
 
 

@@ -17,7 +17,7 @@ from rich.console import Console
 
 from scape_gasloc.checkpoint import finished
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
-from scape_gasloc.launch._links import address
+from scape_gasloc.launch._network_namespaces import address
 from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
 from scripts.bench._lib.common import shaped

@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from scape_gasloc.launch._links import find_tool
+from scape_gasloc.launch._network_namespaces import find_tool
 
 PORT = 7447
 _INSIDE = "IN_NAMESPACES_FOR_HOMES"

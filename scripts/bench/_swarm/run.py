@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from scape_gasloc.launch._links import address
+from scape_gasloc.launch._network_namespaces import address
 from scape_gasloc.launch.workers import Workers
 from scripts.bench._lib.processes import POLL_SECS
 from scripts.bench._links.straggler_worker import model as config

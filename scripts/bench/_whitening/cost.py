@@ -9,7 +9,7 @@ from _scape_common.collectives.hlo_parser import _called_computation_names, _par
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
-from scape_gasloc.simulate.compiled_memory import _compiled
+from scape_gasloc.simulate.compiled_memory import _compile_step
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.study import Row
 
@@ -76,7 +76,7 @@ def main(way: str) -> None:
     name, changes = WAYS[way]
     config = settings.update(settings.preset(name), {**changes, "model.attention": "cudnn"})
     gpu_compiler.allow_cudnn()
-    program = _compiled(config, config.mesh.devices)
+    program = _compile_step(config, config.mesh.devices)
     memory, parameters = program.memory_analysis(), models.num_params(config.model.build())
     assert memory is not None
     found = {

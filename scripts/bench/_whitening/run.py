@@ -13,7 +13,7 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig, path_predicate
-from scape_gasloc.config._muon import muon_with
+from scape_gasloc.config._muon import make_muon
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._lib import english, loop
@@ -76,7 +76,7 @@ def _rule(program: Run, axis_name: str | None, rate: optax.ScalarOrSchedule, num
     if program.optimizer == "adamw":
         return scape_jax.adamw(rate, b2=numbers["b2"], **common)
     if program.optimizer == "muon":
-        return muon_with(numbers["momentum"], program.nesterov, rate, b2=numbers["b2"], **common)
+        return make_muon(numbers["momentum"], program.nesterov, rate, b2=numbers["b2"], **common)
     common |= dict(
         block_size=1024,  # shorter than usual, since the smallest parameters would travel whole
         dense=path_predicate((*defaults.dense, *program.whole.split())),

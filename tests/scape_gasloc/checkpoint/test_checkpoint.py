@@ -17,9 +17,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 from scape_gasloc import config as settings
 from scape_gasloc._files import names_below, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _snapshot
-from scape_gasloc.checkpoint._integrity import sums_of
+from scape_gasloc.checkpoint._integrity import checksum_files
 from scape_gasloc.checkpoint._leaves import by_path, like
-from scape_gasloc.checkpoint._stores import InFolder
+from scape_gasloc.checkpoint._stores import FolderStore
 from scripts.bench import checkpoint as bench_checkpoint
 from tests import helpers
 from tests.helpers import long
@@ -102,7 +102,7 @@ def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_pat
 )
 def test_the_room_for_copies_is_that_of_every_machine(other, has_room, monkeypatch):
     monkeypatch.setattr(_snapshot, "available_bytes", lambda: 100)
-    monkeypatch.setattr(_snapshot, "_machine", lambda: "here")
+    monkeypatch.setattr(_snapshot, "_machine_id", lambda: "here")
     monkeypatch.setattr(_snapshot, "of_all", lambda topic, own: [own, json.dumps(other)])
     assert _snapshot.has_room_for_copies([jax.device_put(np.ones(10, np.float32))]) == has_room
 
@@ -259,7 +259,7 @@ def test_damaged_checkpoint_is_one_clear_error(tmp_path):
             file.write_bytes(b"damaged" * (1 + file.stat().st_size // 7))
     with (
         Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"checkpoints/10 must be whole.*resume from step 5"),
+        pytest.raises(ValueError, match=r"checkpoints/10 must be intact.*resume from step 5"),
     ):
         checkpoints.restore(params, opt_state, CONFIG)
 
@@ -277,7 +277,7 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
     """Its files appear one by one. Without them the checkpoint would count, and could never be loaded."""
     state = {"a": jnp.arange(3000.0)}, {"b": jnp.ones(3)}
     save(tmp_path / "written", 1, *state)
-    written, store = tmp_path / "written" / "checkpoints" / "1", InFolder(tmp_path / "checkpoints")
+    written, store = tmp_path / "written" / "checkpoints" / "1", FolderStore(tmp_path / "checkpoints")
     names = [name for name in names_below(written) if not re.match(r"checksums|\w+/(d/|manifest)", name)]
     parts = [
         [name for name in names if name.startswith("params/ocdbt") == bool(process)] for process in range(2)
@@ -286,12 +286,12 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
     def show(process, pause_secs):
         for name in parts[process]:
             time.sleep(pause_secs)
-            write_whole(store.part(1, process) / name, (written / name).read_bytes())
+            write_whole(store.staging_dir(1, process) / name, (written / name).read_bytes())
 
     show(0, 0)
     late = threading.Thread(target=show, args=(1, 0.2))
     late.start()
-    store.commit(1, [sums_of(written, part) for part in parts])
+    store.commit(1, [checksum_files(written, part) for part in parts])
     late.join()
     with Checkpoints(tmp_path) as checkpoints:
         found = checkpoints.resume(*state, CONFIG, note=pytest.fail)

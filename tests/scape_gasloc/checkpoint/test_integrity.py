@@ -43,7 +43,7 @@ def test_every_flipped_bit_is_found(folder):
         content = bytearray(whole)
         content[random.Random(bit).randrange(100)] ^= 1 << bit
         path.write_bytes(content)
-        assert damaged(folder) == f"{path} has other bytes than were written"
+        assert damaged(folder) == f"{path} fails its checksum"
 
 
 def test_missing_and_short_files_are_found_and_new_ones_are_no_harm(folder):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -23,7 +23,7 @@ def test_output_in_an_encoding_that_lacks_characters(encoding, monkeypatch):
     written = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, encoding=encoding))
     monkeypatch.setattr(sys, "argv", ["command"])
-    _command.run(lambda settings: print("a\ufffd日\udc80b", flush=True), Settings, None)
+    _cli.run(lambda settings: print("a\ufffd日\udc80b", flush=True), Settings, None)
     assert written.getvalue().decode(encoding) == ("a\ufffd日?b\n" if encoding == "utf-8" else "a???b\n")
 
 
@@ -31,7 +31,7 @@ def test_paths_in_the_home_folder(monkeypatch, tmp_path):
     """A shell leaves --out=~/here as it is."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(sys, "argv", ["command", "--out=~/here", "--folders", "~/a", "b", "--name", "~"])
-    found = _command.run(lambda settings: settings, Settings, None)
+    found = _cli.run(lambda settings: settings, Settings, None)
     assert found == Settings(out=tmp_path / "here", folders=(tmp_path / "a", Path("b")), name="~")
 
 
@@ -41,5 +41,5 @@ def test_paths_in_the_home_folder(monkeypatch, tmp_path):
 def test_an_address_is_no_local_folder(words, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["command", "--name", "any://text", *words])
     with pytest.raises(SystemExit, match="2"):
-        _command.run(lambda settings: settings, Settings, None)
+        _cli.run(lambda settings: settings, Settings, None)
     assert words[-1].removeprefix("--out=") in capsys.readouterr().err

@@ -15,14 +15,14 @@ import pytest
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _continuing, evaluate, export_hf, generate, plan, pretrain
+from scape_gasloc.commands import _finetuning, evaluate, export_hf, generate, plan, pretrain
 from scape_gasloc.config import dotted
 from scape_gasloc.data import _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
 from scape_gasloc.prepare import Settings, prepare
 from scape_gasloc.report import metrics
-from scape_gasloc.train import _memory, _picks
+from scape_gasloc.train import _autoconfig, _memory
 from scape_gasloc.train._hardware import device_of
 from tests.helpers import long
 from tests.scape_gasloc.chat_models import (
@@ -61,7 +61,7 @@ def train(*flags):
 
 def picked(*flags, source="notes"):
     config, _, chosen = pretrain._parse([*START, "--data.source", source, *flags])
-    return _continuing.with_devices(_continuing.before_devices(config, chosen, 1), chosen)
+    return _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1), chosen)
 
 
 def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypatch):
@@ -148,7 +148,7 @@ def test_the_heap_is_prepared_before_a_model_is_fetched(monkeypatch):
         raise KeyError("prepared")
 
     monkeypatch.setattr(pretrain, "prepare_heap", stop)
-    monkeypatch.setattr(_continuing, "with_model", lambda *unused: pytest.fail("fetched first"))
+    monkeypatch.setattr(_finetuning, "with_model", lambda *unused: pytest.fail("fetched first"))
     with pytest.raises(KeyError, match="prepared"):
         pretrain.main([*START, "--data.source", "notes"])
 
@@ -165,7 +165,7 @@ def test_picks_follow_text_machine_and_flags(monkeypatch):
     assert rounds.optimizer.name == "adamw" and rounds.run.steps % rounds.outer.local_steps == 0
     assert picked("--run.steps", "7", "--outer.name", "gasloc", "--outer.local_steps", "5").run.steps == 7
 
-    monkeypatch.setattr(_picks, "_CPU_SECS", 0)
+    monkeypatch.setattr(_autoconfig, "_CPU_SECS", 0)
     monkeypatch.setattr(_memory, "available_bytes", lambda: _memory.estimate_memory(config).total_bytes)
     small = picked()
     assert (
@@ -182,7 +182,7 @@ def test_plan_has_the_picks_and_the_memory_of_train_on_that_card(device, source,
     gpu = device_of(device)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(_memory, "device_bytes", lambda: 0.06 * gpu.memory_bytes)
-    monkeypatch.setattr(_picks, "capability", lambda: gpu.capability)
+    monkeypatch.setattr(_autoconfig, "capability", lambda: gpu.capability)
     config = picked("--mesh.data", "2", source=source)
     assert settings.update(planned, {"optimizer.implementation": "auto"}) == config
     is_small = device != "rtx4090"
@@ -240,7 +240,7 @@ def test_bits_are_picked_unless_flags_or_memory_ask_for_another_method(monkeypat
     assert method("--optimizer.bits 1") == "adamw in 1 bit"
     assert method("--optimizer.name adamw") == method("--optimizer.bits 0") == "adamw"
     assert method("--optimizer.density 0.25").endswith("onebit")
-    monkeypatch.setattr(_picks, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.bits)
+    monkeypatch.setattr(_autoconfig, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.bits)
     assert method().endswith("onebit")
 
 
@@ -251,9 +251,9 @@ def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
     assert whitens() and not whitens("--optimizer.whiten False") and not whitens("--optimizer.name adamw")
     assert not whitens("--run.steps 100000000")
     with monkeypatch.context() as small:
-        small.setattr(_picks, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.whiten)
+        small.setattr(_autoconfig, "fits_with_checkpoint", lambda config, gpu: not config.optimizer.whiten)
         assert not whitens()
-    monkeypatch.setattr(_picks, "_on_cpu", lambda gpu: False)
+    monkeypatch.setattr(_autoconfig, "_on_cpu", lambda gpu: False)
     on_gpus = "--model.dtype float32 --data.length 64 --data.global_batch"
     assert whitens(f"{on_gpus} 512") and not whitens(f"{on_gpus} 2")
 

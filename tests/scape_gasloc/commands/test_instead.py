@@ -9,7 +9,7 @@ import pytest
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config.presets import PRESETS, preset
 from scape_gasloc.prepare._prepare import PRESETS as SOURCES
-from scape_gasloc.train import _instead, _memory, preflight
+from scape_gasloc.train import _memory, _suggestions, preflight
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
 
@@ -23,7 +23,7 @@ def test_both_commands_are_valid(name, gigabytes, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(_memory, "available_bytes", lambda: gigabytes * 10**9)
     config = preset(name)
-    lines = _instead.commands(config, ["--config", name]).splitlines()
+    lines = _suggestions.commands(config, ["--config", name]).splitlines()
     words = shlex.split(lines[1])
     assert words[words.index("--source") + 1] in SOURCES and words[-2:] == ["--out", config.data.source]
     assert (
@@ -40,7 +40,7 @@ def test_the_trial_keeps_the_users_settings_but_not_the_folder(tmp_path, monkeyp
     arguments = shlex.split(
         "--config tiny --data.source a 'b c' --data.weights 1 2 --run.folder mine --run.seed 7"
     )
-    (line,) = _instead.commands(pretrain.parse(arguments)[0], arguments).splitlines()[1:]
+    (line,) = _suggestions.commands(pretrain.parse(arguments)[0], arguments).splitlines()[1:]
     words = shlex.split(line)
     trial, _ = pretrain.parse(words[words.index("--config") :])
     assert (trial.data.sources, trial.run.seed, trial.run.folder) == (("stdlib",), 7, "")

@@ -59,7 +59,7 @@ def test_a_run_that_diverged_fails_and_ranks_last(tmp_path, monkeypatch):
     monkeypatch.setattr(report, "write_report", lambda folder: None)
     stub = types.SimpleNamespace
     run = stub(folder=folder, setup=None, held=stub(files=folder, publish=lambda: None))
-    outcome = _train._conclude(run, (stub(step=40), stub(loss=math.nan)))
+    outcome = _train._write_results(run, (stub(step=40), stub(loss=math.nan)))
     assert outcome.exit_code == 1 and "diverged" in outcome.failure
     assert strict(folder / "summary.json")["validation_loss"] == "nan"
     rows = compare.table([report.read_run(folder), report.read_run(make_run(tmp_path / "b"))])
@@ -74,9 +74,9 @@ def test_axes_have_units(tmp_path):
 
 
 PRINTS = """
-from scape_gasloc.commands import _command
+from scape_gasloc.commands import _cli
 import dataclasses
-_command.run(lambda settings: print("word " * 10**5), dataclasses.make_dataclass("Settings", []), None)
+_cli.run(lambda settings: print("word " * 10**5), dataclasses.make_dataclass("Settings", []), None)
 """
 
 

@@ -16,7 +16,7 @@ from scape_gasloc import models
 from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.simulate import METHODS, exchange_of, gpu_compiler
 from scape_gasloc.simulate import _plan as planning
-from scape_gasloc.train._hardware import device_of, peak_share
+from scape_gasloc.train._hardware import device_of, mfu_per_token
 from tests.gpu_compile import compile_memory
 
 ROOT = Path(__file__).parents[3]
@@ -72,7 +72,10 @@ def test_the_settings_own_method_is_planned_with_its_changes(capsys):
 def test_bits_are_planned_with_their_bytes_and_their_time():
     config = settings.update(settings.preset("llama500m"), {"optimizer": {"name": "adamw", "bits": 2}})
     made, rows = rows_of()
-    own, by_name = dataclasses.replace(made, config=config).predict_own(), {row.method: row for row in rows}
+    own, by_name = (
+        dataclasses.replace(made, config=config).predict_configured(),
+        {row.method: row for row in rows},
+    )
     assert dataclasses.replace(own, method="adamw_2bit") == by_name["adamw_2bit"]
     assert own.update_secs > by_name["adamw"].update_secs
     assert 14 < by_name["adamw"].sent_bytes / own.sent_bytes < 15
@@ -81,10 +84,10 @@ def test_bits_are_planned_with_their_bytes_and_their_time():
 def test_rounds_come_from_the_configuration_or_the_command_line():
     config = settings.preset("gasloc551m")
     made, _ = plan.make_plan(config, plan.Settings(workers=8, bandwidth="1gbit"))
-    own, same = made.predict_own(), made.predict(METHODS["gasloc_1peer"])
+    own, same = made.predict_configured(), made.predict(METHODS["gasloc_1peer"])
     assert own.local_steps == 30 and own.exposed_secs == pytest.approx(same.exposed_secs)
     made, _ = plan.make_plan(config, plan.Settings(workers=8, bandwidth="1gbit", local_steps=10))
-    assert made.predict_own().exposed_secs == pytest.approx(3 * own.exposed_secs)
+    assert made.predict_configured().exposed_secs == pytest.approx(3 * own.exposed_secs)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +115,7 @@ def test_advice_goes_with_the_link():
     rows = {x: rows_of(bandwidth=x)[1] for x in ("1tbit", "40gbit", "20gbit", "8gbit", "100mbit")}
 
     def advice(link, has_room=lambda name, bits: True, **optimizer):
-        row, reason = planning.advice(rows[link], settings.OptimizerConfig(**optimizer), has_room)
+        row, reason = planning.recommend(rows[link], settings.OptimizerConfig(**optimizer), has_room)
         return f"{row.method}, {reason}"
 
     taken = [advice(link, name="scape").partition(",")[0] for link in rows]
@@ -136,10 +139,10 @@ def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
     def advice(bandwidth):
         given = plan.Settings(workers=4, bandwidth=bandwidth, step_secs=1.0)
         made, _ = plan.make_plan(settings.preset("gasloc134m"), given)
-        return made, planning.swarm_advice(made, made.predict_own())
+        return made, planning.swarm_advice(made, made.predict_configured())
 
     made, (text,) = advice("20mbit")
-    proposals = made.predict_own().sent_bytes * made.local_steps
+    proposals = made.predict_configured().sent_bytes * made.local_steps
     assert f"--outer.local_steps {math.ceil(3 * 8 * proposals / 20e6)}." in text
     assert advice("400gbit")[1] == []
 
@@ -301,8 +304,8 @@ def test_a_device_by_its_name_or_its_memory():
     assert device_of("RTX 4090") == device_of("24GB")
     assert device_of("a100-80gb") == dataclasses.replace(device_of("a100"), memory_bytes=80e9)
     model = models.preset("llama134m")
-    assert peak_share(model, 64, "NVIDIA L4", 1) > peak_share(model, 64, "NVIDIA A100-SXM4-40GB", 1)
-    assert peak_share(model, 64, "NVIDIA L40", 1) is None
+    assert mfu_per_token(model, 64, "NVIDIA L4", 1) > mfu_per_token(model, 64, "NVIDIA A100-SXM4-40GB", 1)
+    assert mfu_per_token(model, 64, "NVIDIA L40", 1) is None
 
 
 @pytest.mark.sampled

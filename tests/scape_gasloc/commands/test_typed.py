@@ -7,8 +7,8 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc import prepare
-from scape_gasloc.commands import _command, generate, plan, pretrain
-from scape_gasloc.config._words import idle_words
+from scape_gasloc.commands import _cli, generate, plan, pretrain
+from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.data import _fast_tokenizer, _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
@@ -39,7 +39,7 @@ def test_flags_take_what_a_file_takes(tmp_path):
 
 def test_other_commands_take_them_too(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["generate", "--tokens", "1e3", "--prompt", "null", "--chat", "1"])
-    found = _command.run(lambda found: found, generate.Settings, None)
+    found = _cli.run(lambda found: found, generate.Settings, None)
     assert (found.tokens, found.prompt, found.chat, str(found.folder)) == (1000, "null", True, "1")
     options, _ = plan.parse(["--config", "tiny", "--workers", "1e2", "--curve-workers", "4", "1e3"])
     assert (options.workers, options.curve_workers) == (100, (4, 1000))
@@ -123,7 +123,7 @@ def test_a_mistyped_path_is_not_sent_to_the_hub(tmp_path, monkeypatch):
 def test_the_path_of_a_missing_model_is_not_sent_to_the_hub(monkeypatch, name):
     monkeypatch.setattr(_hub, "fetch", lambda name, weights: pytest.fail(f"asked for {name}"))
     monkeypatch.setattr(sys, "argv", ["generate", name])
-    for given in (name, _command.run(lambda found: found.folder, generate.Settings, None)):
+    for given in (name, _cli.run(lambda found: found.folder, generate.Settings, None)):
         with pytest.raises(ValueError, match="there is no folder"):
             trained.load(given)
     assert not trained.is_hf(name), "which the trainer asks"

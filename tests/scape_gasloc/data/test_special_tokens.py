@@ -7,10 +7,10 @@ import pytest
 from tokenizers import Tokenizer, decoders, normalizers, pre_tokenizers
 from tokenizers.models import BPE, Unigram, WordPiece
 
-from scape_gasloc.data._chat import Unfit
+from scape_gasloc.data._chat_template import Unfit
 from scape_gasloc.data._fast_tokenizer import FastTokenizer, train
-from scape_gasloc.data._likeness import difference
 from scape_gasloc.data._text_bytes import TextBytes
+from scape_gasloc.data._tokenizer_comparison import difference
 from scape_gasloc.data.tokenizer import get_tokenizer
 from tests.scape_gasloc.chat_models import BOS, END, END_OF_TEXT, EOS, START, TEMPLATES, chat, save_tokenizer
 
@@ -59,7 +59,7 @@ ANSWERS = {
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_answers_are_found_with_the_token_that_ends_them(tmp_path, name):
     tokenizer = get_tokenizer(save_tokenizer(tmp_path / "t", name, end="</s>"))
-    text, spans = tokenizer.template.with_answers(CHAT)
+    text, spans = tokenizer.template.render_with_spans(CHAT)
     ids, counted = tokenizer.encode_chat(text, spans)
     assert text == tokenizer.template.render(CHAT) == tokenizer.decode(ids, special_tokens=True)
     assert tokenizer.decode(ids[counted], special_tokens=True) == ANSWERS[name]
@@ -71,7 +71,7 @@ def test_chats_have_the_ids_of_transformers(tmp_path, name):
     transformers = pytest.importorskip("transformers")
     ours = get_tokenizer(folder := save_tokenizer(tmp_path / "t", name, end="</s>", adds_first=True))
     theirs = transformers.AutoTokenizer.from_pretrained(folder)
-    ids, counted = ours.encode_chat(*ours.template.with_answers(CHAT))
+    ids, counted = ours.encode_chat(*ours.template.render_with_spans(CHAT))
     expected = theirs.apply_chat_template(CHAT, return_assistant_tokens_mask=name == "marked")
     assert ids.tolist() == expected["input_ids"]
     assert counted.tolist() == expected.get("assistant_masks", counted.tolist())

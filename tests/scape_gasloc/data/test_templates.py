@@ -9,8 +9,8 @@ from tokenizers import Tokenizer, normalizers
 from tokenizers.models import BPE
 from tokenizers.trainers import BpeTrainer
 
-from scape_gasloc.data import _windows
-from scape_gasloc.data._chat import ChatTemplate, Unfit
+from scape_gasloc.data import _windowed_encoding
+from scape_gasloc.data._chat_template import ChatTemplate, Unfit
 from scape_gasloc.data._fast_tokenizer import train
 from scape_gasloc.data.tokenizer import get_tokenizer
 from tests.scape_gasloc.chat_models import CHATML, SPECIAL, TEMPLATES, chat, save_tokenizer
@@ -21,7 +21,7 @@ def template(source):
 
 
 def answers(source, messages):
-    text, spans = template(source).with_answers(messages)
+    text, spans = template(source).render_with_spans(messages)
     return [text[start:end] for start, end in spans]
 
 
@@ -74,7 +74,7 @@ def test_results_that_a_template_writes_into_the_calling_turn_are_not_learned():
 def test_the_renderings_do_not_grow_with_the_turns(name, monkeypatch):
     made, calls = template(TEMPLATES[name]), []
     monkeypatch.setattr(made, "_program", lambda values, run=made._program: calls.append(1) or run(values))
-    text, spans = made.with_answers(chat(*(f"turn {i}" for i in range(200))))
+    text, spans = made.render_with_spans(chat(*(f"turn {i}" for i in range(200))))
     assert [text[start:end].split("<think></think>")[-1].split("<")[0] for start, end in spans] == [
         f"turn {i}" for i in range(1, 200, 2)
     ]
@@ -90,7 +90,7 @@ def test_a_mark_counts_also_where_the_template_marks_more_than_answers():
 
 def test_training_has_one_date_and_a_prompt_has_today():
     made = template("{{ strftime_now('%Y') }}" + CHATML)
-    assert made.with_answers(chat("a", "b"))[0].startswith("2024")
+    assert made.render_with_spans(chat("a", "b"))[0].startswith("2024")
     assert int(made.render(chat("a"))[:4]) >= datetime.date.today().year - 1 > 2024
 
 
@@ -144,9 +144,9 @@ def without_words(text):
 @pytest.mark.parametrize("make", [lambda text: train([text], 400)._tokenizer, without_words])
 def test_windows_give_the_tokens_of_the_whole_text(make, monkeypatch):
     text = json.__doc__ + "1" * 1501 + " 日本語" * 300 + " " * 900 + json.__doc__
-    monkeypatch.setattr(_windows, "WINDOW", 700)
-    monkeypatch.setattr(_windows, "_OVERLAP", 128)
+    monkeypatch.setattr(_windowed_encoding, "WINDOW", 700)
+    monkeypatch.setattr(_windowed_encoding, "_OVERLAP", 128)
     tokenizer = make(text)
-    pieces, whole = list(_windows.in_windows(tokenizer, text)), tokenizer.encode(text)
+    pieces, whole = list(_windowed_encoding.encode_in_windows(tokenizer, text)), tokenizer.encode(text)
     ids, *offsets = np.concatenate(pieces, axis=1).tolist()
     assert len(pieces) > 5 and ids == whole.ids and [*zip(*offsets, strict=True)] == whole.offsets

@@ -13,9 +13,9 @@ import pytest
 
 from scape_gasloc import distributed
 from scape_gasloc.distributed import Flags, Group, _rendezvous, describe, take_flags
-from scape_gasloc.distributed._facts import facts_of
+from scape_gasloc.distributed._consistency import collect_facts
 from scape_gasloc.distributed._group import NO_FLAGS
-from scape_gasloc.distributed._launchers import hosts_of
+from scape_gasloc.distributed._launchers import expand_node_list
 from tests.helpers import long
 from tests.scape_gasloc.distributed.test_processes import free_port, together
 from tests.scape_gasloc.runs_for_tests import ROOT, options, tiny
@@ -132,8 +132,8 @@ def test_conflicts_name_who_says_what(environment, flags, message):
 
 
 def test_node_lists():
-    assert hosts_of("n1") == ("n1",)
-    assert hosts_of("a,r[1-2]n[08,10-11],z[3]-ib") == (
+    assert expand_node_list("n1") == ("n1",)
+    assert expand_node_list("a,r[1-2]n[08,10-11],z[3]-ib") == (
         "a", *(f"r{r}n{n}" for r in (1, 2) for n in ("08", "10", "11")), "z3-ib",
     )  # fmt: skip
     assert describe(SLURM).hosts == ("n09", "n10", "m1")
@@ -174,7 +174,7 @@ def met(*members, secs=30.0, apart_secs=0.0, port=None, within_secs=60):
     def run(number, index, facts, changes):
         group = Group(**{"count": len(members), "index": index, "coordinator": f"127.0.0.1:{port}"} | changes)
         try:
-            links, _ = _rendezvous.meet(group, facts, secs)
+            links, _ = _rendezvous.rendezvous(group, facts, secs)
             assert sorted(links) == [
                 other for other in range(group.count) if index == 0 < other or other == 0 < index
             ]
@@ -237,7 +237,7 @@ def test_a_late_process_0_still_waits_its_own_time():
 
     def run(index, secs):
         with pytest.raises(ValueError) as caught:
-            _rendezvous.meet(Group(3, index, f"127.0.0.1:{port}"), SAME, secs)
+            _rendezvous.rendezvous(Group(3, index, f"127.0.0.1:{port}"), SAME, secs)
         found.append(str(caught.value))
 
     threads = [threading.Thread(target=run, args=given, daemon=True) for given in ((1, 1.0), (0, 2.0))]
@@ -291,7 +291,7 @@ def test_strangers_do_not_disturb():
     port, answers = free_port(), []
 
     def run(index):
-        links, names = _rendezvous.meet(
+        links, names = _rendezvous.rendezvous(
             Group(2, index, f"127.0.0.1:{port}", name="Slurm step 8.0"), SAME, 30.0
         )
         answers.append(list(names))
@@ -332,7 +332,7 @@ def test_a_taken_port_is_named():
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(ValueError, match=f"^port {port} of 127.0.0.1:{port} must be free on .*in use"):
-            _rendezvous.meet(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
+            _rendezvous.rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
 
 
 def pair(module, *extra):
@@ -401,7 +401,7 @@ def test_a_loss_is_told_although_jax_aborts():
 def test_an_abort_after_the_end_is_a_loss():
     """JAX aborts a process that is done, too, where process 0 is killed before its own end."""
     code = (
-        "import os, types; from scape_gasloc.distributed._aborts import wait_before_aborts\n"
+        "import os, types; from scape_gasloc.distributed._abort_handler import wait_before_aborts\n"
         "wait_before_aborts(types.SimpleNamespace(is_closed=True, index=1)); os.abort()"
     )
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
@@ -409,7 +409,7 @@ def test_an_abort_after_the_end_is_a_loss():
 
 
 def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
-    compared = {name.removeprefix("code of ") for name in facts_of({}) if name.startswith("code of ")}
+    compared = {name.removeprefix("code of ") for name in collect_facts({}) if name.startswith("code of ")}
     assert compared - {"the command"} == {
         "scape_gasloc",
         "scape_jax",

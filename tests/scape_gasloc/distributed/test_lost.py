@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from scape_gasloc.distributed._lost import LostPeer, lost_peer
+from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
 OF_A_LOSS = [
     ValueError("UNKNOWN: Gloo AllGather failed: [external/gloo/gloo/transport/tcp/pair.cc:547] Connection closed by peer"),

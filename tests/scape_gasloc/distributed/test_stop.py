@@ -12,8 +12,8 @@ import jax
 import pytest
 
 from scape_gasloc.distributed._peers import Peers
-from scape_gasloc.distributed._stop import CommonStop
-from scape_gasloc.distributed._watchdog import Hang, Watchdog
+from scape_gasloc.distributed._shutdown import StopCoordinator
+from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
 
 SECS = 20.0
 
@@ -79,7 +79,7 @@ def test_all_wait_for_the_last_one_each_time(group):
 
     def pass_twice(member):
         for _ in range(2):
-            member.wait_for_all()
+            member.barrier()
             passed.append(member.index)
 
     threads = [threading.Thread(target=pass_twice, args=(member,), daemon=True) for member in peers]
@@ -97,7 +97,7 @@ def test_all_wait_for_the_last_one_each_time(group):
 def test_process_0_starts_again_last(group, asks):
     """JAX in the others would end them once its service is gone; none of them counts as lost."""
     members = group(3)
-    members.peers[asks].start_again()
+    members.peers[asks].restart_all()
     until = time.monotonic() + SECS
     while len(members.again) < 3 and time.monotonic() < until:
         time.sleep(0.01)
@@ -151,7 +151,7 @@ def test_a_signal_outside_the_loop_of_one_ends_all_with_its_number(group, one):
 def test_messages_wait_for_their_handler_and_come_in_order(group):
     found, taken = group(2), []
     for number in range(100):
-        found.peers[1].tell_first("number", value=number)
+        found.peers[1].send_to_first("number", value=number)
     time.sleep(0.05)
     found.peers[0].on("number", lambda index, message: taken.append((index, message["value"])))
     wait_for(lambda: len(taken) == 100)
@@ -163,12 +163,12 @@ def test_all_stop_at_the_same_place_and_none_waits_for_ever(group, seed):
     """Each place is an exchange, which a process can only pass when all others have come to it: as a barrier of threads."""
     count, rng = 4, random.Random(seed)
     found, barrier, ended = group(count), threading.Barrier(count), {}
-    stops = [CommonStop(Signals(), peers) for peers in found.peers]
+    stops = [StopCoordinator(Signals(), peers) for peers in found.peers]
     pauses = [[rng.random() * 2e-3 for _ in range(200)] for _ in range(count)]
 
     def run(index):
         passed = 0
-        while passed < 200 and not stops[index].here():
+        while passed < 200 and not stops[index].should_stop():
             time.sleep(pauses[index][passed])
             barrier.wait(SECS)
             passed += 1
@@ -179,49 +179,49 @@ def test_all_stop_at_the_same_place_and_none_waits_for_ever(group, seed):
         thread.start()
     time.sleep(rng.random() * 0.1)
     for index in rng.sample(range(count), rng.randint(1, count)):  # one of them got it, or several
-        stops[index].wish(15)
+        stops[index].request_stop(15)
     for thread in threads:
         thread.join(SECS)
     assert len(ended) == count and len(set(ended.values())) == 1 and ended[0] < 200
     assert [stop.exit_code for stop in stops] == [143] * count
-    assert all(stop.here() for stop in stops)
+    assert all(stop.should_stop() for stop in stops)
 
 
 def test_a_run_that_ends_first_ignores_the_wish(group):
     found = group(2)
-    stops = [CommonStop(Signals(), peers) for peers in found.peers]
-    assert [stop.here() for stop in stops] == [False, False]
-    stops[1].wish(2)
+    stops = [StopCoordinator(Signals(), peers) for peers in found.peers]
+    assert [stop.should_stop() for stop in stops] == [False, False]
+    stops[1].request_stop(2)
     wait_for(lambda: stops[0]._last is not None and stops[1]._last is not None)
     assert stops[0].received is None and stops[0].exit_code == 0
-    assert stops[0].here() and stops[0].exit_code == 130
+    assert stops[0].should_stop() and stops[0].exit_code == 130
 
 
 @pytest.mark.parametrize("all_of_them", [True, False])
 def test_where_nothing_is_lost_a_signal_ends_all_at_once(group, all_of_them):
     found, left = group(3), []
     stops = [
-        CommonStop(Signals(), peers, lambda number, i=i: left.append((i, number)))
+        StopCoordinator(Signals(), peers, lambda number, i=i: left.append((i, number)))
         for i, peers in enumerate(found.peers)
     ]
     for stop in stops[: 3 if all_of_them else 2]:
         stop.nothing_to_save(True)
-    stops[1].wish(15)
+    stops[1].request_stop(15)
     wait_for(lambda: all(stop._last is not None for stop in stops))
     assert sorted(left) == ([(0, 15), (1, 15), (2, 15)] if all_of_them else [])
 
 
 def test_a_single_process_follows_its_own_signal():
     signals, left = Signals(), []
-    stop = CommonStop(signals, None, left.append)
-    assert not stop.here()
+    stop = StopCoordinator(signals, None, left.append)
+    assert not stop.should_stop()
     stop.nothing_to_save(True)
-    stop.wish(2)
+    stop.request_stop(2)
     assert left == [2]
     stop.nothing_to_save(False)
     signals.received = 2
-    stop.wish(2)
-    assert left == [2] and stop.here() and stop.exit_code == 130
+    stop.request_stop(2)
+    assert left == [2] and stop.should_stop() and stop.exit_code == 130
 
 
 class Clock:
@@ -234,31 +234,31 @@ class Clock:
 def test_the_deadline_of_a_step_follows_from_the_steps():
     clock = Clock()
     watch = Watchdog(lambda text: None, least_secs=10.0, rare_secs=1000.0, clock=clock)
-    watch.doing("first step")
+    watch.begin_phase("first step")
     clock.now += 300.0  # compilation
-    assert watch.deadline_secs == 1000.0 and watch.hung() is None
+    assert watch.deadline_secs == 1000.0 and watch.describe_hang() is None
     for secs in (1.0, 1.0, 1.0, 4.0, 1.0, 1.0):
-        watch.doing("step")
+        watch.begin_phase("step")
         clock.now += secs
-    watch.doing("step")
+    watch.begin_phase("step")
     assert watch.deadline_secs == 80.0  # 20 times the longest
-    watch.doing("checkpoint")
+    watch.begin_phase("checkpoint")
     clock.now += 900.0
-    assert watch.hung() is None
-    watch.doing("step")  # what lay between is no step
+    assert watch.describe_hang() is None
+    watch.begin_phase("step")  # what lay between is no step
     assert watch.deadline_secs == 80.0
     with watch:
         jax.jit(lambda x: x + clock.now)(1.0)
         clock.now += 70.0
-        watch.doing("step")  # one that compiles something does not count either
+        watch.begin_phase("step")  # one that compiles something does not count either
     assert watch.deadline_secs == 80.0
     clock.now += 79.0
-    assert watch.hung() is None
+    assert watch.describe_hang() is None
     clock.now += 2.0
-    assert watch.hung() == "no progress for 81 s (step; the deadline is 80 s)"
+    assert watch.describe_hang() == "no progress for 81 s (step; the deadline is 80 s)"
     fast = Watchdog(lambda text: None, least_secs=10.0, clock=clock)
     for _ in range(10):
-        fast.doing("step")
+        fast.begin_phase("step")
         clock.now += 0.01
     assert fast.deadline_secs == 10.0
 
@@ -267,7 +267,7 @@ def test_a_run_that_stands_still_is_reported_once_and_one_that_goes_on_is_not():
     told = []
     with Watchdog(told.append, least_secs=0.2) as watch:
         for _ in range(60):
-            watch.doing("step")
+            watch.begin_phase("step")
             time.sleep(0.01)
         assert not told
         wait_for(lambda: told)
@@ -280,9 +280,9 @@ def test_a_run_that_stands_still_is_reported_once_and_one_that_goes_on_is_not():
 @pytest.mark.parametrize(
     ("places", "silent", "expected"),
     [
-        ([7, 7, 6], None, "process 2 (host2 pid 2) came less far than the others"),
+        ([7, 7, 6], None, "process 2 (host2 pid 2) lagged behind the others"),
         ([7, 7, 7], 1, "process 1 (host1 pid 1) did not answer"),
-        ([7, 7, 7], None, "all processes came equally far"),
+        ([7, 7, 7], None, "all processes reached the same point"),
     ],
 )
 @pytest.mark.long
@@ -290,7 +290,7 @@ def test_the_one_that_holds_all_up_is_named(group, monkeypatch, capfd, places, s
     monkeypatch.setattr("scape_gasloc.distributed._watchdog._ANSWER_SECS", 0.3)
     found = group(3)
     hangs = [
-        Hang(peers, lambda n=n: n, lost.append)
+        HangReporter(peers, lambda n=n: n, lost.append)
         for peers, n, lost in zip(found.peers, places, found.lost, strict=True)
     ]
     if silent is not None:
@@ -304,11 +304,13 @@ def test_the_one_that_holds_all_up_is_named(group, monkeypatch, capfd, places, s
 def test_nobody_waits_for_a_process_0_that_does_not_answer(group, monkeypatch):
     monkeypatch.setattr("scape_gasloc.distributed._watchdog._ANSWER_SECS", 0.1)
     found, told = group(2), []
-    Hang(found.peers[1], lambda: 1, told.append).report("no progress for 9 s (step)")  # 0 has no handler
+    HangReporter(found.peers[1], lambda: 1, told.append).report(
+        "no progress for 9 s (step)"
+    )  # 0 has no handler
     assert told == ["no progress for 9 s (step); process 0 does not answer"]
 
 
 def test_an_own_run_that_hangs_ends():
     told = []
-    Hang(None, lambda: 1, told.append).report("no progress for 9 s (step)")
+    HangReporter(None, lambda: 1, told.append).report("no progress for 9 s (step)")
     assert told == ["no progress for 9 s (step)"]

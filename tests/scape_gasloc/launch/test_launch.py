@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from scape_gasloc.launch import Cluster, _bandwidth, _lines
-from scape_gasloc.launch._lines import Lines
+from scape_gasloc.launch import Cluster, _bandwidth, _output_lines
+from scape_gasloc.launch._output_lines import LineSplitter
 from tests.scape_gasloc.runs_for_tests import environment
 
 
@@ -108,7 +108,7 @@ os.write(1, b" 10 %\r 50 %\r100 %\r\nno end")
 def test_a_bar_that_is_drawn_over_shows_itself_now_and_then(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    lines, found = Lines(), []
+    lines, found = LineSplitter(), []
     for i in range(100):
         now[0] += 0.1
         found += lines.feed(f"\r{i} of 100".encode())
@@ -315,7 +315,7 @@ def test_wrong_use(loopback):
         assert cluster.wait(30) == 0
 
 
-@pytest.mark.parametrize("module", [_bandwidth, _lines])
+@pytest.mark.parametrize("module", [_bandwidth, _output_lines])
 def test_examples(module):
     found = doctest.testmod(module)
     assert found.attempted > 0 and found.failed == 0

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from scape_gasloc.launch import Cluster, parse_bandwidth
-from scape_gasloc.launch._links import shaping, why_no_namespaces
+from scape_gasloc.launch._network_namespaces import qdisc_arguments, why_no_namespaces
 
 BYTES = 1_250_000
 
@@ -139,10 +139,10 @@ def test_missing_programs_are_named(monkeypatch):
 
 
 def test_what_tc_is_asked_for():
-    assert shaping(100e6) == ["root tbf rate 100000000bit burst 18000 limit 4000000"]
-    assert shaping(400e9) == ["root tbf rate 400000000000bit burst 50000000 limit 2500000000"]
-    assert shaping(None) == ["root noqueue"]
-    delayed, limited = shaping(1e6, 5e-3)
+    assert qdisc_arguments(100e6) == ["root tbf rate 100000000bit burst 18000 limit 4000000"]
+    assert qdisc_arguments(400e9) == ["root tbf rate 400000000000bit burst 50000000 limit 2500000000"]
+    assert qdisc_arguments(None) == ["root noqueue"]
+    delayed, limited = qdisc_arguments(1e6, 5e-3)
     assert delayed == "root handle 1: netem delay 5000us limit 100000"
     assert limited.startswith("parent 1:1 tbf rate 1000000bit ")
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from scape_gasloc import models
-from scape_gasloc.models._cache import Cache, cache_shape, extend
 from scape_gasloc.models._generate import sample
+from scape_gasloc.models._kv_cache import Cache, cache_shape, extend
 from tests.helpers import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
@@ -34,7 +34,7 @@ def without_cache(config, params, prompt, steps):
 @CONFIGS
 def test_greedy_tokens_are_those_without_a_cache(config, monkeypatch):
     """Rows of three lengths together, up to the model's last position; the long prompt goes through in two pieces."""
-    monkeypatch.setattr("models._generate._LONGEST_PIECE", 16)
+    monkeypatch.setattr("models._generate._MAX_CHUNK", 16)
     params = random_params(config)
     steps = config.max_length - len(PROMPTS[1])
     tokens = np.stack(list(models.generate(config, params, PROMPTS, 100)), axis=1)

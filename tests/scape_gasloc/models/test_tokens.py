@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc import models
-from scape_gasloc.models._targets import is_token, target_weights
+from scape_gasloc.models._targets import in_vocab, target_weights
 from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params
@@ -94,7 +94,7 @@ def test_ids_of_few_bits():
     logits = jax.random.normal(jax.random.key(0), (1, 3, 257))
     wide = models.token_losses(logits, jnp.array([[0, 156, 200]]))
     assert_close(models.token_losses(logits, jnp.array([[0, 156, 200]], jnp.uint8)), wide)
-    assert target_weights(jnp.array([[0, 156]], jnp.uint8)) == 1 and is_token(
+    assert target_weights(jnp.array([[0, 156]], jnp.uint8)) == 1 and in_vocab(
         jnp.array([200], jnp.uint8), 257
     )
 

@@ -12,7 +12,7 @@ import tokenizers
 from scape_gasloc.commands import export_hf, prepare_data
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings, _bin_source, _bin_tokenizer, _for_run
+from scape_gasloc.prepare import Settings, _auto_tokenize, _bin_conversion, _bin_tokenizer
 from tests.helpers import long
 from tests.scape_gasloc.prepare.bin_files import (
     DOCUMENTS,
@@ -41,7 +41,7 @@ def two_tokenizers(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def no_hub(monkeypatch, two_tokenizers):
-    monkeypatch.setattr(_bin_tokenizer, "USUAL", two_tokenizers[0])
+    monkeypatch.setattr(_bin_tokenizer, "DEFAULT", two_tokenizers[0])
 
 
 def nanogpt(folder, ids=None):
@@ -109,7 +109,7 @@ def test_records_beside_their_tokens_are_read_as_before(tmp_path):
     )
     manifest = run(tmp_path, tmp_path / "text", tokenizer="", validation_fraction=0.3)
     assert [*manifest["source"]["files"]] == ["a.jsonl"] and manifest["settings"]["tokenizer"] == "byte"
-    assert "a_text_document.bin. To convert those, add --files '*.bin'" in manifest["remarks"][0]
+    assert "a_text_document.bin. To use those, add --files '*.bin'" in manifest["remarks"][0]
     assert run(tmp_path, tmp_path / "out", files="*.bin")["source"]["format"] == "Megatron"
 
 
@@ -173,12 +173,14 @@ def test_a_named_tokenizer_that_does_not_fit(two_tokenizers, tmp_path, capsys, m
     assert prepare_data.main(Settings(source=source, out=tmp_path / "out", tokenizer=other)) == 0
     assert "Warning: this tokenizer probably did not make train.bin" in capsys.readouterr().out
     with pytest.raises(ValueError, match=r"train.bin, val.bin, and the model's tokenizer does not seem"):
-        _for_run.prepared(source, other, str(tmp_path / "cache"), lambda *_: None, "model")
-    assert _for_run.prepared(source, usual, str(tmp_path / "cache"), lambda *_: None, "model")[1]["remarks"]
+        _auto_tokenize.tokenize_cached(source, other, str(tmp_path / "cache"), lambda *_: None, "model")
+    assert _auto_tokenize.tokenize_cached(source, usual, str(tmp_path / "cache"), lambda *_: None, "model")[
+        1
+    ]["remarks"]
 
 
 def test_a_late_id_that_the_tokenizer_lacks_needs_no_restart(two_tokenizers, tmp_path, monkeypatch):
-    monkeypatch.setattr(_bin_source, "BLOCK_TOKENS", 400)
+    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 400)
     monkeypatch.setattr("scape_gasloc.prepare._prepare._COMMIT_SECS", -1)
     nanogpt(tmp_path, [*joined(TRAIN), 257])
     with pytest.raises(
@@ -190,7 +192,7 @@ def test_a_late_id_that_the_tokenizer_lacks_needs_no_restart(two_tokenizers, tmp
 
 def test_large_ids_and_documents_that_only_a_first_token_marks(tmp_path, monkeypatch):
     """As llm.c writes them for Llama 3."""
-    monkeypatch.setattr(_bin_source, "BLOCK_TOKENS", 3)
+    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 3)
     first, end = 70_000, 70_001
     made = tokenizers.Tokenizer(tokenizers.models.BPE({"a": 7, "b": 300, "<s>": first, "</s>": end}, []))
     made.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", first)])

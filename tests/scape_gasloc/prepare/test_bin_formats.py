@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc import prepare
-from scape_gasloc.prepare import _bin_source, _megatron
+from scape_gasloc.prepare import _bin_conversion, _megatron
 from tests.helpers import long
 from tests.scape_gasloc.prepare.bin_files import (
     DOCUMENTS,
@@ -31,7 +31,7 @@ TRAIN, VALIDATION = ended(DOCUMENTS[:30]), ended(DOCUMENTS[30:])
 @pytest.fixture
 def small_blocks(monkeypatch):
     """Shorter than most documents, so that these begin and end at every place of a block."""
-    monkeypatch.setattr(_bin_source, "BLOCK_TOKENS", 23)
+    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 23)
     monkeypatch.setattr(_megatron, "_PIECE", 7)
 
 
@@ -116,7 +116,7 @@ def test_stopped_after_every_block_it_writes_the_same_bytes(has_index, tmp_path,
 
 @long
 def test_memory_does_not_grow_with_the_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(_bin_source, "BLOCK_TOKENS", 2**13)
+    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 2**13)
     monkeypatch.setattr(_megatron, "_PIECE", 2**11)
     path = megatron(tmp_path / "a", [[65] * 10] * 120_000)
     tracemalloc.start()

@@ -16,7 +16,7 @@ from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare import Settings, prepare
-from scape_gasloc.prepare._for_run import prepared
+from scape_gasloc.prepare._auto_tokenize import tokenize_cached
 from scape_gasloc.text import _sources
 from tests.scape_gasloc.chat_models import BOS, chat, save_chats, save_tokenizer
 
@@ -233,7 +233,7 @@ def test_one_book_is_prepared_for_a_run(tmp_path):
     book.write_text(text)
 
     def again():
-        return prepared(str(book), str(folder), str(tmp_path / "cache"), lambda *_: None, "model")[0]
+        return tokenize_cached(str(book), str(folder), str(tmp_path / "cache"), lambda *_: None, "model")[0]
 
     out = again()
     parts = [open_tokens(out / f"{part}.tokens").tokens for part in ("train", "validation")]

@@ -25,7 +25,7 @@ from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare import Settings
-from scape_gasloc.prepare import _folder as _prepared_folder
+from scape_gasloc.prepare import _output_folder as _prepared_folder
 from scape_gasloc.text import _hub_source, _sources
 from scape_gasloc.text._hub_source import HubSource
 from scape_gasloc.train.preflight import open_data
@@ -108,21 +108,21 @@ def test_a_tree_is_read_in_the_order_of_names_and_of_one_kind(tmp_path):
     (tree / ".git").mkdir()
     for name in ("b/x.txt", "a.md", "c.py", ".git/no.txt", "no.png"):
         (tree / name).write_text(f"text of {name}\r\n")
-    assert _sources.local(tree, "text", "", 999).names == ["a.md", "b/x.txt", "c.py"]
-    assert _sources.local(tree, "text", "", 999, "*.png").names == ["no.png"]
+    assert _sources.open_local(tree, "text", "", 999).names == ["a.md", "b/x.txt", "c.py"]
+    assert _sources.open_local(tree, "text", "", 999, "*.png").names == ["no.png"]
     run(tree, tmp_path / "out", validation_fraction=0.5)
     assert all_texts(tmp_path / "out") == [f"text of {name}\n" for name in ("a.md", "b/x.txt", "c.py")]
     write(tree, "data.jsonl", TEXTS)
-    assert _sources.local(tree, "text", "", 999).names == ["data.jsonl"]
+    assert _sources.open_local(tree, "text", "", 999).names == ["data.jsonl"]
     with pytest.raises(ValueError, match=r"no text was found in .* without a file .*log"):
-        _sources.local(tree, "text", "", 999, "*.log")
+        _sources.open_local(tree, "text", "", 999, "*.log")
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "a.jsonl.zst", "a.parquet", "a.txt", "tree"])
 def test_reading_on_from_any_block_gives_the_same_blocks(tmp_path, name, monkeypatch):
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 500)
     path = LIBRARY / "json" if name == "tree" else write(tmp_path, name, [*TEXTS, "x" * 5000, "end"])
-    source = _sources.local(path, "text", "" if name == "tree" else "<|end|>", 2000)
+    source = _sources.open_local(path, "text", "" if name == "tree" else "<|end|>", 2000)
     blocks = list(source.blocks())
     assert len(blocks) >= 5 and blocks[-1].read == source.total
     for i, block in enumerate(blocks):
@@ -320,7 +320,7 @@ def test_a_folder_of_another_call_is_left_alone(tmp_path):
         run(path, out)
     assert contents(out) == before
     (out / "manifest.json").unlink()
-    with pytest.raises(ValueError, match=r"must not hold token files of another making, got train.tokens"):
+    with pytest.raises(ValueError, match=r"must not hold token files of unknown origin, got train.tokens"):
         run(path, out)
     (out / "mine.txt").write_text("kept")
     run(path, out, restart=True)

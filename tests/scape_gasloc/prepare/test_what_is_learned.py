@@ -6,12 +6,12 @@ import pytest
 
 from scape_gasloc.commands.prepare_data import main
 from scape_gasloc.data import eval_batches
-from scape_gasloc.data._example import example
+from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare import Settings, _documents
-from scape_gasloc.text._splits import uses_of
-from scape_gasloc.text._tree import is_manuscript, is_records
+from scape_gasloc.text._discovery import is_code_or_docs, is_records
+from scape_gasloc.text._splits import infer_splits
 from tests.scape_gasloc.chat_models import CHATML, chat, save_tokenizer
 from tests.scape_gasloc.prepare.test_chats import by_columns, by_split, lines, make, parquet, table
 
@@ -238,7 +238,7 @@ def test_so_are_splits_inside_a_file(tmp_path, name):
     ],
 )
 def test_which_names_hold_a_file_out(expected):
-    assert uses_of([*expected], is_records, is_manuscript) == expected
+    assert infer_splits([*expected], is_records, is_code_or_docs) == expected
 
 
 def test_a_side_file_of_questions_stays_aside_and_a_split_may_have_another_format(tmp_path):

@@ -17,7 +17,7 @@ from scape_gasloc import simulate as sim
 from scape_gasloc.network import _collectives as collectives
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _simulate
-from scape_gasloc.simulate._methods import method_of, scape_method
+from scape_gasloc.simulate._methods import resolve_method, scape_method
 
 PARAMS = {
     "w": jax.ShapeDtypeStruct((300, 4096), jnp.float32),
@@ -95,7 +95,7 @@ def test_a_slow_link_slows_a_ring_by_its_factor_and_leaves_other_pairs_alone():
 def test_bytes_of_a_step_are_those_of_the_ledger(name):
     for workers in (1, 3):
         run = sim.simulate(name, PARAMS, workers, GIGA, STEP, repeats=1)
-        wire = method_of(name).optimizer.wire(PARAMS, num_workers=workers, step=None)
+        wire = resolve_method(name).optimizer.wire(PARAMS, num_workers=workers, step=None)
         for passed in (run.sent_bytes, run.received_bytes):
             assert [round(x) for x in passed] == [wire.total_bytes] * workers
         found = sim.predict(name, PARAMS, workers, GIGA, STEP)
@@ -202,7 +202,7 @@ def test_the_papers_sparse_steps_follow_from_its_dense_ones():
     """Every prediction is too fast, since the cost of choosing entries is in no dense step: by up to 35 %."""
     for name, secs in paper.DENSE_SECS.items():
         assert paper.step_secs(name, paper.MANY, None) == pytest.approx(secs, rel=1e-6)
-    figures = paper.figures()
+    figures = paper.results()
     assert [f.published for f in figures] == [1.077, 0.908, 1.983, 1.473, 0.372, 0.478]
     assert all(-0.35 < f.error < 0 for f in figures[:4]) and all(0 < f.error < 0.45 for f in figures[4:])
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from scape_gasloc.text import _columns, _json_cursor, _json_records, _rows, _sources, _tables
+from scape_gasloc.text import _columns, _csv_rows, _csv_tables, _json_cursor, _json_records, _sources
 from tests.scape_gasloc.text.test_text_forms import TEXTS, read
 
 PLAIN = [
@@ -74,7 +74,7 @@ def test_json_is_recognized_though_its_text_comes_late(tmp_path, name):
     data = json.dumps({"page": dict(enumerate(PLAIN)), "text": dict(enumerate(TEXTS * 9))})
     assert read(tmp_path, name, data) == (TEXTS * 9, {})
     (tmp_path / "notes.md").write_text("A few words.")
-    assert name in _sources.local(tmp_path, "text", "", 999).names
+    assert name in _sources.open_local(tmp_path, "text", "", 999).names
 
 
 def test_text_in_two_columns_of_a_large_object_is_refused(tmp_path, monkeypatch):
@@ -124,8 +124,8 @@ LARGE = {
 @pytest.mark.parametrize("form", LARGE)
 def test_a_huge_record_is_left_out_without_being_held(tmp_path, monkeypatch, form):
     monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 10_000)
-    monkeypatch.setattr(_rows, "_PIECE_CHARACTERS", 10_007)
-    monkeypatch.setattr(_tables, "BESIDE_TEXT", 1000)
+    monkeypatch.setattr(_csv_rows, "_PIECE_CHARACTERS", 10_007)
+    monkeypatch.setattr(_csv_tables, "ROW_SLACK", 1000)
     name, data = LARGE[form][0], LARGE[form][1]().encode()
     tracemalloc.start()
     try:
@@ -137,7 +137,7 @@ def test_a_huge_record_is_left_out_without_being_held(tmp_path, monkeypatch, for
 
 @pytest.mark.parametrize("form", ["parquet", "parquet by rows", "arrow"])
 def test_a_huge_value_is_not_copied_out_of_its_column(tmp_path, monkeypatch, form):
-    monkeypatch.setattr(_columns, "BESIDE_TEXT", 1000)
+    monkeypatch.setattr(_columns, "ROW_SLACK", 1000)
     table, file = pa.table({"text": ["a", HUGE, "b"]}), io.BytesIO()
     if form == "arrow":
         with pa.ipc.new_file(file, table.schema) as writer:
@@ -146,5 +146,5 @@ def test_a_huge_value_is_not_copied_out_of_its_column(tmp_path, monkeypatch, for
         pq.write_table(table, file, row_group_size=1 if "rows" in form else 3)
     name = f"a.{form.split()[0]}"
     assert read(tmp_path, name, file.getvalue(), max_document_mb=0.01) == (["a", "b"], {"too long": 1})
-    blocks = _sources.local(tmp_path / name, "text", "", 10_000).blocks()
+    blocks = _sources.open_local(tmp_path / name, "text", "", 10_000).blocks()
     assert [len(text) for block in blocks for text in block.data] == [1, 0, 1]

@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from scape_gasloc import prepare
-from scape_gasloc.prepare import Settings, _left_out
+from scape_gasloc.prepare import Settings, _diagnostics
 from scape_gasloc.text import _sources, _utf8
 from tests.scape_gasloc.prepare.test_prepare import TEXTS, all_texts, contents, lines, run
 
@@ -27,7 +27,7 @@ def test_text_in_any_column_of_strings(tmp_path, kind):
     pq.write_table(
         pa.table({"n": range(len(TEXTS)), "Text": column}), tmp_path / "a.parquet", row_group_size=25
     )
-    blocks = _sources.local(tmp_path / "a.parquet", "text", "", 999).blocks()
+    blocks = _sources.open_local(tmp_path / "a.parquet", "text", "", 999).blocks()
     assert [text.decode() for block in blocks for text in block.data] == TEXTS
 
 
@@ -47,21 +47,21 @@ def test_linked_folders_are_read_once(tmp_path):
     (here / "again").symlink_to(here / "real")
     (here / "link").symlink_to(elsewhere)
     (elsewhere / "loop").symlink_to(here)
-    assert _sources.local(here, "text", "", 999).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
+    assert _sources.open_local(here, "text", "", 999).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
 
 
 def test_a_tree_of_tables_or_of_json(tmp_path):
     (tmp_path / "README.md").write_text("about")
     (tmp_path / "budget.csv").write_bytes("März,Summe\n".encode("cp1252") + b"1,2\n" * 99)
-    assert _sources.local(tmp_path, "text", "", 999).names == ["README.md"]
+    assert _sources.open_local(tmp_path, "text", "", 999).names == ["README.md"]
     (tmp_path / "notes.csv").write_text("id,text\n1,one note\n2,another\n")
-    assert _sources.local(tmp_path, "text", "", 999).names == ["notes.csv"]
+    assert _sources.open_local(tmp_path, "text", "", 999).names == ["notes.csv"]
     (tmp_path / "notes.csv").unlink()
     (tmp_path / "README.md").rename(tmp_path / "about.json")
-    assert _sources.local(tmp_path, "text", "", 999).names == ["about.json"]
+    assert _sources.open_local(tmp_path, "text", "", 999).names == ["about.json"]
     (tmp_path / "about.json").rename(tmp_path / "a.docx")
     with pytest.raises(ValueError, match=r"without parquet, JSON, .* \(it has 1 of .docx, 1 of .csv\)"):
-        _sources.local(tmp_path, "text", "", 999)
+        _sources.open_local(tmp_path, "text", "", 999)
 
 
 def test_names_that_lead_nowhere(tmp_path):
@@ -109,7 +109,7 @@ def test_a_source_that_is_mostly_left_out_is_an_error(tmp_path, monkeypatch):
     assert not (tmp_path / "out").exists()
     path.write_bytes(b"{text}\n" * 999 + lines(TEXTS) * 99)  # It is not read to its end.
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 700)
-    monkeypatch.setattr(_left_out, "_HOPELESS", 200)
+    monkeypatch.setattr(_diagnostics, "_MAX_FAULTS", 200)
     with pytest.raises(ValueError, match=r"got none: 300 not JSON"):
         run(path, tmp_path / "out")
 

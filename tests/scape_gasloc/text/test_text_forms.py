@@ -11,7 +11,7 @@ import pytest
 
 from scape_gasloc import prepare
 from scape_gasloc.prepare import Notes, Settings, _documents
-from scape_gasloc.text import _json_cursor, _sources, _stored, _utf8
+from scape_gasloc.text import _json_cursor, _raw_files, _sources, _utf8
 
 TEXTS = [
     "The tide came in before noon.", "Bread needs flour, water and time.", "Zoë paid 12,50 € at the café.",
@@ -36,13 +36,13 @@ def read(folder, name, data, **settings):
     path.write_bytes(data.encode() if isinstance(data, str) else data)
     asked, notes = Settings(source=str(path), out=folder / "out", **settings), Notes()
     how = asked.column, asked.unescaped_separator, asked.limit_bytes, notes
-    blocks = prepare._open_source(asked, None).blocks()
+    blocks = prepare._open_text_source(asked, None).blocks()
     return [x.text.rstrip("\n") for block in blocks for x in _documents.documents(block, *how)], notes.counts
 
 
 def compressed(kind, data):
     if kind == "zst":  # with the largest window that there is, as `zstd --long=31` makes them
-        zstd = _stored.zstd_library()
+        zstd = _raw_files.import_zstd()
         return zstd.compress(data, options={zstd.CompressionParameter.window_log: 31})
     return {"gz": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}[kind](data)
 

@@ -8,7 +8,7 @@ import runpy
 from jax._src import distributed
 
 from scape_gasloc import train
-from scape_gasloc.train import _connections
+from scape_gasloc.train import _gloo_warmup
 from tests.scape_gasloc.runs_for_tests import PRETRAIN
 
 
@@ -19,7 +19,7 @@ def connected():
 
 
 def main():
-    connect, run, found = _connections.connect, train.train, []
+    connect, run, found = _gloo_warmup.connect, train.train, []
 
     def noted(*arguments):
         connect(*arguments)
@@ -30,7 +30,7 @@ def main():
         print(f"connected: {len(found[0])}, later: {sorted(connected() - found[0])}", flush=True)
         return outcome
 
-    _connections.connect, train.train = noted, told
+    _gloo_warmup.connect, train.train = noted, told
     runpy.run_path(str(PRETRAIN), run_name="__main__")
 
 

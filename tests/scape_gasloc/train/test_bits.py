@@ -87,7 +87,7 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
     with pytest.raises(ValueError, match=r"Resume with --optimizer.bits 2,"):
         restored(optimizer={"bits": 0})
     if "mesh.fsdp" in more:
-        with pytest.raises(ValueError, match="its state is of their parts"):
+        with pytest.raises(ValueError, match="its state is of their shards"):
             restored(mesh={"data": 4})
         return
     assert restored(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps

@@ -1,6 +1,6 @@
 """Which groups of devices are connected before a run begins: all that it exchanges in later."""
 
-from scape_gasloc.train._connections import partitions
+from scape_gasloc.train._gloo_warmup import partitions
 from tests.helpers import long
 from tests.scape_gasloc.distributed.test_processes import free_port, together
 from tests.scape_gasloc.runs_for_tests import options, tiny, write_corpus

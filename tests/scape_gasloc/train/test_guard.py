@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
-from scape_gasloc.train._guard import Guard
+from scape_gasloc.train._replica_check import ReplicaChecker
 
 ISLANDS = ((2, 3), ("worker", "data"))
 
@@ -45,7 +45,7 @@ def test_a_bit_on_one_device_is_named(dtype, bit):
     mesh, x = mesh_of((4,), ("data",)), X.astype(dtype)
     same = placed(mesh, (), lambda i: x)
     other = placed(mesh, (), lambda i: flipped(x, bit) if i == 2 else x)
-    guard = Guard(mesh)
+    guard = ReplicaChecker(mesh)
     assert guard.difference({"a": same, "layers": {"w": same}}) is None
     assert guard.difference({"a": same, "layers": {"w": other}}) == "layers/w differs on data 2"
     assert guard.difference({"a": other, "layers": {"w": same}}) == "a differs on data 2"
@@ -54,16 +54,16 @@ def test_a_bit_on_one_device_is_named(dtype, bit):
 def test_two_that_changed_places_are_found():
     mesh = mesh_of((4,), ("data",))
     tree = {"w": placed(mesh, (), lambda i: X[::-1].copy() if i == 0 else X)}
-    assert Guard(mesh).difference(tree) == "w differs on data 0"
+    assert ReplicaChecker(mesh).difference(tree) == "w differs on data 0"
 
 
 def test_each_worker_may_have_its_own_but_an_island_is_one():
     mesh = mesh_of(*ISLANDS)
     own = lambda i: X[None] + i // 3  # noqa: E731
     parts = placed(mesh, ("worker", "data"), lambda i: np.full((1, 1, 4), i, np.float32))
-    assert Guard(mesh).difference([placed(mesh, ("worker",), own), parts, jnp.zeros((0, 3))]) is None
+    assert ReplicaChecker(mesh).difference([placed(mesh, ("worker",), own), parts, jnp.zeros((0, 3))]) is None
     broken = placed(mesh, ("worker",), lambda i: flipped(own(i)) if i == 4 else own(i))
-    assert Guard(mesh).difference([broken, parts]) == "0 differs on worker 1 data 1"
+    assert ReplicaChecker(mesh).difference([broken, parts]) == "0 differs on worker 1 data 1"
 
 
 def test_an_empty_and_a_nan_are_equal_to_themselves():
@@ -72,4 +72,4 @@ def test_an_empty_and_a_nan_are_equal_to_themselves():
         placed(mesh, (), lambda i: np.full(3, np.nan, np.float32)),
         placed(mesh, (), lambda i: np.zeros((0, 2), np.float32)),
     ]
-    assert Guard(mesh).difference(tree) is None
+    assert ReplicaChecker(mesh).difference(tree) is None

@@ -15,7 +15,7 @@ from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 def test_which_checkpoints_stay_and_when_the_user_is_told():
     totals, saved, kept, told = {}, [], [], []
     for step, loss in enumerate([3.0, 2.7, 2.9, 6e4, math.nan, 91.0, 2.8], 1):
-        told += [step] * bool(_last_good.judge(totals, step, loss, saved))
+        told += [step] * bool(_last_good.record_loss(totals, step, loss, saved))
         saved.append(step)
         kept.append(sorted(_last_good.steps_to_keep(totals, step)))
     assert kept == [[], [], [], [2, 3], [2, 3], [2, 3], []] and told == [4]
@@ -24,8 +24,8 @@ def test_which_checkpoints_stay_and_when_the_user_is_told():
 def test_the_noise_of_small_batches_at_a_low_loss_is_no_rise():
     totals = {}
     for step, loss in enumerate([1.583, 1.972, 0.4, 0.7], 1):
-        assert not _last_good.judge(totals, step, loss, range(1, step))
-    assert _last_good.judge(totals, 5, 1.2, range(1, 5))
+        assert not _last_good.record_loss(totals, step, loss, range(1, step))
+    assert _last_good.record_loss(totals, 5, 1.2, range(1, 5))
 
 
 @long

@@ -5,7 +5,7 @@ import pytest
 
 import gasloc_jax
 from scape_gasloc.config import OuterConfig
-from scape_gasloc.train._pace import ADAPT_EVERY, Pace
+from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
 
 ROUNDS = list(range(ADAPT_EVERY))
 OUTER = OuterConfig(name="gasloc", local_steps=4, adapt=True, fewest_steps=1)

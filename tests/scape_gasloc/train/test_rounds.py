@@ -23,7 +23,7 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import make_loader
 from scape_gasloc.report import metrics
-from scape_gasloc.train import State, _worker_figures, abstract_state, build, restore, start, train
+from scape_gasloc.train import State, _worker_metrics, abstract_state, build, restore, start, train
 from scape_gasloc.train._validation import validate
 from scape_gasloc.train.outer import local_step, make_outer
 from scape_gasloc.train.summary import startup_text
@@ -129,7 +129,7 @@ def test_figures_of_a_round_wait_for_nobody(whole):
     """They stay with their workers until a line is due; an all-reduce in each round would make all wait for the slowest."""
     method, sharding = whole[1].method, NamedSharding(whole[1].mesh, PartitionSpec("worker"))
     x, n = (jax.device_put(np.zeros(4, dtype), sharding) for dtype in (np.float32, np.int32))
-    program = method._figures.program.lower({"loss": x}, n, n, n).compile()
+    program = method._metrics.program.lower({"loss": x}, n, n, n).compile()
     assert not re.search("all-|collective|permute", program.as_text())
 
 
@@ -177,16 +177,16 @@ def test_figures_are_those_of_the_workers_that_count():
         "dropped": [0, 0, 0, 0], "skipped": [0, 0, 0, 0], "skipped_steps": [0, 2, 1, 0], "updates": [4, 2, 3, 4],
     }  # fmt: skip
     found = {name: np.array(x) for name, x in found.items()}
-    line = _worker_figures._over_workers(found, _worker_figures._sound(found))
+    line = _worker_metrics._reduce_metrics(found, _worker_metrics._healthy_workers(found))
     assert [line[name] for name in ("loss", "grad_norm", "clip_factor")] == [1.5, 2.0, 0.75]
     assert [line[name] for name in ("loss_worker_min", "loss_worker_max", "skipped_steps")] == [1.0, 2.0, 3]
-    assert _worker_figures._sound(found | {"dropped": np.array([1, 0, 0, 0])}).tolist() == [
+    assert _worker_metrics._healthy_workers(found | {"dropped": np.array([1, 0, 0, 0])}).tolist() == [
         False,
         False,
         False,
         True,
     ]
-    assert np.isnan(_worker_figures._over_workers(found, np.zeros(4, bool))["loss_worker_max"])
+    assert np.isnan(_worker_metrics._reduce_metrics(found, np.zeros(4, bool))["loss_worker_max"])
 
 
 def test_run_that_trained_nobody_is_a_failure(whole):

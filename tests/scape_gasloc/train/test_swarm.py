@@ -25,9 +25,9 @@ from scape_gasloc.distributed._watchdog import Watchdog
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report.progress import Progress
 from scape_gasloc.train import build, train
-from scape_gasloc.train._member import first_batch
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import State, start
+from scape_gasloc.train._swarm_member import first_batch
 from scape_gasloc.train.summary import startup_text
 from scripts.bench._lib.processes import Group
 from tests.gasloc_jax.members import until
@@ -179,11 +179,11 @@ def test_a_long_download_is_no_hang():
     now = [0.0]
     watchdog = Watchdog(print, clock=lambda: now[0])
     for _ in range(5):
-        watchdog.doing("step"), watchdog.waiting(), watchdog.waiting()
+        watchdog.begin_phase("step"), watchdog.waiting(), watchdog.waiting()
     now[0] += 1800
-    assert watchdog.hung() is None
+    assert watchdog.describe_hang() is None
     now[0] += 3600
-    assert "a wait for other runs" in watchdog.hung()
+    assert "a wait for other runs" in watchdog.describe_hang()
 
 
 def test_members_on_the_progress_line():

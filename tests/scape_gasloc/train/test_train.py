@@ -513,7 +513,7 @@ def test_a_run_goes_back_and_on_without_the_data_that_spoilt_it(corpus, tmp_path
     assert outcome.exit_code == 0 and outcome.step == 12
     assert [r["step"] for r in records if "loss" in r] == list(range(1, 13))
     assert (
-        "going back to step 6, and on without the 3 batches since" in told
+        "rolling back to step 6, and on without the 3 batches since" in told
     )  # found where a checkpoint is due
     assert [r["skipped"] for r in records if "loss" in r] == [0] * 12
     state = start(setup)
@@ -537,7 +537,7 @@ def test_a_run_goes_back_only_so_often(corpus, tmp_path):
 
     setup = with_loss(setup, poisoned(sound, at_known=0.0, elsewhere=jnp.nan))
     outcome, _, told = run(setup, tmp_path / "run")
-    assert told.count("going back to step 4") == 2
+    assert told.count("rolling back to step 4") == 2
     assert outcome.exit_code == 1 and "in a row were skipped" in outcome.failure
     assert finished(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
 
@@ -547,7 +547,9 @@ def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, m
     config = tiny(
         corpus, run__steps=6, optimizer__name="adams", run__compare_every=2, checkpoint__every=2, mesh__data=2
     )
-    monkeypatch.setattr("scape_gasloc.train._guard.Guard.difference", lambda self, tree: next(found))
+    monkeypatch.setattr(
+        "scape_gasloc.train._replica_check.ReplicaChecker.difference", lambda self, tree: next(found)
+    )
     found = iter([None, "embed differs on data 1"])
     with pytest.raises(ValueError, match="must be equal after step 4, but embed differs on data 1") as error:
         run(build(config), tmp_path / "run")

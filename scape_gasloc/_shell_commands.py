@@ -1,0 +1,57 @@
+"""Formats shell commands for messages, so that they also work without an activated environment."""
+
+import os
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+# File in scripts/ -> the command's name after `scape-gasloc`.
+NAMES = {
+    "pretrain": "train",
+    "prepare_data": "prepare",
+    "generate": "generate",
+    "evaluate": "evaluate",
+    "export_hf": "export",
+    "import_hf": "import",
+    "plan": "plan",
+    "compare": "compare",
+    "launch_local": "launch",
+    "swarm": "swarm",
+}
+_CHECKOUT = Path(__file__).resolve().parents[1]
+
+
+def here(text: str) -> str:
+    """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
+    installed = shutil.which("scape-gasloc")
+    if installed is None or Path(installed).parent != Path(sys.executable).parent:
+        program = rf"\bscape-gasloc(?= ({'|'.join(NAMES.values())})\b)"
+        text = re.sub(program, lambda _: f"{_python_command()} -m scape_gasloc", text)
+    if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
+        return text
+    return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)
+
+
+def quoted(path: object) -> str:
+    """Shell-quotes a path, making sure that it does not look like a flag."""
+    text = str(path)
+    return shlex.quote(f"./{text}" if text.startswith("-") else text)
+
+
+def install(extra: str) -> str:
+    """Returns the pip command that installs an extra."""
+    return here(f'pip install -c constraints.txt -e ".[{extra}]"')
+
+
+def _python_command() -> str:
+    """Returns the shortest shell command that starts this interpreter, which need not be `python`."""
+    if sys.executable == shutil.which("python"):
+        return "python"
+    return quoted(sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python")
+
+
+def sanitize(text: str) -> str:
+    """Escapes control characters, including newlines, so that untrusted text is safe to print."""
+    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)

@@ -1,0 +1,71 @@
+"""Writes this process's shards of a checkpoint to a separate folder, using Orbax in single-process mode.
+
+Rank 0 writes every file except the array index (`_arrays`) and the other ranks' databases. No process reads another's
+output, so the folders need not share a disk.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import orbax.checkpoint as ocp
+
+from scape_gasloc.checkpoint._arrays import safe_path
+
+_FILE_BYTES = 1 << 27  # roughly; a file goes to a bucket from memory, and in one request
+
+
+def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]) -> None:
+    """Writes the local shards to a new folder. Each shard is written by the process that holds its first replica."""
+    index = jax.process_index()
+    alone = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
+    handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
+    leaves = [x for item in arrays.values() for x in item.values()]
+    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, alone))
+    handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=alone))
+    # In the background it would signal to all processes that the folders are made, under one key for all.
+    at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
+    options = ocp.CompositeOptions(multiprocessing_options=alone, async_options=at_once)
+    handler = ocp.CompositeCheckpointHandler(handler_registry=handlers, composite_options=options)
+    items = {
+        name: ocp.args.PyTreeSave(dict(item), ocdbt_target_data_file_size=_FILE_BYTES)
+        for name, item in arrays.items()
+    }
+    # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.
+    with (
+        safe_path(folder.parent) as parent,
+        ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
+    ):
+        everything = ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
+        checkpointer.save(parent / folder.name, everything)
+
+
+def _array_handler(
+    arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions
+) -> ocp.PyTreeCheckpointHandler:
+    """Returns an Orbax handler with which exactly one process writes each shard.
+
+    Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
+    save. Its global registry stays as it is: with this handler there, a user's own checkpoints would lose the type of keys.
+    """
+    # Compression takes memory in addition to the copy: allow a thirty-second of its size, or what the largest shard needs.
+    largest = max(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in arrays)
+    max_bytes = max(largest + 1, sum(x.nbytes for x in arrays) // 32)
+    options = {"save_concurrent_gb": max_bytes / 1e9, "multiprocessing_options": alone}
+    types = ocp.type_handlers
+    handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
+    handlers[jax.Array] = types.ArrayHandler(primary_host=alone.primary_host, use_replica_parallel=False)
+    registry = types.create_type_handler_registry(*handlers.items())
+    return _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
+
+
+class _WithoutIndex(ocp.PyTreeCheckpointHandler):
+    @classmethod
+    def typestr(cls) -> str:
+        """Names the standard handler as the reader. It uses the same files, but accepts no registry."""
+        return ocp.StandardCheckpointHandler.typestr()
+
+    def finalize(self, directory: Any) -> None:
+        """Skips building the index, which would cover only this process's shards."""

@@ -1,0 +1,96 @@
+"""Restores the float32 master weights of a run with optimizer.sharded, whose parameters are a bfloat16 copy.
+
+They are sharded by rows in the optimizer state (scape_jax._scape.sharded). Only those leaves are read.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from scape_gasloc import models
+from scape_gasloc.checkpoint._leaves import by_path, parse_leaf, shapes
+from scape_gasloc.config import Config, division_of, path_predicate, update
+
+# Name of an item, leaves by their paths -> their arrays.
+Read = Callable[[str, dict[str, Any]], dict[str, Any]]
+
+
+def are_sharded(meta: Mapping[str, Any]) -> bool:
+    """Returns whether a checkpoint's metadata belongs to a run with optimizer.sharded."""
+    return bool(meta["config"].get("optimizer.sharded", False))
+
+
+def with_saved_dtypes(meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+    """Returns the abstract parameters, in bfloat16 wherever the checkpoint stores them so."""
+    saved = meta["leaves"]["params"]
+    copies = {
+        path: jax.ShapeDtypeStruct(x.shape, "bfloat16", sharding=x.sharding) for path, x in params.items()
+    }
+    texts = shapes(copies)
+    return {path: copies[path] if texts[path] == saved.get(path) else x for path, x in params.items()}
+
+
+def restore(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
+    """Reads the float32 master weights by path, with the shapes and shardings of `params`."""
+    saved = meta["leaves"]["opt_state"]
+    paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
+    if not paths:
+        return {}
+    (scale,) = (name for name in saved if name.split("/")[-1] == "scale" and "float32[]" == saved[name])
+    like = next(iter(params.values()))
+    wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
+    wanted[scale] = parse_leaf(like, saved[scale])
+    found = read("opt_state", wanted)
+    config = meta["config"]
+    skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
+    decaying = [path for path in paths if config["optimizer.weight_decay"] and not skips_decay(path)]
+    shardings = {path: params[path].sharding for path in paths}
+    sizes = {path: params[path].shape for path in paths}
+    splits = _saved_splits(config, paths)
+
+    @functools.partial(jax.jit, out_shardings=shardings)
+    def assemble(found: dict[str, jax.Array]) -> dict[str, jax.Array]:
+        result = {}
+        for path, name in paths.items():
+            phi = _unshard_rows(found[name], sizes[path], splits[path])
+            result[path] = found[scale] * phi if path in decaying else phi
+        return result
+
+    return assemble(found)
+
+
+# The (dimension, shard count) of each mesh axis that shards a leaf within a worker.
+Splits = list[tuple[int, int]]
+
+
+def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, Splits]:
+    """Returns how each leaf was sharded over a worker's devices, given the saved settings."""
+    config = update(Config(), saved)
+    division = division_of(config)
+    if division is None:
+        return {path: [] for path in paths}
+    specs, sizes = by_path(models.param_specs(config.model.build(), division)), dict(division.sizes)
+    found: dict[str, Splits] = {}
+    for path in paths:
+        entries = [(i, (x,) if isinstance(x, str) else x or ()) for i, x in enumerate(specs[path])]
+        found[path] = [(i, sizes[name]) for i, names in entries for name in names]
+    return found
+
+
+def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:
+    """Reassembles a parameter from its sharded rows, of shape (W, devices * rows per owner)."""
+    parts, local = [n for _, n in splits], list(shape)
+    for axis, n in splits:
+        local[axis] //= n
+    x = jnp.moveaxis(rows.reshape(rows.shape[0], *parts, -1), 0, -2).reshape(*parts, -1)
+    x = x[..., : math.prod(local)].reshape(*parts, *local)
+    order: list[int] = []
+    for axis in range(len(shape)):
+        order += [number for number, (cut, _) in enumerate(splits) if cut == axis] + [len(splits) + axis]
+    return x.transpose(order).reshape(shape)

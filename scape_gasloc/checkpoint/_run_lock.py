@@ -1,0 +1,231 @@
+"""Locks a run's folder against other runs, and mirrors the small files of a run in a bucket locally."""
+
+import contextlib
+import dataclasses
+import hashlib
+import itertools
+import os
+import secrets
+import shutil
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import jax
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+from scape_gasloc._buckets import BucketPath, no_patience
+from scape_gasloc._files import Place, names_below
+from scape_gasloc.data.tokenizer import KEPT_FOLDER
+from scape_gasloc.distributed._host_collectives import from_first
+from scape_gasloc.report import CONFIG_FILE, SUMMARY_FILE
+from scape_gasloc.report.metrics import METRICS_FILE
+
+LOCK_FILE = ".lock"
+_HEARTBEAT_SECS = 4.0
+_STALE_SECS = 15.0  # a lease expires after this long without a heartbeat; no clocks are compared
+_UPLOAD_SECS = 30.0
+# What a resumed run reads, beside its tokenizer.
+_RESUME_FILES = (CONFIG_FILE, METRICS_FILE, SUMMARY_FILE, "wandb/id")
+
+
+class LockedFolder:
+    """Represents a locked run folder on disk. Rank 0 writes everything except checkpoints to `files`."""
+
+    def __init__(self, files: Path):
+        self.files = files
+
+    def guard_writes(self, path: Place) -> Place:
+        """Returns `path` in a form that rejects writes once the lock is lost."""
+        return path
+
+    def check(self) -> None:
+        """Raises OSError if another run has taken the folder. Does not wait."""
+
+    def publish(self, patience: Callable[[], float] | None = None) -> None:
+        """Syncs `files` to the run's folder and waits for completion; see `BucketPath.patience`."""
+
+
+@contextlib.contextmanager
+def held(folder: Place) -> Iterator[LockedFolder]:
+    """Locks the folder against other runs until the block exits or this process dies.
+
+    Raises:
+      ValueError: another run holds it; all processes raise the same.
+    """
+    with contextlib.ExitStack() as stack:
+        if not isinstance(folder, BucketPath):
+            from_first(lambda: _acquire_file_lock(folder, stack))
+            yield LockedFolder(folder)
+            return
+        lease = _Lease(folder)
+        lease.holder = from_first(lambda: lease.acquire(stack))
+        for left in Path(tempfile.gettempdir()).glob(f"{_tmp_prefix(folder)}*"):  # by a killed run
+            shutil.rmtree(left, ignore_errors=True)
+        files = Path(stack.enter_context(scratch_dir(folder))) / folder.name
+        files.mkdir()
+        copy = _WorkingCopy(files, folder, lease)
+        from_first(lambda: copy.start_sync(stack))
+        yield copy
+
+
+def scratch_dir(folder: BucketPath) -> tempfile.TemporaryDirectory[str]:
+    """Creates this process's temporary folder for the run in `folder`."""
+    return tempfile.TemporaryDirectory(prefix=_tmp_prefix(folder), ignore_cleanup_errors=True)
+
+
+def _tmp_prefix(folder: BucketPath) -> str:
+    return f"scape-gasloc-{hashlib.sha256(str(folder).encode()).hexdigest()[:12]}-{jax.process_index()}-"
+
+
+def _acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
+    if fcntl is None:  # Windows
+        return ""
+    path = folder / LOCK_FILE
+    if path.is_symlink():
+        raise ValueError(f"{path} must be a file of its own, got a link to {path.readlink()}. Remove it.")
+    file = stack.enter_context(open(path, "a+"))
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.seek(0)
+        raise _already_locked_error(folder, file.read().strip()) from None
+    except OSError:  # a file system without locks
+        return ""
+    file.truncate(0)
+    file.write(f"{_describe_process()}\n")
+    file.flush()
+    return ""
+
+
+def _describe_process() -> str:
+    return f"process {os.getpid()} on {socket.gethostname()}"
+
+
+def _already_locked_error(folder: Place, holder: str) -> ValueError:
+    return ValueError(
+        f"a run's folder must be its own, but {holder or 'another process'} is training in {folder}. Wait for its end, end "
+        "it, or start a new run."
+    )
+
+
+class _Lease:
+    """Locks a folder in a bucket through an object that rank 0 rewrites every few seconds."""
+
+    def __init__(self, folder: BucketPath):
+        self._folder, self._lock = folder, folder / LOCK_FILE
+        # The prefix of the lock's content while this run holds it.
+        self.holder = f"{_describe_process()}\n{secrets.token_hex(8)}\n"
+        self._lost_to = ""
+
+    def acquire(self, stack: contextlib.ExitStack) -> str:
+        before, until = _read_text_or_empty(self._lock), time.monotonic() + _STALE_SECS
+        while before and time.monotonic() < until:
+            time.sleep(_HEARTBEAT_SECS / 4)
+            now = _read_text_or_empty(self._lock)
+            if now and now != before:
+                raise _already_locked_error(self._folder, now.partition("\n")[0])
+            before = now
+        self._lock.write_bytes(self.holder.encode())
+        own = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
+        beats = itertools.count()
+        stack.callback(_release_lock, own)
+        stack.enter_context(
+            _run_every(_HEARTBEAT_SECS, lambda: own.write_bytes(f"{self.holder}{next(beats)}\n".encode()))
+        )
+        return self.holder
+
+    def confirm(self, changed: BucketPath) -> None:
+        """Raises TakenOver if another run took or removed the lock while this one was disconnected or suspended."""
+        found = _read_text_or_empty(dataclasses.replace(self._lock, patience=changed.patience))
+        if not found.startswith(self.holder):
+            self._lost_to = found.partition("\n")[0] or f"whoever removed its {LOCK_FILE}"
+        self.check()
+
+    def check(self) -> None:
+        if self._lost_to:
+            raise TakenOver(f"{self._lost_to} has taken the run over")
+
+
+def _release_lock(lock: BucketPath) -> None:
+    with contextlib.suppress(OSError):  # the next run then waits a moment
+        lock.unlink()
+
+
+class TakenOver(OSError):
+    """Another run has the lock now."""
+
+
+def _read_text_or_empty(path: BucketPath) -> str:
+    try:
+        return path.read_bytes().decode(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+class _WorkingCopy(LockedFolder):
+    """Mirrors a bucket run's small files locally and re-uploads them, since objects cannot be appended to."""
+
+    def __init__(self, files: Path, folder: BucketPath, lease: _Lease):
+        super().__init__(files)
+        self._folder, self._lease = dataclasses.replace(folder, guard=lease.confirm), lease
+        self._uploaded: dict[str, tuple[int, int]] = {}
+        self._upload_lock = threading.Lock()
+
+    def start_sync(self, stack: contextlib.ExitStack) -> str:
+        for name in self._folder.names():
+            # The folder may hold anything else, too.
+            if name in _RESUME_FILES or name.rpartition("/")[0] == KEPT_FOLDER:
+                (self.files / name).parent.mkdir(exist_ok=True)
+                (self.files / name).write_bytes((self._folder / name).read_bytes())
+                self._uploaded[name] = self._size_and_mtime(name)
+        stack.enter_context(_run_every(_UPLOAD_SECS, lambda: self.publish(no_patience)))
+        return ""
+
+    def _size_and_mtime(self, name: str) -> tuple[int, int]:
+        found = (self.files / name).stat()
+        return found.st_size, found.st_mtime_ns
+
+    def guard_writes(self, path: Place) -> Place:
+        return dataclasses.replace(path, guard=self._lease.confirm) if isinstance(path, BucketPath) else path
+
+    def check(self) -> None:
+        self._lease.check()
+
+    def publish(self, patience: Callable[[], float] | None = None) -> None:
+        folder = dataclasses.replace(self._folder, patience=patience)
+        with self._upload_lock:
+            for name in names_below(self.files):
+                if name.startswith(".") or "/." in name or (self.files / name).is_symlink():
+                    continue  # what is being written, and wandb's links
+                with contextlib.suppress(FileNotFoundError):  # a tracker has removed it since
+                    stamp = self._size_and_mtime(name)
+                    if self._uploaded.get(name) != stamp:
+                        (folder / name).write_bytes((self.files / name).read_bytes())
+                        self._uploaded[name] = stamp
+
+
+@contextlib.contextmanager
+def _run_every(secs: float, work: Callable[[], None]) -> Iterator[None]:
+    """Calls `work` every `secs` in a thread. I/O errors are ignored, since the next checkpoint will hit them too."""
+    ended = threading.Event()
+
+    def repeat() -> None:
+        while not ended.wait(secs):
+            with contextlib.suppress(OSError):
+                work()
+
+    thread = threading.Thread(target=repeat, daemon=True, name="bucket")
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()

@@ -1,0 +1,111 @@
+"""Scales the best benchmarked hyperparameters (docs/benchmarks) to a run's width, length, batch and rounds."""
+
+from collections.abc import Collection
+from typing import Any
+
+from scape_gasloc.config._config import Config
+from scape_gasloc.config._fields import update
+from scape_gasloc.config._outer_step import momentum_for, rate_for
+
+_STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of their steps
+_SHORTEST = 500  # steps; nothing shorter was measured
+_WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
+_EMBEDDING_RATE = 0.064
+_RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
+_SHORT_ROUND = 4  # local steps; with int8 and one peer, about 1/25 of the bytes of dense training
+PICKED_FOR = ("gasloc", "diloco")
+_PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
+
+
+def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
+    """Returns `config` with whitening and matching hyperparameters, keeping the dotted settings in `chosen`.
+
+    It stays as it is if whitening was turned off, or does not help its optimizer.
+    """
+    optimizer = config.optimizer
+    is_scape = optimizer.name == "scape" and optimizer.rule == "paper" and not optimizer.staleness_power
+    if not (is_scape or optimizer.name == "onebit") or (
+        "optimizer.whiten" in chosen and not optimizer.whiten
+    ):
+        return config
+    values = {"optimizer.whiten": True} | ({} if is_scape else _onebit_defaults(config))
+    # Rounds want other rates, and a trained model far lower ones.
+    if config.outer.name == "none" and not config.checkpoint.parameters_from:
+        values |= _learning_rate_defaults(config, chosen)
+    return update(config, {key: value for key, value in values.items() if key not in chosen})
+
+
+def tune_gossip(config: Config, chosen: Collection[str] = ()) -> Config:
+    """Applies the best gossip settings to `gasloc-demo`, unless they are in `chosen` or conflict with those.
+
+    The schedule and the rounds do not follow the inner optimizer, which each member of a swarm may choose for itself.
+    """
+    outer = config.outer
+    if outer.name == "none":
+        return config
+    values: dict[str, Any] = {
+        _PEAK: 0.0028,
+        "schedule.warmup_fraction": _WARMUP,
+        "outer.payload_dtype": "int8",
+    }
+    if config.optimizer.name == "adamw":
+        values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
+    if not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
+        values["outer.local_steps"] = _SHORT_ROUND
+    # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
+    is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in outer_step(config))
+    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config.swarm.is_on:
+        values["outer.topology"] = "exponential"
+    return update(config, {key: value for key, value in values.items() if key not in chosen})
+
+
+def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:
+    """Returns the outer learning rate and momentum for GASLoC or DiLoCo, and {} for other methods."""
+    outer = config.outer
+    if outer.name not in PICKED_FOR:
+        return {}
+    if momentum is None:
+        momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
+    return {"outer.learning_rate": rate_for(momentum, outer.topology), "outer.momentum": momentum}
+
+
+def _ties_head(config: Config) -> bool:
+    return getattr(config.model.build(), "tied_head", True)
+
+
+def _is_sparse_onebit(config: Config) -> bool:
+    return config.optimizer.name == "onebit" and config.optimizer.density <= 0.25
+
+
+def _onebit_defaults(config: Config) -> dict[str, Any]:
+    lingers = config.optimizer.revision > 1 and not _ties_head(config)  # a tied head updates every row
+    return {
+        "optimizer.b1": 0.975 if _is_sparse_onebit(config) else 0.95,
+        "optimizer.linger": max(3, round(1 / config.optimizer.density) - 1) if lingers else 0,
+    }
+
+
+def _learning_rate_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
+    """Returns the schedule settings. As in muP, the layers' rate falls with the width and the embedding's does not."""
+    width, optimizer = config.model.build().width, config.optimizer
+    scale = (_STEPS / max(config.run.steps, _SHORTEST)) ** (1 / 3)
+    scale *= (config.tokens_per_step / _TOKENS) ** (1 / 6)
+    rate = _RATE_BY_WIDTH[optimizer.name] / width * (2**0.5 if _is_sparse_onebit(config) else 1)
+    peak = config.schedule.learning_rate if _PEAK in chosen else _round_to_two_digits(scale * rate)
+    end = config.schedule.end_learning_rate
+    # The end never rises, so that a program may still lower the peak of a configuration as far as it ever could.
+    values: dict[str, Any] = {_PEAK: max(peak, end)} if _END in chosen else {_PEAK: peak}
+    values[_END] = min(end, _round_to_two_digits(peak / 10))
+    warmup = _round_to_two_digits(_WARMUP * min(1, _STEPS / config.run.steps))
+    values["schedule.warmup_fraction"] = max(warmup, config.schedule.warmup_fraction)
+    # The embedding's rate is far too high for a head. The owners of sharded parameters have only one rate.
+    if _ties_head(config) or optimizer.sharded or "optimizer.no_decay" in chosen:
+        return values
+    return values | {
+        "optimizer.embedding_factor": _round_to_two_digits(_EMBEDDING_RATE / rate),
+        "optimizer.no_decay": (*optimizer.no_decay, "embed"),
+    }
+
+
+def _round_to_two_digits(x: float) -> float:
+    return float(f"{x:.2g}")

@@ -1,0 +1,48 @@
+"""Finds the words in `optimizer.no_decay` and `optimizer.dense` that match no parameter of the model."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import jax
+
+from scape_gasloc import models
+from scape_gasloc.config._config import Config
+from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
+
+
+def idle_words(config: Config) -> list[str]:
+    """Returns warnings about words that match no parameter. They are not errors, since stored runs must resume."""
+    leaves = jax.tree.leaves_with_path(models.abstract_params(config.model.build()))
+    paths = [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves]
+    warnings = []
+    for key in ("no_decay", "dense"):
+        words, defaults = getattr(config.optimizer, key), getattr(OptimizerConfig, key)
+        # The default has words for every family of models, and so has a list that only adds to it.
+        custom = [word for word in words if word not in defaults or not {*defaults} <= {*words}]
+        if "" in words:
+            warnings.append(
+                f"optimizer.{key} has an empty word, which matches every parameter. For none, write "
+                f"--optimizer.{key} without a value."
+            )
+        if unmatched := [word for word in custom if not any(map(path_predicate((word,)), paths))]:
+            warnings.append(
+                f"optimizer.{key} has {', '.join(map(repr, unmatched))}, which matches no parameter. "
+                + _suggest_patterns(key, words, unmatched, paths)
+            )
+    return warnings
+
+
+def _suggest_patterns(key: str, words: tuple[str, ...], unmatched: list[str], paths: list[str]) -> str:
+    def matching_parts(word: str) -> list[str]:
+        """Returns the parts of a word that match a path, ignoring commas, quotes, wildcards and case."""
+        return [x for x in re.findall(r"[\w/]+", word.lower()) if any(map(path_predicate((x,)), paths))]
+
+    if all(map(matching_parts, unmatched)):
+        meant = dict.fromkeys(
+            x for word in words for x in (matching_parts(word) if word in unmatched else [word])
+        )
+        return f"Did you mean --optimizer.{key} {shlex.join(meant)}?"
+    names = sorted({name for path in paths for name in path.split("/") if not name.isdecimal()})
+    return f"The paths of this model consist of {', '.join(names)}."

@@ -1,0 +1,239 @@
+"""Renders a chat with a model's own template, and finds the assistant's turns in the text."""
+
+import bisect
+import contextlib
+import datetime
+import functools
+import itertools
+import json
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from scape_gasloc.data import _template_probe
+from scape_gasloc.data._chat_messages import Message, has_loss, with_reasoning
+from scape_gasloc.data._jinja import CLOSE, OPEN, SandboxedTemplate
+from scape_gasloc.data._jinja import ChatRejected as Unfit
+
+Span = tuple[int, int]
+Render = Callable[[Sequence[Message]], str]
+Locate = Callable[[str, str], Span]
+
+_BLANK = "\ud802"  # A lone surrogate, which no text has by the time it is rendered.
+_EXCHANGE = ({"role": "user", "content": _BLANK}, {"role": "assistant", "content": _BLANK})
+# For training, so that a text has the same tokens on any day. Llama's templates take this one if they have no clock.
+_DATE = datetime.datetime(2024, 7, 26)
+
+
+class ChatTemplate:
+    """Renders chats with a tokenizer's template, and locates the assistant's turns.
+
+    `names` maps variables such as eos_token to strings, `special` lists all special tokens, and `origin` is for errors.
+    """
+
+    def __init__(self, source: str, names: Mapping[str, str], special: Collection[str], origin: str):
+        self.source, self._names = source, dict(names)
+        self._program, self._supported_types = SandboxedTemplate(source, origin), dict[type, bool]()
+        longest_first = sorted(special, key=len, reverse=True)
+        self._end_of_turn = re.compile(rf"\s*(?:{'|'.join(map(re.escape, longest_first)) or '(?!)'})")
+
+    def render(self, messages: Sequence[Message], *, answer_next: bool = False, tools: Any = None) -> str:
+        """Returns the text of a chat today. With `answer_next` it ends where the assistant's next turn begins."""
+        now = datetime.datetime.now().strftime
+        values = {"tools": tools, "add_generation_prompt": answer_next, "strftime_now": now}
+        return self._render(values, messages)
+
+    def render_with_spans(
+        self, messages: Sequence[Message], tools: Any = None, variables: Mapping[str, Any] | None = None
+    ) -> tuple[str, list[Span]]:
+        """Renders a chat, and returns its text and the spans that count in the loss, each including its end token."""
+        values = {**(variables or {}), "tools": tools}
+        marked, render = (self._render_marked(values, messages), functools.partial(self._render, values))
+        text, turns = _strip_markers(marked), [i for i, x in enumerate(messages) if x["role"] == "assistant"]
+        trained = [has_loss(messages[i]) for i in turns]
+        found = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
+        declared = [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in found]  # by {% generation %}
+        if declared and (all(trained) or len(declared) == len(turns)):
+            return text, declared if all(trained) else list(itertools.compress(declared, trained))
+        spans, done, changed = [], 0, self._locate_turns(render, text, messages, turns)
+        for start, end in map(changed.__getitem__, turns):
+            if self._assistant_header and (before := text.rfind(self._assistant_header, done, start)) >= 0:
+                start = before + len(self._assistant_header)
+            ended = self._end_of_turn.match(text, end)
+            spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
+        learned = itertools.compress(zip(turns, spans, strict=True), trained)
+        parts = (x for i, span in learned for x in _subtract(text, span, _tool_results(render, messages, i)))
+        return text, [(start, end) for start, end in parts if start < end]
+
+    def lost(
+        self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
+    ) -> list[_template_probe.DroppedContent]:
+        """Returns the content of a chat that the template drops, and the message keys that it ignores."""
+        values = {**variables, "tools": tools}
+        return _template_probe.find_dropped(self._render, values, messages, self.source)
+
+    def _locate_turns(
+        self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
+    ) -> dict[int, Span]:
+        """Finds each turn's span by diffing against a rendering without it, since templates trim and rewrite turns.
+
+        Many turns are replaced at once to avoid quadratic time. Sentinels in the others split the text into one piece per
+        change.
+        """
+        found: dict[int, Span] = {}
+        for some in filter(None, (turns[::2], turns[1::2])):
+            chosen, is_alone = set(some), len(some) == 1
+            fenced = [
+                x if i in chosen or is_alone else _template_probe.add_sentinel(x)
+                for i, x in enumerate(messages)
+            ]
+            try:
+                other, locate = self._render_without(render, fenced, chosen)
+                pieces = [text] if is_alone else render(fenced).split(_template_probe.SENTINEL)
+            except Unfit:
+                if is_alone:
+                    raise
+                other, pieces = "", []
+            others = [other] if is_alone else other.split(_template_probe.SENTINEL)
+            starts = itertools.accumulate(map(len, pieces), initial=0)
+            changed = [x for x in zip(starts, pieces, others, strict=False) if is_alone or x[1] != x[2]]
+            if (len(pieces), len(changed)) != (len(others), len(some)) or "".join(pieces) != text:
+                found |= self._locate_turns(render, text, messages, some)
+                continue
+            for i, (offset, piece, without) in zip(some, changed, strict=True):
+                start, end = (locate if messages[i].get("tool_calls") else _diff_span)(piece, without)
+                found[i] = offset + start, offset + end
+        return found
+
+    def _render_without(
+        self, render: Render, messages: Sequence[Message], turns: set[int]
+    ) -> tuple[str, Locate]:
+        """Renders the chat with the answers in `turns` replaced. Also returns the function that locates a tool call."""
+        calls = {i for i in turns if messages[i].get("tool_calls")}
+        blank = [
+            {"role": "assistant", "content": _BLANK} if i in turns else x for i, x in enumerate(messages)
+        ]
+        with contextlib.suppress(Unfit):
+            return render(blank), _diff_span
+        # Some templates want all turns but calls and their results to alternate.
+        with contextlib.suppress(Unfit):
+            return render([x for i, x in enumerate(blank) if i not in calls]), self._removed_turn_span
+        # And some want a call before each result. These may repeat its name.
+        other = {"arguments": {_BLANK: _BLANK}}
+        for i in calls:
+            changed = [
+                x | {"function": x["function"] | other} if "function" in x else x | other
+                for x in messages[i]["tool_calls"]
+            ]
+            blank[i] = {**messages[i], "tool_calls": changed}
+        return render(blank), self._diff_to_end_of_turn
+
+    def _diff_to_end_of_turn(self, text: str, other: str) -> Span:
+        start, end = _diff_span(text, other)
+        return start, found.start() if (found := self._end_of_turn.search(text, end)) else end
+
+    def _removed_turn_span(self, text: str, without: str) -> Span:
+        """Returns the span of the turn that `without` lacks, excluding its header and end token."""
+        start, end = _diff_span(text, without)  # which is too late if the next turn begins alike
+        after = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
+        closing = found[0].strip() if (found := self._end_of_turn.match(after)) else ""
+        if closing and (last := text.rfind(closing, start, end)) >= 0:
+            start, end = max(0, start - (end - last - len(closing))), last
+        header = text.find(self._assistant_header, start, end)
+        return header + len(self._assistant_header) if header >= 0 else start, end
+
+    @functools.cached_property
+    def turn_separator(self) -> str:
+        """Returns the text between a question and its answer, which identifies chats rendered with this template."""
+        try:
+            between = self._render({}, _EXCHANGE).split(_BLANK)[1:-1]
+        except Unfit:
+            return ""
+        return self._assistant_header.strip() or "".join(between).strip()
+
+    @functools.cached_property
+    def _assistant_header(self) -> str:
+        """Returns the generation prompt that the template puts before an answer."""
+        question = [{"role": "user", "content": "?"}]
+        try:
+            without, whole = (
+                self._render({}, question),
+                self._render({"add_generation_prompt": True}, question),
+            )
+        except Unfit:
+            return ""
+        return whole[len(without) :] if whole.startswith(without) else ""
+
+    def _render(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
+        return _strip_markers(self._render_marked(values, messages))
+
+    def _render_marked(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
+        usual = {
+            "tools": None,
+            "documents": None,
+            "add_generation_prompt": False,
+            "strftime_now": _DATE.strftime,
+        }
+        return self._program(
+            {**usual, **self._names, **values, "messages": [*map(self._normalize_turn, messages)]}
+        )
+
+    def _normalize_turn(self, message: Message) -> Message:
+        """Serializes a structured tool result as JSON unless the template can render it, and normalizes reasoning keys."""
+        content = message.get("content")
+        is_result = message.get("role") in ("tool", "ipython")
+        if is_result and isinstance(content, dict | list) and not self._renders_result_type(type(content)):
+            return {**message, "content": json.dumps(content, ensure_ascii=False)}
+        return with_reasoning(message)
+
+    def _renders_result_type(self, kind: type) -> bool:
+        if kind not in self._supported_types:
+            self._supported_types[kind], result, id = True, {"value": _template_probe.SENTINEL}, "a" * 9
+            call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}
+            content = result if kind is dict else [result]
+            turns: list[Message] = [
+                {"role": "assistant", "content": "", "tool_calls": [call]},
+                {"role": "tool", "tool_call_id": id, "name": "f", "content": content},
+            ]
+            try:
+                self._supported_types[kind] = _template_probe.SENTINEL in self._render(
+                    {}, [_EXCHANGE[0], *turns, _EXCHANGE[1]]
+                )
+            except Unfit:
+                self._supported_types[kind] = False
+        return self._supported_types[kind]
+
+
+def _tool_results(render: Render, messages: Sequence[Message], turn: int) -> str:
+    """Returns the text of the results of a turn's tool calls, which some templates write into that turn."""
+    end = next((i for i in range(turn + 1, len(messages)) if messages[i]["role"] != "tool"), len(messages))
+    if end == turn + 1:
+        return ""
+    call = [_EXCHANGE[0], {**messages[turn], "content": ""}]
+    try:
+        text = render([*call, *messages[turn + 1 : end]])
+        return text[slice(*_diff_span(text, render(call)))]
+    except Unfit:
+        return ""
+
+
+def _subtract(text: str, span: Span, part: str) -> list[Span]:
+    """Returns what remains of a span of the text without `part`."""
+    start = text.find(part, *span) if part else -1
+    return [span] if start < 0 else [(span[0], start), (start + len(part), span[1])]
+
+
+def _strip_markers(text: str) -> str:
+    return text.replace(OPEN, "").replace(CLOSE, "")
+
+
+def _diff_span(text: str, other: str) -> Span:
+    """Returns the span of `text` between the prefix and the suffix that it shares with `other`."""
+    start = _common_prefix_length(text, other)
+    return start, len(text) - _common_prefix_length(text[start:][::-1], other[start:][::-1])
+
+
+def _common_prefix_length(one: str, other: str) -> int:
+    return bisect.bisect(
+        range(1, len(other) + 1), False, key=lambda length: not one.startswith(other[:length])
+    )

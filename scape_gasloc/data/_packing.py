@@ -1,0 +1,127 @@
+"""Packs chats into rows, and computes each row's file offset, document ids and loss mask.
+
+Token files of chats have NAME.prompts next to them, in the format of NAME.documents. Its pieces alternate: the targets of
+the first count in the loss, those of the second do not, and so on.
+"""
+
+import contextlib
+import functools
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc._shell_commands import here
+from scape_gasloc.data.document_index import open_documents
+from scape_gasloc.data.token_file import TokenFile, TokenHeader, open_tokens
+
+PROMPTS = ".prompts"
+
+
+def has_prompts(tokens: TokenFile) -> bool:
+    """Returns whether a token file has a loss mask. Raises ValueError if it should and the mask file is missing."""
+    path = tokens.path.with_suffix(PROMPTS)
+    if path.is_file():
+        return True
+    try:
+        part = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
+        is_lost = "answer_tokens" in part and part["blake2b"]["tokens"] == tokens.header.checksum
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return False
+    if is_lost:
+        raise ValueError(
+            f"{tokens.path} holds chats, but {path.name}, which says where their answers are, is not next to it. "
+            + here("Copy that file too, or run scape-gasloc prepare again with --restart.")
+        )
+    return False
+
+
+def chat_rows(tokens: TokenFile, length: int) -> NDArray[np.int64]:
+    """Divides a file of chats into rows of `length` + 1 tokens, so that an answer is in one row with all that precedes it.
+
+    A row has as many whole chats as fit. A longer chat is cut into rows from its last answer backwards. Returns (rows, 2):
+    the first and the last token that belong to each row. Every row has a target that counts.
+    """
+    return _pack_chats_into_rows(tokens.path, tokens.header, length)
+
+
+@functools.lru_cache(maxsize=8)
+def _pack_chats_into_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
+    starts, prompts = (_open_index(path, suffix).astype(np.int64) for suffix in (".documents", PROMPTS))
+    answers = prompts.reshape(-1, 2)  # the first target of each, and one after the last
+    has_targets = (answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)
+    answers = np.minimum(answers[has_targets], header.count)
+    begins = np.ascontiguousarray(answers[:, 0])
+    fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
+    rows, chat = [], 0
+    while chat < len(starts) - 1:
+        first, following = int(starts[chat]), max(int(fitting[chat]), chat + 1)
+        end = int(starts[following])
+        # The last answer that begins before `end`, as long as it has a target after `first`.
+        while (i := np.searchsorted(begins, end) - 1) >= 0 and (last := min(end, answers[i, 1]) - 1) > first:
+            rows.append((max(first, last - length), last))
+            end = rows[-1][0] + 1
+        chat = following
+    return np.array(sorted(rows), np.int64).reshape(-1, 2)
+
+
+class RowLayout:
+    """Locates rows and builds their loss masks and document ids. If `end_of_text` is None, only chats are separated."""
+
+    def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
+        self._files, self._length, self._end_of_text = files, length, end_of_text
+        self._chats = {
+            i: (chat_rows(file, length), _open_index(file.path, PROMPTS))
+            for i, file in enumerate(files)
+            if has_prompts(file)
+        }
+        # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
+        self._documents = {i: _open_index(files[i].path, ".documents") for i in self._chats}
+        for i, file in enumerate(files):
+            if end_of_text is not None and i not in self._chats:
+                # Tokens from `write_tokens` have none.
+                with contextlib.suppress(FileNotFoundError, ValueError):
+                    self._documents[i] = _open_index(file.path, ".documents")
+
+    def sizes(self, *, short_rows: bool) -> list[int]:
+        """Returns the number of rows in each file. With `short_rows`, a partial last row counts too."""
+        sizes = [(len(file) - 1 + short_rows * (self._length - 1)) // self._length for file in self._files]
+        return [len(self._chats[i][0]) if i in self._chats and n else n for i, n in enumerate(sizes)]
+
+    def starts(self, files: NDArray[np.integer], rows: NDArray[np.integer]) -> NDArray[np.int64]:
+        """Returns the token offset of each row in its file."""
+        starts = rows.astype(np.int64) * self._length
+        for i, (places, _) in self._chats.items():
+            latest = max(0, len(self._files[i]) - self._length - 1)
+            starts[files == i] = np.minimum(places[rows[files == i], 0], latest)
+        return starts
+
+    def __call__(
+        self, tokens: NDArray[np.int32], files: NDArray[np.integer], rows: NDArray[np.integer]
+    ) -> dict[str, np.ndarray]:
+        """Returns "weight" and "documents", where needed, for the `tokens` of these rows."""
+        marks: dict[str, np.ndarray] = {}
+        if self._chats:
+            marks["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
+            marks["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
+        if self._end_of_text is not None:
+            marks["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
+        for i, start in enumerate(self.starts(files, rows).tolist() if marks else ()):
+            file, targets = int(files[i]), np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
+            if file in self._chats:
+                places, prompts = self._chats[file]
+                first, last = places[rows[i]].tolist()
+                is_answer = np.searchsorted(prompts, targets, "right") % 2
+                marks["weight"][i] = is_answer * (targets > first) * (targets <= last)
+            if (index := self._documents.get(file)) is not None:
+                # The token that ends a document stands before the next, but a chat begins with its own first token.
+                inputs = targets - np.uint64(file in self._chats)
+                before = np.searchsorted(index, np.uint64(start), "right")
+                marks["documents"][i] = np.searchsorted(index, inputs, "right") - before
+        return marks
+
+
+def _open_index(tokens: Path, suffix: str) -> NDArray[np.uint64]:
+    return open_documents(open_tokens(tokens, verify=False), tokens.with_suffix(suffix))

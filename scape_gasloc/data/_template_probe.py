@@ -1,0 +1,120 @@
+"""Finds the content that a chat template drops, by tagging each text with a sentinel and rendering the chat."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from scape_gasloc.data._chat_messages import REASONING, Message, is_effective_flag, with_reasoning
+from scape_gasloc.data._jinja import ChatRejected
+
+SENTINEL = "7039158264"  # Digits pass through JSON, repr and changes of case.
+_TRACER = re.compile(rf"{SENTINEL}(\d{{9}})")
+# Templates cut texts at such tags, and ask whether a text begins or ends with one.
+_TAG = re.compile(r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]")
+_END_OF_THOUGHT = re.compile(r"</\w*(think|thought|reason)\w*>|\[/THINK\]", re.IGNORECASE)
+_STRUCTURAL_KEYS = {"role", "type", "id", "tool_call_id", "index"}  # Templates need not render these.
+
+Kind = Literal["turn", "reasoning", "earlier reasoning", "tools", "text", "key"]
+_BESIDE: tuple[tuple[str, Kind], ...] = (("tools", "tools"), ("documents", "text"))
+
+
+class DroppedContent(NamedTuple):
+    """Describes content missing from the rendered chat. `example` is its start, or the kind of a dropped turn."""
+
+    kind: Kind
+    example: str
+
+
+def add_sentinel(message: Message) -> Message:
+    """Returns a message with `SENTINEL` inserted into its content."""
+    content = message.get("content")
+    if not isinstance(content, str) or not (pieces := _outer_pieces(content)):
+        return message
+    return {**message, "content": f"{content[: pieces[-1][1]]}{SENTINEL}{content[pieces[-1][1] :]}"}
+
+
+def _outer_pieces(text: str) -> list[tuple[int, int]]:
+    """Returns the spans of the first and last stretch of text between tags, without surrounding whitespace."""
+    found, start = list[tuple[int, int]](), 0
+    for end, following in [*(x.span() for x in _TAG.finditer(text)), (len(text), 0)]:
+        if piece := text[start:end].rstrip():
+            found[1:] = [(start + len(piece) - len(piece.lstrip()), start + len(piece))]
+        start = following
+    return found
+
+
+def find_dropped(
+    render: Callable[[Mapping[str, Any], Sequence[Message]], str],
+    values: Mapping[str, Any],
+    messages: Sequence[Message],
+    source: str,
+) -> list[DroppedContent]:
+    """Returns the first dropped content of each kind. `values` are the other variables of the template `source`."""
+    expected: list[tuple[DroppedContent, str]] = []
+    keys = []
+
+    def tag(value: Any, kind: Kind, name: str = "", thought: Kind | None = None) -> Any:
+        if isinstance(value, dict):
+            return {key: x if key in _STRUCTURAL_KEYS else tag(x, kind, name) for key, x in value.items()}
+        if isinstance(value, list):
+            return [tag(x, kind, name) for x in value]
+        pieces = _outer_pieces(value) if isinstance(value, str) else []
+        for number, (start, end) in reversed([*enumerate(pieces)]):
+            is_thought = thought and _END_OF_THOUGHT.search(value, end)
+            piece_kind = thought if thought and is_thought else "text" if number + 1 < len(pieces) else kind
+            piece = value[start : min(end, start + 60)]
+            expected.append((DroppedContent(piece_kind, name if piece_kind == "turn" else piece), piece))
+            value = f"{value[:end]}{SENTINEL}{len(expected) - 1:09}{value[end:]}"
+        return value
+
+    def tag_call(call: Any) -> Any:
+        """Tags a tool call. It counts as dropped without its name, and as incomplete without an argument."""
+        if isinstance(call.get("function"), dict):
+            return call | {"function": tag_call(call["function"])}
+        kinds: dict[str, Kind] = {"name": "turn", "arguments": "text"}
+        if "name" not in call:  # so that it has something to trace
+            return call | {"arguments": {"": tag("?", "turn", "tool calls")}}
+        return {key: tag(x, kinds[key], "tool calls") if key in kinds else x for key, x in call.items()}
+
+    last = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
+    turns = []
+    for i, message in enumerate(messages):
+        turn, role = dict(message), message["role"]
+        thought: Kind = "reasoning" if i > last else "earlier reasoning"
+        if turn.get("tool_calls"):
+            turn["tool_calls"] = [*map(tag_call, turn["tool_calls"])]
+        kind: Kind = "text" if turn.get("tool_calls") else "turn"
+        turn["content"] = tag(
+            turn.get("content"), kind, f"{role} turns", thought if role == "assistant" else None
+        )
+        if reasoning := with_reasoning(message).get("reasoning_content"):
+            turn |= dict.fromkeys(turn.keys() & REASONING, tag(reasoning, thought))
+        known = {"content", "tool_calls", *REASONING, *_STRUCTURAL_KEYS}
+        known |= {"name"} if role == "tool" else set()  # It repeats that of the call.
+        others = (key for key in message if key not in known and not is_effective_flag(message, key))
+        keys += [key for key in others if message[key] not in ("", [], {}) and not _reads_key(key, source)]
+        turns.append(turn)
+    probe = {key: tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
+    try:
+        text = render({**values, **probe}, turns)
+        seen = {int(x[1]) for x in _TRACER.finditer(text)}
+    except ChatRejected:  # It checks a text that has a tracer, so the texts themselves are looked for.
+        text = render(values, messages)
+        seen = {
+            i
+            for i, (_, x) in enumerate(expected)
+            if x in text or json.dumps(x, ensure_ascii=False)[1:-1] in text
+        }
+    found = dict[Kind, DroppedContent]()
+    for i, (loss, _) in enumerate(expected):
+        if i not in seen:
+            found.setdefault(loss.kind, loss)
+    return [*found.values(), *(DroppedContent("key", key) for key in keys[:1])]
+
+
+def _reads_key(key: str, source: str) -> bool:
+    """Returns whether a template's source accesses this message key."""
+    return bool(re.search(rf"""(?:m|msg|message|turn)(?:\.|\[["']|\.get\(["']){re.escape(key)}\b""", source))

@@ -1,0 +1,107 @@
+"""Encodes byte-level BPE with tiktoken, which gives the ids of `tokenizers` faster by skipping offsets and strings."""
+
+import json
+import re
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+# GPT-2's pattern with words first. No other alternative begins like a word, so only the time changes.
+_GPT2 = r" ?\p{L}+|'(?:[sdmt]|ll|ve|re)| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+# The regular expressions of tokenizers and tiktoken differ in other escapes, in `$`, and in `+` after a count.
+_AMBIGUOUS = re.compile(r"\\[^pPsSrnt\W]|\$|\d\}\+")
+# tiktoken panics where `\s+(?!\S)` meets a million blanks.
+_MAX_BLANKS = 500_000
+_TOO_MANY_BLANKS = re.compile(rf"(?<!\s)\s{{{_MAX_BLANKS}}}")
+PROBE = (
+    "It's  DON'T we'LL\n\n\n  x=1234567;\r\n\t\tif (a!=b) { return 'é' }   \u00a0日本語、ⅷ½²  \u2028\u017f'\u017f "
+    "e\u0301 \x1c\x85 \ufeff end  "
+)
+
+
+def byte_characters() -> dict[int, str]:
+    """Returns the character that stands for each byte in the vocabulary of a byte-level tokenizer (GPT-2's table)."""
+    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    others = [byte for byte in range(256) if byte not in printable]
+    return {byte: chr(byte) for byte in printable} | {byte: chr(256 + i) for i, byte in enumerate(others)}
+
+
+class ByteLevelEncoder:
+    """Encodes text with tiktoken, using only the normalizer of the `tokenizers.Tokenizer`.
+
+    `pattern` splits words, `ids` lists the tokens in merge order, and `added` holds the added tokens, which tiktoken cannot
+    match.
+    """
+
+    def __init__(
+        self, tokenizer: Any, pattern: str, ids: dict[str, int], added: Iterable[str], dtype: np.dtype
+    ):
+        import tiktoken
+
+        self._normalizer = tokenizer.normalizer
+        self._added = re.compile("|".join(map(re.escape, added)) or r"(?!)")
+        self._ids = np.array([*ids.values()], dtype)
+        self._sizes = np.array([*map(len, ids)])
+        to_bytes = {ord(character): byte for byte, character in byte_characters().items()}
+        ranks = {token.translate(to_bytes).encode("latin-1"): rank for rank, token in enumerate(ids)}
+        # Without a special token, tiktoken stops at each character to look for one.
+        special = {"<|endoftext|>": len(ranks)}
+        self._encoding = tiktoken.Encoding("", pat_str=pattern, mergeable_ranks=ranks, special_tokens=special)
+
+    def encode(self, text: str) -> NDArray[np.unsignedinteger] | None:
+        """Returns the ids, or None for a text that only `tokenizers` can encode."""
+        if self._added.search(text) or (len(text) >= _MAX_BLANKS and _TOO_MANY_BLANKS.search(text)):
+            return None
+        if self._normalizer is not None:
+            text = self._normalizer.normalize_str(text)
+        ranks = self._encoding.encode_to_numpy(text, disallowed_special=())
+        # tiktoken drops what the pattern does not match.
+        return self._ids[ranks] if self._sizes[ranks].sum() == len(text.encode()) else None
+
+
+def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelEncoder | None:
+    """Builds a tiktoken encoder from the tokenizer.json `file`, or returns None if unsupported or tiktoken is missing.
+
+    `tokenizer` must treat special tokens as plain text.
+    """
+    settings = json.loads(file)
+    model, pattern = settings["model"], _split_pattern(settings.get("pre_tokenizer") or {})
+    # An old file may leave the model's type out.
+    if pattern is None or model.get("type", "BPE") != "BPE" or model.get("dropout") or "merges" not in model:
+        return None
+    special = {token["content"]: token["special"] for token in settings.get("added_tokens") or []}
+    added = [token for token in special if not special[token]]
+    if _AMBIGUOUS.search(pattern) or (added and settings.get("normalizer")):
+        return None
+    # A merge is ["a", "b"], or "a b" in an old file.
+    merged = ("".join(merge).replace(" ", "") for merge in model["merges"])
+    try:
+        ids = {token: model["vocab"][token] for token in (*byte_characters().values(), *merged)}
+        encoder = ByteLevelEncoder(tokenizer, pattern, ids, added, dtype)
+    except (ImportError, KeyError, ValueError):  # no tiktoken, a byte without a token, or an unknown pattern
+        return None
+    if model.get("ignore_merges") and model["vocab"].keys() - ids.keys() - special.keys():
+        return None  # Words that no merges lead to are tokens, too.
+    # tiktoken merges any two parts of a token, tokenizers only the pairs on its list. If that list leads to every token, no
+    # other two parts of one ever meet.
+    complete = all(len(tokenizer.model.tokenize(token)) == 1 for token in ids)
+    probe = encoder.encode(PROBE) if complete else None
+    same = probe is not None and probe.tolist() == tokenizer.encode(PROBE, add_special_tokens=False).ids
+    return encoder if same else None
+
+
+def _split_pattern(pre_tokenizer: dict[str, Any]) -> str | None:
+    """Returns the pattern by which a pre-tokenizer splits, or None if it also does something else."""
+    steps = pre_tokenizer.get("pretokenizers", [pre_tokenizer])
+    last = steps[-1]
+    if last.get("type") != "ByteLevel" or last["add_prefix_space"]:
+        return None
+    if len(steps) == 1:
+        return _GPT2 if last.get("use_regex", True) else None
+    first = steps[0]
+    splits = len(steps) == 2 and first["type"] == "Split" and not last.get("use_regex", True)
+    if not splits or first["behavior"] != "Isolated" or first["invert"]:
+        return None
+    return first["pattern"].get("Regex")

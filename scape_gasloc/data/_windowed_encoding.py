@@ -1,0 +1,42 @@
+"""Encodes a long text in overlapping windows, since `tokenizers` takes some hundred bytes of memory for each byte."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+WINDOW, _OVERLAP = 2**17, 2**12  # characters
+
+
+def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
+    """Yields (3, n) arrays of ids, starts and ends. Windows are joined mid-overlap, and only where their tokens agree."""
+
+    def encode_range(start: int, end: int) -> NDArray[np.int64]:
+        found = tokenizer.encode(text[start:end], add_special_tokens=False)
+        offsets = np.array(found.offsets, np.int64).reshape(-1, 2).T + start
+        return np.vstack([np.array(found.ids, np.int64), offsets])
+
+    def between(tokens: NDArray[np.int64], start: float, end: float) -> NDArray[np.int64]:
+        return tokens[:, (start <= tokens[1]) & (tokens[1] < end)]
+
+    start, done, end = 0, 0, WINDOW
+    tokens = encode_range(start, end)
+    while end < len(text):
+        begin, middle = (
+            int(between(tokens, start, end - _OVERLAP)[1].max(initial=start)),
+            end - _OVERLAP // 2,
+        )
+        following = encode_range(begin, begin + WINDOW)
+        ours, theirs = (
+            between(x, middle - _OVERLAP // 4, middle + _OVERLAP // 4) for x in (tokens, following)
+        )
+        if ours.size and np.array_equal(ours, theirs) and begin + WINDOW > end + _OVERLAP:
+            yield between(tokens, done, middle)
+            start, done, end, tokens = begin, middle, begin + WINDOW, following
+        else:
+            end += end - start
+            tokens = encode_range(start, end)
+    yield between(tokens, done, np.inf)

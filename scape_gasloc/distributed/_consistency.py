@@ -1,0 +1,104 @@
+"""Checks that all processes have the same settings, code, package versions and GPU model."""
+
+import contextlib
+import hashlib
+import importlib.metadata
+import importlib.util
+import platform
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import jax
+
+CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
+# Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
+_PER_HOST_SETTINGS = ("data.source", "data.cache")
+_PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
+_VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", "optax", "numpy")
+_GPUS = Path("/proc/driver/nvidia/gpus")
+_MAX_SHOWN = 8  # processes or differences in a message
+_MAX_CHARACTERS = 100  # of a value in a message
+
+
+def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
+    """Collects this process's settings, code hashes and versions for the rendezvous, without starting JAX's devices."""
+    facts = {name: str(value) for name, value in settings.items() if name not in _PER_HOST_SETTINGS}
+    on_cpu = "cpu" in (jax.config.jax_platforms, facts.get("mesh.platform"))
+    command = getattr(sys.modules["__main__"], "__file__", None)
+    if command:
+        facts["code of the command"] = _hash_files(Path(command).parent, [Path(command)])
+    for package in _PACKAGES:
+        spec = importlib.util.find_spec(package)
+        if spec is not None and spec.origin:
+            # Sources rather than a commit: they are what runs, also without git and after a change.
+            folder = Path(spec.origin).parent
+            sources = sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
+            facts[f"code of {package}"] = _hash_files(folder, sources)
+    facts["Python"] = ".".join(platform.python_version_tuple()[:2])
+    facts["kind of processor"] = platform.machine()
+    for name in _VERSIONS:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            facts[name] = importlib.metadata.version(name)
+    if not on_cpu:
+        facts["GPUs of the node"] = ", ".join(sorted(gpu_models())) or "none"
+    return facts
+
+
+def _hash_files(folder: Path, files: list[Path]) -> str:
+    digest = hashlib.sha256()
+    for file in files:
+        digest.update(file.relative_to(folder).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")
+    return digest.hexdigest()[:12]
+
+
+def has_cuda_plugin() -> bool:
+    """Returns whether JAX's plugin for NVIDIA GPUs is installed."""
+    try:
+        return any(importlib.util.find_spec(f"jax_plugins.xla_cuda{version}") for version in (12, 13))
+    except ModuleNotFoundError:  # no plugin at all
+        return False
+
+
+def gpu_models() -> set[str]:
+    """Returns the models of this machine's NVIDIA GPUs, whether or not they work."""
+    models = set()
+    for file in _GPUS.glob("*/information"):
+        try:
+            lines = file.read_text().splitlines()
+        except OSError:
+            continue
+        models |= {line.split(":", 1)[1].strip() for line in lines if line.startswith("Model:")}
+    return models
+
+
+def describe_mismatches(facts: Mapping[int, Mapping[str, str]]) -> str | None:
+    """Lists the values on which the ranks disagree, given each rank's facts. Returns None if they all agree."""
+    lines = []
+    for name in dict.fromkeys(name for index in sorted(facts) for name in facts[index]):
+        holders: dict[str, list[int]] = {}
+        for index in sorted(facts):
+            holders.setdefault(facts[index].get(name, "not set"), []).append(index)
+        if len(holders) > 1:
+            parts = (f"{_truncate_value(value)} in {numbered(indices)}" for value, indices in holders.items())
+            lines.append(f"  {name}: {join_truncated(parts)}")
+    return join_truncated(lines, "\n", "  ") if lines else None
+
+
+def _truncate_value(value: str) -> str:
+    if value.strip() != value or not value:
+        value = repr(value)  # quotes make blanks visible
+    return value if len(value) <= _MAX_CHARACTERS else value[: _MAX_CHARACTERS - 3] + "..."
+
+
+def join_truncated(parts: Iterable[str], separator: str = ", ", indent: str = "") -> str:
+    """Joins strings, replacing the tail of a long list with "and N more"."""
+    parts = list(parts)
+    rest = [f"{indent}and {len(parts) - _MAX_SHOWN} more"] * (len(parts) > _MAX_SHOWN)
+    return separator.join(parts[:_MAX_SHOWN] + rest)
+
+
+def numbered(indices: Iterable[object]) -> str:
+    """Formats ranks, as in "processes 1, 3"."""
+    names = list(map(str, indices))
+    return f"process{'es' if len(names) > 1 else ''} {join_truncated(names)}"

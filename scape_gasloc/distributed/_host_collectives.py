@@ -1,0 +1,89 @@
+"""Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files."""
+
+import functools
+import hashlib
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from numpy.typing import NDArray
+
+from _scape_common.collectives import low_latency
+
+_MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
+
+
+def is_first() -> bool:
+    """Returns whether this is rank 0, which prints and writes the run's files."""
+    return jax.process_index() == 0
+
+
+def from_first(make: Callable[[], str]) -> str:
+    """Calls `make` on rank 0 and broadcasts the string that it returns.
+
+    All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, or the length of a longer text.
+    """
+    text, problem = "", None
+    if is_first():
+        try:
+            text = make()
+        except (ValueError, OSError) as error:
+            problem = error
+    if jax.process_count() == 1:
+        if problem is not None:
+            raise problem
+        return text
+    kind = "+" if problem is None else "!" if isinstance(problem, OSError) else "-"
+    data = f"{kind}{text if problem is None else problem}".encode()
+    first = _broadcast(len(data).to_bytes(4, "little") + data, _MESSAGE_BYTES)
+    size = int.from_bytes(first[:4], "little")
+    rest = size - (_MESSAGE_BYTES - 4)
+    received = first[4:] + (_broadcast(data[-rest:], rest) if rest > 0 else b"")
+    answer = received[:size].decode()
+    if answer[0] != "+":
+        raise problem or (OSError if answer[0] == "!" else ValueError)(answer[1:])
+    return answer[1:]
+
+
+def _broadcast(data: bytes, size: int) -> bytes:
+    """Broadcasts the first `size` bytes of rank 0's data, padded with zeros."""
+    message = np.zeros(size, np.uint8)
+    local = data[:size] if is_first() else b""
+    message[: len(local)] = np.frombuffer(local, np.uint8)
+    return np.asarray(multihost_utils.broadcast_one_to_all(message), np.uint8).tobytes()
+
+
+def require_same(what: str, text: str) -> None:
+    """Raises ValueError in all processes unless all of them pass the same text. Communicates 8 bytes a process."""
+    digest = np.frombuffer(hashlib.sha256(text.encode()).digest()[:8], np.int32)
+    digests = gathered(digest[None])
+    different = np.flatnonzero((digests != digests[0]).any(axis=1)).tolist()
+    if different:
+        raise ValueError(
+            f"{what} must be the same in all processes, got others in process {', '.join(map(str, different))} than in "
+            "process 0. Give all the same command."
+        )
+
+
+def gathered(mine: NDArray) -> NDArray:
+    """All-gathers an array of 4-byte numbers along its first axis. Every process must call it."""
+    if jax.process_count() == 1:
+        return mine.copy()
+    by_process, gather = _make_all_gather()
+    assert isinstance(by_process.mesh, Mesh)
+    with jax.set_mesh(by_process.mesh):  # in place of the caller's
+        found = gather(jax.make_array_from_process_local_data(by_process, mine.view(np.int32)[None]))
+    return np.asarray(found.addressable_data(0)).reshape(-1, *mine.shape[1:]).view(mine.dtype)
+
+
+@functools.cache
+def _make_all_gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
+    """Builds an all-gather over processes that takes one round trip. On CPUs, `process_allgather` takes one per rank."""
+    devices = sorted(jax.devices(), key=lambda device: device.process_index)
+    mesh = Mesh(np.array(devices).reshape(jax.process_count(), -1), ("process", "device"))
+    gather = functools.partial(low_latency.all_gather, axis_name="process")
+    rows, replicated = PartitionSpec("process"), PartitionSpec()
+    mapped = jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=replicated, check_vma=False)
+    return NamedSharding(mesh, rows), jax.jit(mapped)

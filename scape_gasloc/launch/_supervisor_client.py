@@ -1,0 +1,153 @@
+"""Starts the supervisor of the workers, in namespaces if possible, and exchanges messages with it."""
+
+import contextlib
+import json
+import os
+import queue
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from scape_gasloc.launch._network_namespaces import namespace_commands, why_no_namespaces
+
+_ANSWER_SECS = 120.0
+_END_SECS = 10.0
+# Beyond this a slow reader of lines holds up the workers, rather than fill this process's memory.
+_MAX_EVENTS = 10_000
+_GONE = "the supervisor of the workers is gone, and all workers with it"
+
+
+class SupervisorClient:
+    """Starts a supervisor process and exchanges messages with it.
+
+    `problem` says why it has no namespaces, or is "". `events` queues the messages that are not replies, ending with
+    {"event": "gone", "text": ...}. Raises ValueError if a latency is requested and the kernel cannot delay packets.
+    """
+
+    def __init__(self, setting: Mapping[str, Any], loopback: bool):
+        self.events: queue.Queue[dict[str, Any]] = queue.Queue(_MAX_EVENTS)
+        self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+        self._asking = threading.Lock()
+        self.problem = "loopback was asked for" if loopback else why_no_namespaces()
+        if not self.problem:
+            for prefix in namespace_commands():
+                self.problem = self._launch(prefix, setting)
+                if not self.problem:
+                    break
+        if self.problem and (problem := self._launch([], setting)):
+            raise RuntimeError(f"the supervisor of the workers did not start: {problem}")
+        self._reader = threading.Thread(target=self._receive_loop, daemon=True, name="cluster-reader")
+        self._reader.start()
+
+    def ask(self, **request: Any) -> None:
+        """Sends a request and waits. Raises ValueError if it fails, and RuntimeError if the supervisor is gone."""
+        with self._asking:
+            try:
+                self._socket.sendall(json.dumps(request).encode() + b"\n")
+                answer = self._answers.get(timeout=_ANSWER_SECS)
+            except (OSError, queue.Empty):
+                answer = {"answer": "gone"}
+        if answer["answer"] == "gone":
+            raise RuntimeError(f"{_GONE}. Make a new Cluster.")
+        if answer["answer"] == "error":
+            raise ValueError(answer["text"])
+
+    def shut(self) -> None:
+        """Ends the supervisor and all that it started, without waiting for it."""
+        with contextlib.suppress(OSError):  # it is gone
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Ends the supervisor, all that it started, and the events."""
+        self.shut()
+        try:
+            self._process.wait(_END_SECS)  # as process 1 of its namespace it ends after all others there
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        self._reader.join(_END_SECS)
+        self._socket.close()
+        self._errors.close()
+
+    def _launch(self, prefix: Sequence[str], setting: Mapping[str, Any]) -> str:
+        """Starts the supervisor by `prefix`. Returns why it could not make its namespaces, or ""."""
+        self._socket, theirs = socket.socketpair()
+        parent = _open_pidfd()
+        argument = {**setting, "control": theirs.fileno(), "parent": parent, "namespaces": bool(prefix)}
+        # -S: the standard library is enough, and starts sooner. -P: nothing is imported from the user's folder.
+        supervisor = [sys.executable, "-S", "-P", "-m", "scape_gasloc.launch._supervisor"]
+        self._errors = tempfile.TemporaryFile()
+        self._process = subprocess.Popen(
+            [*prefix, *supervisor, json.dumps(argument)],
+            env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=self._errors,
+            pass_fds=[fd for fd in (theirs.fileno(), parent) if fd is not None],
+            start_new_session=True,  # a terminal sends Ctrl-C to the launcher alone, which passes it on
+        )
+        theirs.close()
+        if parent is not None:
+            os.close(parent)
+        try:
+            answer = self._read_startup_reply()
+        except BaseException:  # Ctrl-C too: in a notebook the process lives on
+            self._socket.close()
+            self._process.kill()
+            self._process.wait()
+            raise
+        if answer["answer"] == "done":
+            return ""
+        self._socket.close()
+        self._process.wait()
+        self._errors.close()
+        if answer["answer"] == "netem":
+            raise ValueError(
+                f"a latency needs the kernel's netem or /dev/net/tun, got neither ({answer['text']}). Leave it out."
+            )
+        return answer["text"]
+
+    def _read_startup_reply(self) -> dict[str, Any]:
+        self._socket.settimeout(_ANSWER_SECS)
+        line = self._socket.recv(1 << 16)  # a few hundred bytes, written at once
+        self._socket.settimeout(None)
+        return (
+            json.loads(line)
+            if line
+            else {"answer": "error", "text": self._stderr_tail() or "it ended at once"}
+        )
+
+    def _receive_loop(self) -> None:
+        """Takes what the supervisor sends: answers for `ask`, the rest for `events`."""
+        try:
+            with self._socket.makefile("rb") as lines:
+                for line in lines:
+                    message = json.loads(line)
+                    (self._answers if "answer" in message else self.events).put(message)
+        except (OSError, ValueError):  # it is closed, or ended in the middle of a line
+            pass
+        said = self._stderr_tail()
+        self._answers.put({"answer": "gone"})
+        self.events.put({"event": "gone", "text": f"{_GONE}{said and f' ({said})'}. Make a new Cluster."})
+
+    def _stderr_tail(self) -> str:
+        """Waits for the supervisor to exit, and returns the last line that it or `unshare` wrote to stderr."""
+        try:
+            self._process.wait(_END_SECS)
+        except subprocess.TimeoutExpired:
+            return ""
+        self._errors.seek(0)
+        return (self._errors.read().decode(errors="replace").strip().splitlines() or [""])[-1]
+
+
+def _open_pidfd() -> int | None:
+    """Returns a descriptor that becomes readable when this process exits, even if a fork keeps the socket open."""
+    try:
+        return os.pidfd_open(os.getpid())
+    except (AttributeError, OSError):  # not Linux, or an old kernel; the closed socket must do
+        return None

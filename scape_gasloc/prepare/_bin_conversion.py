@@ -1,0 +1,162 @@
+"""Converts another trainer's token files, block by block. Every id is kept, and a document without an end token gets one.
+
+Documents are those of Megatron's index. Without one, they end after the tokenizer's end token, and before its first token:
+llm.c's files for Llama 3 have only that.
+"""
+
+import itertools
+import math
+from collections.abc import Generator, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.data._text_bytes import TextBytes
+from scape_gasloc.data.corpus import SPLITS, Split
+from scape_gasloc.data.token_file import token_dtype
+from scape_gasloc.data.tokenizer import Tokenizer
+from scape_gasloc.prepare import _bin_tokenizer
+from scape_gasloc.prepare._bin_discovery import BinSelection, list_names, shard_stem
+from scape_gasloc.prepare._bin_files import BinFile
+from scape_gasloc.prepare._documents import Notes
+from scape_gasloc.prepare._encoder import Encoded, Part
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text._sources import START, Block, Position
+
+BLOCK_TOKENS = 2**20
+
+
+class _Span(NamedTuple):
+    """Identifies a range of tokens in one file, and the split that it goes to."""
+
+    split: Split
+    name: str
+    file: BinFile
+    start: int
+    stop: int
+
+
+class TokenFiles:
+    """Reads another trainer's token files as a source. It has no text, so `convert_blocks` yields the tokens."""
+
+    def __init__(self, choice: BinSelection, settings: Settings):
+        self.choice, self._settings = choice, settings
+        self._files = {name: file for files in choice.parts.values() for name, file in files.items()}
+        self.total: int | None = sum(file.ids.count for file in self._files.values())
+
+    def describe(self) -> dict[str, Any]:
+        return {
+            "path": str(self.choice.folder.absolute()),
+            "format": next(iter(self._files.values())).kind,
+            "files": {name: file.ids.end for name, file in self._files.items()},
+        }
+
+    def blocks(self, position: Position = START) -> Iterator[Block]:
+        return iter(())
+
+    def tokenizer(self) -> Tokenizer:
+        return _bin_tokenizer.tokenizer_for(
+            self.choice, self._settings.tokenizer, self._settings.is_for_model
+        )
+
+    def remarks(self, tokenizer: Tokenizer, tokens: int) -> tuple[str, ...]:
+        """Returns sentences on what was done, for the user. `tokens` were written."""
+        train, validation = (list_names(self.choice.parts[split]) for split in SPLITS)
+        validation = validation or f"the last {100 * self._settings.validation_fraction:g} % of each file"
+        added = tokens - sum(span.stop - span.start for span in self._split_spans(tokenizer))
+        ends = f" Documents without an end token got one, {added:,} in all." * bool(added)
+        summary = f"Converted {self.describe()['format']}'s token files: {train} for training, {validation} for validation."
+        return summary + ends, *_bin_tokenizer.remarks(self.choice, tokenizer)
+
+    def convert_blocks(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
+        """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
+        spans, sizes, end = self._split_spans(tokenizer), TextBytes(tokenizer), tokenizer.end_of_text
+        before = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
+        self.total, (first, done, _) = before[-1], position
+        nothing = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
+        for number, span in enumerate(spans[first:], first):
+            for start in range(span.start + done * (number == first), span.stop, BLOCK_TOKENS):
+                stop = min(start + BLOCK_TOKENS, span.stop)
+                ids = self._read_ids(span.file, start, stop, tokenizer).astype(
+                    token_dtype(tokenizer.vocab_size)
+                )
+                ends = _document_ends(span.file, start, stop, tokenizer) - start
+                if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
+                    ends = np.union1d(ends, [len(ids)])
+                lacks = ids[ends - 1] != end
+                ids, ends = np.insert(ids, ends[lacks], end), ends + np.cumsum(lacks)
+                text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())
+                lengths = np.diff(ends, prepend=0)
+                part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
+                after = (number, stop - span.start, 0)
+                block = Block("rows", span.name, start + 1, None, after, before[number] + after[1])
+                yield block, Encoded(nothing | {span.split: part}, Notes())
+
+    def _read_ids(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
+        ids = file.read(start, stop)
+        _bin_tokenizer.check_ids(ids, tokenizer, file, start, self.choice)
+        return ids
+
+    def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:
+        parts = self.choice.parts
+        spans = {
+            s: [_Span(s, name, file, 0, file.ids.count) for name, file in parts[s].items()] for s in SPLITS
+        }
+        if not spans["validation"]:
+            # The end, as nanoGPT and Megatron hold out, but of each file: they may have texts of different kinds.
+            whole = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]
+            spans["train"] = [span._replace(stop=cut) for span, cut in whole]
+            spans["validation"] = [span._replace(split="validation", start=cut) for span, cut in whole]
+        if (share := self._fraction_to_read(tokenizer)) < 1:
+            spans = {
+                split: list(_take_leading_fraction(of_split, share)) for split, of_split in spans.items()
+            }
+        return spans["train"] + spans["validation"]
+
+    def _split_point(self, file: BinFile, tokenizer: Tokenizer) -> int:
+        """Returns where the validation part of a file begins: with a document, if one begins near enough."""
+        count = file.ids.count
+        if count < 2:
+            raise ValueError(f"{file.path} has one token, too few to hold any out for validation. Remove it.")
+        cut = min(max(1, round(count * (1 - self._settings.validation_fraction))), count - 1)
+        ends = _document_ends(file, max(cut // 2, cut - BLOCK_TOKENS), cut, tokenizer)
+        return int(ends[-1]) if ends.size else cut
+
+    def _fraction_to_read(self, tokenizer: Tokenizer) -> float:
+        """Returns the share of the tokens that has --max-text-mb of text, judging by the first ones."""
+        if math.isinf(self._settings.max_text_mb):
+            return 1.0
+        ids = self._read_ids(next(iter(self._files.values())), 0, 2**16, tokenizer).astype(np.int64)
+        per_token = TextBytes(tokenizer).of_targets(np.insert(ids, 0, tokenizer.end_of_text)).mean()
+        whole_bytes = per_token * sum(file.ids.count for file in self._files.values())
+        return self._settings.max_text_mb * 1e6 / max(float(whole_bytes), 1.0)
+
+
+def _document_ends(file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.int64]:
+    """Returns the positions p with start < p <= stop before which a document ends, whatever follows the file."""
+    if file.index is not None:
+        return file.index.starts(start, stop)
+    ids, end = file.read(start, stop + 1), tokenizer.end_of_text
+    is_last = ids == end
+    for first in {*getattr(tokenizer, "beginning", ())[:1]} - {end}:
+        is_last[:-1] |= ids[1:] == first
+    return start + 1 + np.flatnonzero(is_last[: stop - start])
+
+
+def _document_continues(span: _Span, later: list[_Span]) -> bool:
+    """Returns whether a span's last document continues in the next shard, as llm.c's do."""
+    return any(
+        (next.split, shard_stem(next.name), next.start) == (span.split, shard_stem(span.name), 0)
+        and span.stop == span.file.ids.count
+        and span.file.index is None
+        for next in later[:1]
+    )
+
+
+def _take_leading_fraction(spans: list[_Span], share: float) -> Iterator[_Span]:
+    left = math.ceil(share * sum(span.stop - span.start for span in spans))
+    for span in spans:
+        if left > 0:
+            yield span._replace(stop=min(span.stop, span.start + left))
+        left -= span.stop - span.start

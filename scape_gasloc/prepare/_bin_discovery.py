@@ -1,0 +1,240 @@
+"""Decides whether a source means another trainer's token files, which ones, and which of them are for validation.
+
+Their folders also hold the script that made them, a readme, and often the text. Folders of text hold a stray .bin as well.
+"""
+
+import dataclasses
+import fnmatch
+import os
+import pathlib
+import re
+from collections.abc import Iterable, Sequence
+
+from scape_gasloc._shell_commands import quoted
+from scape_gasloc.data.corpus import Split
+from scape_gasloc.prepare._bin_files import (
+    BIN,
+    IDX,
+    NANOGPT,
+    TEXT,
+    BinFile,
+    has_tokens,
+    open_bin,
+    other_format,
+)
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text import _discovery, _splits
+
+_TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
+# These are also just words, so they count only beside a part that is named train.
+_HELD_OUT = {"test", "dev", "eval"}
+_PARTS = _TRAIN | _VALIDATION | _HELD_OUT
+_MANY_SCRIPTS_BYTES = 1e6  # More source code than this is a corpus.
+_FEW_SCRIPTS = 5  # So few files are no corpus, even beside a smaller .bin.
+_OTHER_ARRAYS = re.compile(r"\.(bin|idx|np[yz]|pt|pkl|h5)(\.\w+)?\Z", re.IGNORECASE)
+_PACKING = 10  # Records, even if compressed, have more than this part of their tokens' bytes.
+
+
+@dataclasses.dataclass(frozen=True)
+class BinSelection:
+    """Lists a source's token files by split. It is empty for a text source, and may have no validation files."""
+
+    folder: pathlib.Path
+    parts: dict[Split, dict[str, BinFile]] = dataclasses.field(default_factory=dict)
+    remarks: tuple[str, ...] = ()
+    """Sentences about what was passed over."""
+    instead: str = ""
+    """A sentence on how to prepare the text beside the files, after a blank."""
+
+
+def list_names(names: Iterable[str]) -> str:
+    """Joins the first three names for a message, and counts the rest."""
+    names = list(names)
+    return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)
+
+
+def shard_stem(name: str) -> str:
+    """Strips the digits from a file name, leaving what all shards of a data set have in common."""
+    return re.sub(r"\d+", "", name)
+
+
+def select_bins(path: pathlib.Path, settings: Settings) -> BinSelection:
+    """Opens the token files that a folder, file, prefix or pattern means. Raises ValueError for broken ones."""
+    if not path.is_dir():
+        return _select_by_path_or_prefix(path, settings)
+    names = _discovery.all_names(path)
+    if not settings.files:
+        bins = _bin_names(path, names)
+        return _select_tokens_or_text(path, bins, settings) if bins else _select_text(path, names, settings)
+    names = _discovery.filter_by_glob(names, settings.files)
+    bins = [name for name in _bin_names(path, names) if other_format(path / name) != TEXT]
+    if not all(name.endswith((BIN, IDX)) for name in names):
+        bins = [name for name in bins if _looks_like_tokens(path, name)]
+    return _open_token_files(path, bins, settings) if bins else BinSelection(path)
+
+
+def _bin_names(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
+    """Returns the .bin files among these, and those that an index calls for, with shard 2 before shard 10."""
+    found = set()
+    for name in names:
+        bin = name.removesuffix(IDX) + BIN if name.endswith(IDX) else name
+        if name.endswith(BIN) or (
+            name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
+        ):
+            found.add(bin)
+    return sorted(found, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
+
+
+def _split_word(name: str) -> str:
+    """Returns the last word of a path that names a data split, or ""."""
+    return next((word for word in reversed(re.findall("[a-z]+", name.lower())) if word in _PARTS), "")
+
+
+def _looks_like_tokens(folder: pathlib.Path, name: str) -> bool:
+    """Returns whether a file's header, index or name shows that it holds tokens."""
+    return has_tokens(folder / name) or (
+        _split_word(name) in _TRAIN | _VALIDATION and not other_format(folder / name)
+    )
+
+
+def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSelection:
+    folder, is_file = path.parent, path.is_file()
+    if is_file and (path.suffix not in (BIN, IDX) or other_format(path) == TEXT):
+        return BinSelection(folder)
+    try:
+        beside = _bin_names(folder, (name for name in os.listdir(folder) if not (folder / name).is_dir()))
+    except OSError:
+        return BinSelection(folder)
+    if is_file:
+        chosen = [name for name in beside if name == path.stem + BIN]
+    else:
+        # Megatron's --data-path, its --output-prefix, or llm.c's pattern.
+        chosen = [name for name in beside if name == path.name + BIN]
+        chosen = chosen or [x for x in beside if x.startswith(f"{path.name}_") and has_tokens(folder / x)]
+        chosen = chosen or [x for x in beside if fnmatch.fnmatchcase(x, path.name)]
+    if not chosen:
+        return BinSelection(folder)
+
+    def without_part(name: str) -> str:
+        return shard_stem(name.lower()).replace(_split_word(name), "")
+
+    if all(_split_word(name) in _TRAIN for name in chosen):
+        own = {*map(without_part, chosen)}
+        chosen += [name for name in beside if _split_word(name) in _VALIDATION and without_part(name) in own]
+    return _open_token_files(folder, chosen, settings)
+
+
+def _select_text(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> BinSelection:
+    """Returns an empty selection, or raises if the folder has only unreadable token arrays and their scripts."""
+    if arrays := [name for name in names if _OTHER_ARRAYS.search(name)]:
+        text = _text_files(folder, settings)
+        if 0 < len(text) <= _FEW_SCRIPTS and all(map(_discovery.is_auxiliary, text)):
+            raise ValueError(
+                f"{folder} has no text but {list_names(text)}, and {list_names(arrays)} cannot be read. Token files must be "
+                "whole, unpacked and end in .bin, as tofile writes them. To prepare that text, choose it by --files."
+            )
+    return BinSelection(folder)
+
+
+def _text_files(folder: pathlib.Path, settings: Settings) -> list[str]:
+    """Returns the files that would be read as text."""
+    try:
+        return _discovery.select_files(folder, settings.column, "", settings.encoding)
+    except ValueError:
+        return []
+
+
+def _select_tokens_or_text(folder: pathlib.Path, bins: Sequence[str], settings: Settings) -> BinSelection:
+    def size(names: Iterable[str]) -> int:
+        return sum((folder / name).stat().st_size for name in names if (folder / name).is_file())
+
+    text = _text_files(folder, settings)
+    corpus = [name for name in text if not _discovery.is_auxiliary(name)]
+    has_corpus = (
+        2 * size(corpus) > size(text) or size(filter(_discovery.is_source_code, text)) > _MANY_SCRIPTS_BYTES
+    )
+    chosen = [name for name in bins if _looks_like_tokens(folder, name)]
+    if chosen:
+        # Records are read as ever: no script gets among them, and they can be encoded with any tokenizer.
+        has_records = has_corpus and _discovery.is_records(text[0]) and _PACKING * size(text) > size(chosen)
+        is_elsewhere = all("/" in name for name in chosen)
+        if has_records or (has_corpus and is_elsewhere and size(text) > size(chosen)):
+            remark = f"The text was read, and not the token files {list_names(chosen)}. To use those, add --files '*.bin'."
+            return BinSelection(folder, remarks=(remark,))
+        chosen += [
+            x
+            for x in bins
+            if x not in chosen and _split_word(x) in _HELD_OUT and not other_format(folder / x)
+        ]
+    elif size(bins) <= size(text) and (has_corpus or len(text) > _FEW_SCRIPTS):
+        return BinSelection(folder)
+    elif has_corpus:
+        return BinSelection(folder, remarks=(f"The text was read, and not {list_names(bins)}.",))
+    else:
+        chosen = [name for name in bins if not other_format(folder / name)] or list(bins)
+    _check_one_set(folder, chosen)
+    largest = max(corpus or text, key=lambda name: size([name]), default="")
+    pattern = largest if len(corpus) == 1 else f"*{os.path.splitext(largest)[1]}"
+    instead = f" To prepare the text in the folder instead, add --files {quoted(pattern)}." if text else ""
+    unread = [name for name in (*corpus, *bins) if name not in chosen]
+    remarks = (f"Not read: {list_names(unread)}.{instead * bool(corpus)}",) if unread else ()
+    try:
+        choice = _open_token_files(folder, chosen, settings)
+    except ValueError as error:
+        raise ValueError(f"{error}{instead}") from error
+    return dataclasses.replace(choice, remarks=choice.remarks + remarks, instead=instead * bool(corpus))
+
+
+def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:
+    """Raises ValueError for files in several folders, which may have a tokenizer each."""
+    sets = {
+        tuple(shard_stem(x) for x in name.split("/")[:-1] if x.lower() not in _PARTS): name for name in names
+    }
+    if len(sets) > 1:
+        raise ValueError(
+            f"{folder} has token files in several folders: {list_names(sets.values())}. Name one of those folders, or add "
+            "--files '*.bin' to join all, if they have the same tokenizer."
+        )
+
+
+def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> BinSelection:
+    # A file without a header may be too short to show the type of its ids, so the largest decides.
+    paths = sorted((folder / name for name in names), key=lambda x: -x.stat().st_size if x.is_file() else 0)
+    largest = open_bin(paths[0])
+    raw_type = largest.ids.dtype if largest.kind == NANOGPT else None
+    files = {
+        name: largest if folder / name == paths[0] else open_bin(folder / name, raw_type) for name in names
+    }
+    if other := next((file for file in files.values() if file.kind != largest.kind), None):
+        raise ValueError(
+            f"the token files must have one format, got {largest.kind}'s in {largest.path} and {other.kind}'s in "
+            f"{other.path}. If an .idx is missing, copy it too. Otherwise choose some of them by --files."
+        )
+    for_text = {
+        "--separator": settings.separator,
+        "--encoding": settings.encoding,
+        "--column": settings.column != "text",
+        f"--tokenizer {settings.tokenizer}": settings.tokenizer.startswith("train:"),
+    }
+    if flag := next((flag for flag, is_set in for_text.items() if is_set), None):
+        raise ValueError(
+            f"{flag} is for text, but {folder} has token ids in {list_names(names)}. Leave it out to convert them."
+        )
+    return _assign_splits(folder, files)
+
+
+def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelection:
+    def named(words: set[str]) -> list[str]:
+        return [name for name in files if _split_word(name) in words]
+
+    uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
+    held_out = [name for name in files if uses[name] in ("dev", "test")]
+    held_out = named(_HELD_OUT) if named(_TRAIN) else held_out
+    validation = named(_VALIDATION) or [name for name in held_out if _split_word(name) != "test"] or held_out
+    train = [name for name in files if name not in validation and name not in held_out]
+    if not train:
+        train, validation = validation, []
+    unread = [name for name in held_out if name not in validation]
+    remark = f"Not read, since it is neither for training nor for validation: {list_names(unread)}."
+    of_train, of_validation = ({x: files[x] for x in names} for names in (train, validation))
+    return BinSelection(folder, {"train": of_train, "validation": of_validation}, (remark,) if unread else ())

@@ -1,0 +1,176 @@
+"""Reports which documents a preparation left out, and what the user can do about it."""
+
+import math
+import pathlib
+import re
+from typing import Any
+
+from scape_gasloc._shell_commands import quoted, sanitize
+from scape_gasloc.prepare import _documents
+from scape_gasloc.prepare._documents import Notes
+from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.text import _splits
+from scape_gasloc.text._discovery import filter_by_glob, read_head
+from scape_gasloc.text._hub_source import PRESETS, HubSource
+from scape_gasloc.text._sources import Files, Source
+
+_FAULTS = (
+    _documents.NO_JSON,
+    _documents.IRREGULAR,
+    _documents.TOO_LONG,
+    _documents.DAMAGED,
+    _documents.BINARY,
+    _documents.BROKEN_CHAT,
+    _documents.UNFIT,
+    _documents.NO_ANSWER,
+)
+_MAX_FAULTS = 10_000
+"""Reading stops after this many faults, if they are more than the documents."""
+_EMPTY_LINE = r"\n\n"
+
+
+class EmptySplit(ValueError):
+    """All documents went to the same split."""
+
+
+def told(notes: dict[str, Any]) -> str:
+    """Returns the manifest's notes in words: what was left out or repaired."""
+    parts = []
+    for reason, note in notes.items():
+        more = ", ..." if note["count"] > len(note["first"]) else ""
+        parts.append(f"{note['count']} {reason} ({', '.join(note['first'])}{more})")
+    return sanitize("; ".join(parts))
+
+
+def warnings(notes: dict[str, Any]) -> list[str]:
+    """Returns a line for each way in which documents that were kept are not what the user gave."""
+    return [
+        sanitize(f"WARNING: {note['count']:,} {reason}. For example {note['first'][0]}")
+        for reason, note in notes.items()
+        if reason in _documents.WARNED
+    ]
+
+
+def lost_text(manifest: dict[str, Any]) -> str:
+    """Returns a warning if the tokenizer has no tokens for some of the text, or else ""."""
+    lost, whole = (
+        sum(x.get(key, 0) for x in manifest["parts"].values()) for key in ("lost_bytes", "text_bytes")
+    )
+    if not lost:
+        return ""
+    advice = " Use a --tokenizer that knows this script, or one of bytes." if 100 * lost > whole else ""
+    return (
+        f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / whole:.2f} %), which became the unknown "
+        f"token or were dropped.{advice}"
+    )
+
+
+def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> tuple[str, ...]:
+    """Returns a warning for each flag that had no effect on this source."""
+    unused = {}
+    if isinstance(source, Files):
+        # After a resume, this opens files again, which only these two settings are worth.
+        is_asked = settings.separator or settings.column != Settings.column
+        kinds = [source.kind(index) for index in range(len(source.names) if is_asked else 0)]
+        of_hub = ("subset", "revision", *["split"] * (settings.split != _splits.ALL))
+        unused = dict.fromkeys(of_hub, "it is for data sets on the hub")
+        if source.validation and not settings.is_for_model:
+            unused["validation_fraction"] = "there are files for validation"
+        if not pathlib.Path(settings.source).is_dir() and not filter_by_glob([*source.names], settings.files):
+            unused["files"] = "the source is no folder"
+        if {*kinds} == {"text"}:
+            unused["column"] = "the source was read as plain text"
+        if "text" not in kinds:
+            unused["separator"] = "it cuts only plain text"
+        elif {*kinds} == {"text"} and documents <= len(kinds) and settings.max_text_mb == math.inf:
+            unused["separator"] = "there are no more documents than files"
+    elif isinstance(source, HubSource):
+        unused = dict.fromkeys(("files", "separator", "encoding"), "it is for files on this machine")
+        if settings.source in PRESETS:
+            unused |= dict.fromkeys(("subset", "split"), f"{settings.source} has its own")
+    return tuple(
+        f"--{name.replace('_', '-')} {quoted(str(value))} had no effect: {why}."
+        for name, why in unused.items()
+        if (value := getattr(settings, name)) != getattr(Settings, name)
+    )
+
+
+def has_too_many_faults(notes: Notes, documents: dict[Any, int]) -> bool:
+    """Returns whether so much was left out that reading on makes no sense."""
+    return _count_faults(notes) > max(_MAX_FAULTS, sum(documents.values()))
+
+
+def _count_faults(notes: Notes) -> int:
+    return sum(notes.counts.get(reason, 0) for reason in _FAULTS)
+
+
+def data_error(
+    settings: Settings, source: Source, notes: Notes, documents: dict[Any, int]
+) -> ValueError | None:
+    """Returns an error if a split is empty or most documents were skipped, or else None."""
+    total, faults, left_out = sum(documents.values()), _count_faults(notes), told(notes.as_json())
+    if total == 0:
+        return ValueError(
+            f"{settings.source} must have at least one document with text, got none{left_out and ': ' + left_out}. "
+            f"{_advice(settings, source, notes)}"
+        )
+    if faults > total:
+        return ValueError(
+            f"most of {settings.source} must be text that can be read, got {total} documents and left out {faults}: "
+            f"{left_out}. {_advice(settings, source, notes)}"
+        )
+    if all(documents.values()):
+        return None
+    empty = next(split for split, count in documents.items() if not count)
+    if getattr(source, "validation", ()):
+        return ValueError(
+            f"the files for {empty} in {settings.source} have no document. Repair or remove them."
+        )
+    separator = (
+        _suggest_separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
+    )
+    return EmptySplit(
+        f"none of the {total} documents went to the {empty} part. Use a {'larger' if documents['train'] else 'smaller'} "
+        "--validation-fraction, or cut long "
+        f"text files into documents by --separator '{separator or _EMPTY_LINE}'."
+    )
+
+
+def _advice(settings: Settings, source: Source, notes: Notes) -> str:
+    """Returns advice for the most frequent fault."""
+    worst = max(_FAULTS, key=lambda reason: notes.counts.get(reason, 0))
+    if notes.counts.get(_documents.HELD_OUT, 0) > notes.counts.get(worst, 0):
+        return f"To read those too, add --split {_splits.ALL}."
+    if not notes.counts.get(worst):
+        return "Check the source, --column and --files."
+    place = notes.places[worst][0]
+    if worst == _documents.TOO_LONG:
+        # The place of a record is the name of its file and a number.
+        separator = (
+            _suggest_separator(source, re.sub(r":\d+\Z", "", place)) if isinstance(source, Files) else None
+        )
+        cut = f"cut the text into documents by --separator '{separator}', or " if separator else ""
+        return f"To read it, {cut}use --max-document-mb above {settings.max_document_mb:g}."
+    if worst in (_documents.DAMAGED, _documents.BINARY):
+        return "Download the files again, or choose others by --files '*.txt'."
+    if worst in (_documents.BROKEN_CHAT, _documents.UNFIT, _documents.NO_ANSWER):
+        return (
+            'A chat is a list of turns like {"role": "user", "content": "Hi"}, in an order that the template takes, and the '
+            'loss is on those with the role "assistant".'
+        )
+    if worst == _documents.IRREGULAR:
+        return (
+            f"Look at {place}: a text that contains a quote or the separator of the cells must be in quotes."
+        )
+    return f"Look at {place}: the file may have another format than its name says."
+
+
+def _suggest_separator(source: Files, place: str) -> str | None:
+    """Returns the --separator that cuts a long text file: empty lines, or else line ends."""
+    if place not in source.names or source.kind(source.names.index(place)) != "text":
+        return None
+    head, _ = read_head(source.folder / place, source.encoding)
+    for separator in ("\n\n", "\n"):
+        if separator != source.separator and len(head) < source.limit_bytes * head.count(separator):
+            return repr(separator)[1:-1]
+    return None

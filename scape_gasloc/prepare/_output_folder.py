@@ -1,0 +1,119 @@
+"""Locks, validates and finalizes the output folder of a data preparation.
+
+OUT/.unfinished contains the settings (asked.json), the progress (state.json) and the growing files. When all are complete,
+they move to OUT, manifest.json last: a folder without it has no usable data.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import pathlib
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+from scape_gasloc._files import replace_atomically
+from scape_gasloc.data._fast_tokenizer import CONFIG, SIDECARS, TEMPLATE
+from scape_gasloc.data.corpus import SPLITS
+
+WORK, TOKENIZER = ".unfinished", "tokenizer"
+MANIFEST, ASKED, STATE = "manifest.json", "asked.json", "state.json"
+_DATA_FILES = [f"{split}.{suffix}" for split in SPLITS for suffix in ("tokens", "documents", "prompts")]
+
+
+@contextlib.contextmanager
+def lock(out: pathlib.Path) -> Iterator[pathlib.Path]:
+    """Creates OUT/.unfinished and gives its path. Another process cannot write to the folder until this one is done."""
+    work = out / WORK
+    for path in (out, *out.parents):
+        if path.exists() and not path.is_dir():
+            raise ValueError(
+                f"the folder {out} cannot be made, because {path} is a file. Name another --out."
+            )
+    work.mkdir(parents=True, exist_ok=True)
+    folder = os.open(out, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise ValueError(
+                f"another process is preparing data in {out}. Wait until it has ended, or use another --out."
+            ) from error
+        work.mkdir(exist_ok=True)  # Another process may have removed it just before it released the lock.
+        yield work
+    finally:
+        os.close(folder)
+        with contextlib.suppress(OSError):  # Folders that are not empty stay.
+            work.rmdir()
+            out.rmdir()
+
+
+def previous_request(out: pathlib.Path) -> dict[str, Any] | None:
+    """Returns the settings and the source of an earlier call with the same folder, or None if there was none."""
+    for path in (out / MANIFEST, out / WORK / ASKED):
+        if path.exists():
+            # Earlier versions wrote a bare Infinity.
+            return json.loads(path.read_bytes(), parse_constant=lambda word: str(float(word)))
+    files = [name for name in _DATA_FILES if (out / name).exists()]
+    if files:
+        raise ValueError(
+            f"{out} must not hold token files of unknown origin, got {', '.join(files)} without a {MANIFEST}. Use "
+            "another --out, or --restart to delete them."
+        )
+    return None
+
+
+def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -> None:
+    """Raises ValueError if the settings or the source differ from those of an earlier call."""
+    changed = []
+    for part, values in now.items():
+        old = before.get(part) or {}
+        for name in sorted(old.keys() | values.keys()):
+            if old.get(name) != values.get(name):
+                was, is_ = (f"{value!r}"[:80] for value in (old.get(name), values.get(name)))
+                changed.append(f"{name} was {was}, is {is_}")
+    if changed:
+        raise ValueError(
+            f"{out} must be empty or of the same text and settings, got those of another call: {'; '.join(changed)}. "
+            "Use another --out, or --restart to delete its data."
+        )
+
+
+def clear(out: pathlib.Path) -> None:
+    """Removes the files of earlier calls, and nothing else."""
+    of_tokenizer = []  # The next tokenizer may not have all of them, and would take these for its own.
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        written = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
+        of_tokenizer = [name for name in (*SIDECARS, TEMPLATE) if name in written and name != CONFIG]
+    (out / MANIFEST).unlink(missing_ok=True)  # It goes first: the other files are not used without it.
+    for name in (*_DATA_FILES, *of_tokenizer):
+        (out / name).unlink(missing_ok=True)
+    clear_work(out / WORK)
+
+
+def clear_work(work: pathlib.Path) -> None:
+    """Empties OUT/.unfinished."""
+    shutil.rmtree(work, ignore_errors=True)
+    work.mkdir(exist_ok=True)
+
+
+def complete(out: pathlib.Path) -> dict[str, Any]:
+    """Moves the complete files to OUT and returns the manifest, which moves last. Can be repeated if it was interrupted."""
+    work = out / WORK
+    for path in sorted(work.iterdir()):
+        # Hidden files are incomplete: a process was killed while it wrote them.
+        if path.is_file() and path.name[0] != "." and path.name not in (ASKED, STATE, MANIFEST):
+            os.replace(path, out / path.name)
+    if (work / MANIFEST).exists():
+        os.replace(work / MANIFEST, out / MANIFEST)
+    clear_work(work)
+    return json.loads((out / MANIFEST).read_bytes())
+
+
+def write_json(path: pathlib.Path, value: dict[str, Any]) -> None:
+    """Writes a JSON file, which is complete and on disk when this returns."""
+    text = json.dumps(value, indent=1, ensure_ascii=False) + "\n"
+    with replace_atomically(path) as file:
+        # The name of a file may be no UTF-8. It then has surrogates, for which JSON has escapes.
+        file.write(text.encode("utf-8", "backslashreplace"))

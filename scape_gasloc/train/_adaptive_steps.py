@@ -1,0 +1,145 @@
+"""Measures how fast the workers are, and derives their numbers of local steps from that.
+
+The peer that reaches an exchange last does not wait, so the shortest time among neighbours is that of the link.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+import gasloc_jax
+from scape_gasloc.config._outer_section import OuterConfig
+from scape_gasloc.distributed._host_collectives import gathered
+
+# Rounds between two choices of local steps. Each choice makes all workers wait, so while nothing changes they get rarer.
+ADAPT_EVERY, MAX_EVERY = 5, 40
+
+
+class Pace:
+    """Tracks round timings, and chooses each worker's number of local steps.
+
+    The workers of one process, `own_workers` in this one, share its times.
+    """
+
+    def __init__(self, outer: OuterConfig, pool: gasloc_jax.Pool, own_workers: slice):
+        self._outer, self._pool, self._workers, self._local = (outer, pool, pool.num_workers, own_workers)
+        self.local_steps = outer.steps_of_each(self._workers)
+        self._last: tuple[float, float] | None = None  # seconds of the last round's local steps and exchange
+        self._rounds, self._next_round, self._every = 0, 0, ADAPT_EVERY
+        # What this process measured since the last choice: (round, seconds of a step, seconds of an exchange).
+        self._timings: list[tuple[int, float, float]] = []
+        # Seconds of a step and of the link of every worker, as of the last choice.
+        self._step_secs: list[float] = []
+        self._link_secs: list[float] = []
+
+    def add(self, round: int, counts: list[int], local_secs: float, exchange_secs: float) -> str | None:
+        """Records the times of round number `round`, in which worker n took counts[n] steps.
+
+        With outer.adapt this chooses new local steps every few rounds, and returns a message if they change. Every process
+        calls it after every round.
+        """
+        self._rounds += 1
+        self._next_round = round + 1
+        if self._rounds == 1:  # its time includes the compilation
+            return None
+        self._last = (local_secs, exchange_secs)
+        if not self._outer.adapt:
+            return None
+        # The process takes as long as its worker with the most steps.
+        self._timings.append((round, local_secs / max(counts[self._local]), exchange_secs))
+        if len(self._timings) < self._every:
+            return None
+        recent = self._timings[-ADAPT_EVERY:]  # a link that became slower in between counts as it is now
+        rounds, self._timings = [number for number, _, _ in recent], []
+        message = self.choose(rounds, self._gather(np.array([times[1:] for times in recent], np.float32)))
+        self._every = ADAPT_EVERY if message else min(2 * self._every, MAX_EVERY)
+        return message
+
+    def steps_of_next_round(self) -> list[int]:
+        """Returns each worker's number of local steps in the next round.
+
+        A worker whose partner has a slower link takes fewer steps, so that it comes earlier by the difference.
+        """
+        if not self._link_secs:
+            return list(self.local_steps)
+        link = np.array(self._link_secs)
+        early = np.where(self._adjacency(self._next_round), link, 0).max(axis=1) - link
+        fewer = np.rint(early / np.array(self._step_secs)).astype(int)
+        return np.maximum(np.array(self.local_steps) - fewer, self._outer.fewest_steps).tolist()
+
+    def line(self) -> dict[str, Any]:
+        """Returns the last round's timings as per-worker lists, or {} if no round was timed.
+
+        The first round of a process is not timed, since it includes the compilation. Communicates 8 bytes a process, so
+        every process calls it after the same round.
+        """
+        if self._last is None:
+            return {}
+        local, exchange = self._gather(np.array(self._last, np.float32)).T.tolist()
+        return {"local_secs": local, "exchange_secs": exchange}
+
+    def choose(self, rounds: list[int], secs: np.ndarray) -> str | None:
+        """Chooses local steps from secs (W, rounds, 2) of a step and of an exchange; returns a message if they change.
+
+        All workers shall reach the exchange when the fastest one has taken the steps of the setting. That time is computed
+        again at each choice: kept from an earlier one, or from another machine, it would change everybody's steps.
+        """
+        outer, steps = self._outer, np.median(secs[:, :, 0], axis=1).tolist()
+        exchanges = self.link_secs(rounds, secs[:, :, 1]).tolist()
+        adapt = gasloc_jax.AdaptiveLocalSteps(
+            outer.steps_per_round, outer.fewest_steps, outer.steps_per_round
+        )
+        self._step_secs, self._link_secs = steps, exchanges
+        target_secs, before = adapt.common_target(steps, exchanges), self.local_steps
+        self.local_steps = [
+            adapt.choose(now, [step], [exchange], target_secs)
+            for now, step, exchange in zip(before, steps, exchanges, strict=True)
+        ]
+        if self.local_steps != before:
+            return f"local steps of the workers: {before} -> {self.local_steps}"
+        return None
+
+    def link_secs(self, rounds: list[int], exchange_secs: np.ndarray) -> np.ndarray:
+        """Estimates each worker's exchange time without waiting, (W,), from all measurements, (W, rounds)."""
+        shortest = [
+            np.where(self._adjacency(number), secs, np.inf).min(axis=1)
+            for number, secs in zip(rounds, exchange_secs.T, strict=True)
+        ]
+        return np.min(shortest, axis=0)
+
+    def _adjacency(self, round: int) -> np.ndarray:
+        """Returns a round's symmetric adjacency matrix with self-loops, as bool (W, W)."""
+        matrix = self._pool.matrix(round)
+        return (matrix != 0) | (matrix.T != 0) | np.eye(self._workers, dtype=bool)
+
+    def get_state(self) -> dict[str, Any]:
+        """Returns the state as JSON. All ranks call it after the same round: it gathers up to 320 bytes from each."""
+        times = np.array([times[1:] for times in self._timings], np.float32).reshape(-1, 2)
+        return {
+            "local_steps": list(self.local_steps),
+            "timed_rounds": [number for number, _, _ in self._timings],
+            "secs": self._gather(times).tolist(),  # (W, rounds, 2)
+            "step_secs": self._step_secs,
+            "link_secs": self._link_secs,
+            "next_round": self._next_round,
+            "every": self._every,
+        }
+
+    def set_state(self, state: Mapping[str, Any]) -> None:
+        if len(state["local_steps"]) != self._workers:
+            return  # of another number of workers, which are measured again
+        self.local_steps = list(state["local_steps"])
+        self._step_secs, self._link_secs = list(state["step_secs"]), list(state["link_secs"])
+        self._next_round, self._every = state["next_round"], state.get("every", ADAPT_EVERY)
+        recent = state["secs"][self._local.start]
+        self._timings = [
+            (number, *times) for number, times in zip(state["timed_rounds"], recent, strict=True)
+        ]
+
+    def _gather(self, recent: np.ndarray) -> np.ndarray:
+        """Gathers each process's measurements and repeats them for its workers, as (W, *shape)."""
+        if not recent.size:
+            return np.zeros((self._workers, *recent.shape), recent.dtype)
+        of_processes = gathered(recent[None])
+        return np.repeat(of_processes, self._workers // len(of_processes), axis=0)

@@ -1,0 +1,131 @@
+"""Connects all groups of CPU devices that a run will use, at its start, when all processes are known to respond.
+
+Gloo connects a replica group on first use, and fails if a process is 30 s late. Later collectives wait until the watchdog
+fires. Gossip would meet new groups for hundreds of rounds, so each is used once here, where a restart loses nothing.
+"""
+
+import itertools
+import math
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from _scape_common.collectives.gloo import Pairs, tournament
+from scape_gasloc.config import AXIS_NAME, WORKER_AXIS
+from scape_gasloc.distributed._peer_errors import lost_peer
+from scape_gasloc.distributed._peers import Peers
+from scape_gasloc.distributed._reexec import restart_count
+from scape_gasloc.train._setup import Setup
+
+# Groups of equal size into which the devices are divided, each by its place in a list.
+Partition = tuple[tuple[int, ...], ...]
+_MAX_STARTS = 5
+
+
+def connect(setup: Setup, peers: Peers | None) -> None:
+    """Exchanges 4 bytes in each group of devices that the run will use; does nothing on GPUs or in a single process.
+
+    Every process calls it before anything is on a device.
+
+    Raises:
+      ValueError: the processes cannot reach one another.
+    """
+    if peers is None or jax.process_count() == 1 or jax.default_backend() != "cpu":
+        return
+    of_mesh = partitions(setup.mesh.shape, pairs_by_axis(setup))
+    # jax.experimental.multihost_utils exchanges over one device of each process, and over all.
+    of_processes = partitions({"process": jax.process_count(), "device": jax.local_device_count()}, {})
+    programs = [_jit_warmup(list(setup.mesh.devices.flat), of_mesh), _jit_warmup(jax.devices(), of_processes)]
+    peers.barrier()  # compiling took each process a different time
+    try:
+        for program, numbers in programs:
+            jax.block_until_ready(program(numbers))
+    except (ValueError, RuntimeError) as error:
+        problem = lost_peer(error)
+        if problem is None:
+            raise
+        _restart_all(peers, problem)
+    peers.barrier()
+
+
+def pairs_by_axis(setup: Setup) -> dict[str, set[Pairs]]:
+    """Returns, per mesh axis, the pairings in which gloo exchanges (_scape_common/collectives/gloo.py)."""
+    config, shape = setup.config, setup.mesh.shape
+    pairs: dict[str, set[Pairs]] = {}
+    if config.optimizer.payload_dtype != "float32" and shape[AXIS_NAME] % 2 == 0:
+        pairs[AXIS_NAME] = set(tournament(shape[AXIS_NAME]))
+    if setup.in_rounds and shape[WORKER_AXIS] > 1:
+        workers = shape[WORKER_AXIS]
+        pool = setup.step.worker.outer.pool(workers)
+        if pool.all_reduce:
+            narrow = config.outer.payload_dtype != "float32" and workers % 2 == 0
+            pairs[WORKER_AXIS] = set(tournament(workers)) if narrow else set()
+        else:
+            pairs[WORKER_AXIS] = set(itertools.chain.from_iterable(map(_graph_matchings, pool.graphs)))
+    return pairs
+
+
+def _graph_matchings(graph: Any) -> Iterable[Pairs]:
+    pairs, matchings = graph.pairs(), graph.matchings()
+    if pairs is not None:
+        return (pairs,)
+    return () if matchings is None else matchings[0]
+
+
+def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Pairs]]) -> list[Partition]:
+    """Returns the replica groups along every subset of a mesh's axes, and those of the given pairs.
+
+    The empty set of axes makes each device a group of its own. XLA connects these through gloo too, which asks process 0.
+
+    >>> partitions({"worker": 2, "data": 2}, {})
+    [((0,), (1,), (2,), (3,)), ((0, 2), (1, 3)), ((0, 1), (2, 3)), ((0, 1, 2, 3),)]
+    """
+    names, sizes = list(shape), tuple(shape.values())
+    places = np.arange(math.prod(sizes)).reshape(sizes)
+    wide = [axis for axis, size in enumerate(sizes) if size > 1]
+    found: dict[Partition, None] = {}  # in order, without repetition
+    for count in range(len(wide) + 1):
+        for chosen in itertools.combinations(wide, count):
+            size = math.prod(sizes[axis] for axis in chosen)
+            rows = np.moveaxis(places, chosen, range(-count, 0)).reshape(-1, size)
+            found[tuple(map(tuple, rows.tolist()))] = None
+    for name, matchings in pairs.items():
+        rows = np.moveaxis(places, names.index(name), -1).reshape(-1, shape[name])
+        for matching in sorted(matchings):
+            found[tuple((int(row[a]), int(row[b])) for row in rows for a, b in matching)] = None
+    return list(found)
+
+
+def _jit_warmup(devices: Sequence[jax.Device], groups: Sequence[Partition]) -> tuple[Any, jax.Array]:
+    """Compiles a program that exchanges a number in each group, one group after the other; returns it and its argument."""
+    mesh = Mesh(np.array(devices), ("all",), axis_types=(AxisType.Auto,))
+    spec = PartitionSpec("all")
+
+    def exchange(number: jax.Array) -> jax.Array:
+        for partition in groups:
+            # Not linear, so that XLA cannot make one exchange of two.
+            number = lax.psum(number % 7 + 1, "all", axis_index_groups=[list(group) for group in partition])
+        return number
+
+    places = np.arange(len(devices), dtype=np.int32)
+    numbers = jax.make_array_from_callback(
+        places.shape, NamedSharding(mesh, spec), lambda index: places[index]
+    )
+    mapped = jax.shard_map(exchange, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
+    return jax.jit(mapped).lower(numbers).compile(), numbers
+
+
+def _restart_all(peers: Peers, problem: str) -> None:
+    """Makes all processes run their command again, up to _MAX_STARTS times; does not return."""
+    if restart_count() >= _MAX_STARTS:
+        raise ValueError(
+            f"the processes must reach one another at any port for their exchanges, got: {problem}. Look at the firewalls "
+            "between their hosts."
+        )
+    peers.restart_all()
+    threading.Event().wait()  # until the thread that listens to the others replaces this process

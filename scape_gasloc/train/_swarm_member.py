@@ -1,0 +1,143 @@
+"""Trains in rounds as a swarm member, following the swarm's step count and reading data by slot.
+
+All members shuffle alike, and slots 0, 1, 2, 3, 4, .. start at 0, 1/2, 1/4, 3/4, 1/8, .. of an epoch. So the number of
+members need not be known in advance, and a member that takes over a slot continues from its position.
+"""
+
+import collections
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+import gasloc_jax
+import scape_jax
+from _scape_common.memory.heap import trim_heap
+from scape_gasloc.config import to_dict
+from scape_gasloc.data import BatchLoader
+from scape_gasloc.report.members import as_record
+from scape_gasloc.train._setup import Setup
+from scape_gasloc.train._swarm_step import CLOCK
+from scape_gasloc.train.method import Sent
+from scape_gasloc.train.rounds import Rounds, split
+
+_OUTCOMES = ("on_time", "late", "missed", "limited")  # of proposals
+
+
+def first_batch(slot: int, batches_per_epoch: int) -> int:
+    """Returns a slot's first batch. The slot's bits, reversed behind the binary point, give the fraction of an epoch."""
+    digits = f"{slot:b}"
+    return batches_per_epoch * int(digits[::-1], 2) >> len(digits)
+
+
+class MemberRounds(Rounds):
+    """Implements `Method` for a member of a swarm."""
+
+    _round: gasloc_jax.SwarmRound
+    logs_first = True
+
+    def __init__(self, setup: Setup):
+        super().__init__(setup)
+        self._swarm: gasloc_jax.Swarm = self._round.swarm
+        tokenizer = setup.data.train.tokenizer_name
+        self._swarm.terms["tokenizer"] = tokenizer
+        # An earlier version, which may export this swarm, refuses the settings that it does not know.
+        model = {key: value for key, value in to_dict(setup.config.model).items() if value is not None}
+        self._swarm.about = {"model": model, "tokenizer": tokenizer}
+        self._step, self._reported_bytes, self.in_flight = 0, 0, 0
+        self._outcomes: collections.Counter[str] = collections.Counter()
+        self._secs: dict[str, float] = {}
+        self.on_wait: Callable[[], Any] = lambda: None
+
+    def begin(self, params: Any) -> tuple[Any, Any]:
+        self._metrics.start()
+        return split(gasloc_jax.Round.init(self._round, params))  # which does not join yet
+
+    def enter(
+        self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
+    ) -> None:
+        """Joins the swarm; see `SwarmRound.join`."""
+        self.on_wait = on_wait
+        self._swarm.note = lambda text: note(f"swarm: {text}")
+        self._round.join(opt_state._replace(params=params))
+        if (me := self._swarm.status) is not None:
+            where = self._swarm.listen or "".join(me.addresses)
+            self._swarm.note(f"this is {me.name}" + f", listening on {where}" * bool(where))
+
+    def leave(self) -> None:
+        self._swarm.close()
+
+    def steps_ahead(self, step: int) -> int:
+        self._step = step
+        return super().steps_ahead(step)
+
+    def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
+        position = first_batch(self._swarm.slot, loader.batches_per_epoch) + self._step
+        if loader.step != position:
+            loader.set_state(loader.get_state() | {"step": position})
+        return [
+            batch | {CLOCK: np.full(len(batch["tokens"]), self._step + i, np.int32)}
+            for i, batch in enumerate(super()._next_batches(loader, count))
+        ]
+
+    def _run_round(
+        self, state: gasloc_jax.RoundState, batch: Any, counts: list[int]
+    ) -> tuple[Any, dict[str, Any], list[int]]:
+        began = time.perf_counter()
+        state, measured = self._round.local(state, batch, counts)
+        stepped = time.perf_counter()
+        self.on_wait()
+        # Proposals come and go at their own times and leave gaps, by which the heap would grow for dozens of rounds.
+        trim_heap()
+        state = self._round.exchange(state)
+        trim_heap()
+        self._secs = {"local_secs": stepped - began, "exchange_secs": time.perf_counter() - stepped}
+        self._outcomes.update({kind: len(getattr(self._swarm.last, kind)) for kind in _OUTCOMES})
+        return state, measured, [min(count, self._round.steps_allowed) for count in counts]
+
+    def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Leaves out the count of updates, so that the logged learning rate goes by the step."""
+        return [{k: x for k, x in record.items() if k != "updates"} for record in super().collect(window)]
+
+    def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
+        """Takes the swarm's model if it is ahead; returns the state and its step."""
+        self.on_wait()
+        before = self._swarm.round
+        state = self._round.catch_up(opt_state._replace(params=params))
+        step += (self._swarm.round - before) * self._outer.steps_per_round
+        return *split(state), min(step, self._config.run.steps)
+
+    def finish(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+        """Gives all workers the mean over the members."""
+        self.on_wait()
+        return split(self._round.finish(opt_state._replace(params=params)))
+
+    def sent(self, step: int, steps: int) -> Sent:
+        """Returns the bytes that this member sent since the last call, including models for joining members."""
+        ordinary, me = super().sent(step, steps), self._swarm.status
+        total = 0 if me is None else me.bytes_sent
+        sent, self._reported_bytes = total - self._reported_bytes, total
+        members = len(self._swarm.members()) or 1
+        dense = scape_jax.wire_bytes(self._params, num_workers=members, method="all_reduce")
+        self._dense_bytes = dense.dense_total_bytes
+        return Sent(sent, steps * self._dense_bytes, ordinary.line)
+
+    def times(self) -> dict[str, Any]:
+        members = self._swarm.members()
+        return {
+            **{name: [secs] for name, secs in self._secs.items()},
+            **{f"proposals_{kind}": self._outcomes[kind] for kind in _OUTCOMES},
+            "swarm_size": len(members),
+            "swarm": list(map(as_record, members)),
+        }
+
+    def get_state(self) -> dict[str, Any]:
+        own = {"slot": self._swarm.slot, "lineage": self._swarm.lineage, "proposals": dict(self._outcomes)}
+        return super().get_state() | own
+
+    def set_state(self, state: Mapping[str, Any]) -> None:
+        super().set_state(state)
+        self._swarm.lineage = state.get("lineage")
+        self._swarm.slot = state.get("slot", 0)
+        self._outcomes = collections.Counter(state.get("proposals", {}))
