@@ -121,7 +121,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_pa
     told = out.getvalue()
     assert outcome.step == 8
     assert (
-        f"the checkpoint of step 6 is damaged: {path} has other bytes" in told
+        f"the checkpoint of step 6 is damaged: {path} fails its checksum" in told
         and "resuming from step 4" in told
     )
     with Checkpoints(folder) as checkpoints:
