@@ -13,3 +13,7 @@ Specs: TypeAlias = Any  # a pytree of PartitionSpecs, or a prefix of one
 Shaped: TypeAlias = Any  # anything with a shape and a dtype: an array, a tracer or a ShapeDtypeStruct
 Scalar: TypeAlias = Any  # a Python number, or the 0-d array that optax.inject_hyperparams passes in its place
 Device: TypeAlias = Any  # a jax.Device
+LeafMask: TypeAlias = (
+    Any  # a pytree of bools like the parameters, a function that returns one, or None for all
+)
+Filter: TypeAlias = Any  # selects what is trained: an nnx filter, a key of a dict, or None for the default

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common.arrays.trees import named_leaves, path_name
+from _scape_common.typing import OptState, Params
 
 # Names that optax and both libraries give to what must stay below 1.
 _DECAYS = ("momentum", "gamma", "decay", "payload_decay", "b1", "b2", "b3")
@@ -37,7 +38,7 @@ def check_rate(name: str, value: Any, hint: str) -> None:
         check_number(name, value, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
 
 
-def check_transformation(name: str, value: Any, example: str) -> None:
+def check_transformation(name: str, value: object, example: str) -> None:
     """Raises TypeError unless `value` is an optax transformation."""
     if not (callable(getattr(value, "init", None)) and callable(getattr(value, "update", None))):
         given = f"{value.__qualname__}, uncalled" if inspect.isroutine(value) else repr(value)
@@ -51,13 +52,13 @@ def check_momentum(name: str, value: Any) -> None:
     check_number(name, value, "in [0, 1)", lambda x: 0 <= x < 1, "Use 0 for none; typical: 0.9.")
 
 
-def check_one_of(name: str, value: Any, allowed: tuple[str, ...]) -> None:
+def check_one_of(name: str, value: object, allowed: tuple[str, ...]) -> None:
     """Raises ValueError unless `value` is one of `allowed`."""
     if value not in allowed:
         raise ValueError(f"{name} must be one of {allowed}, got {value!r}. Use {allowed[0]!r} if in doubt.")
 
 
-def check_hyperparams(state: Any) -> None:
+def check_hyperparams(state: OptState) -> None:
     """Raises ValueError if optax.inject_hyperparams has rounded a decay to 1, such as 0.999 for bfloat16 parameters."""
     for path, x in named_leaves(state):
         *_, holder, name = ("", *path.split("/"))
@@ -73,18 +74,18 @@ def _check_not_rounded(name: str, x: Any) -> None:
         )
 
 
-def _is_low_precision(x: Any) -> bool:
+def _is_low_precision(x: object) -> bool:
     dtype = getattr(x, "dtype", np.dtype(np.float32))
     return jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
 
 
-def reads_loss(state: Any) -> bool:
+def reads_loss(state: OptState) -> bool:
     """Returns whether an optax state contains `reduce_on_plateau`, which needs the loss."""
     is_it = lambda x: type(x).__name__ == "ReduceLROnPlateauState"  # noqa: E731
     return any(map(is_it, jax.tree.leaves(state, is_leaf=is_it)))
 
 
-def warn_if_low_precision(params: Any) -> None:
+def warn_if_low_precision(params: Params) -> None:
     """Warns about the first parameter whose dtype has too few bits for small updates."""
     for name, x in named_leaves(params):
         if _is_low_precision(x):
@@ -97,7 +98,7 @@ def warn_if_low_precision(params: Any) -> None:
             return
 
 
-def check_floating(params: Any) -> None:
+def check_floating(params: Params) -> None:
     """Raises TypeError for the first leaf that is not floating-point."""
     for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
         dtype = jax.dtypes.canonicalize_dtype(jax.numpy.result_type(leaf))

@@ -20,7 +20,7 @@ from jax.interpreters import mlir, partial_eval
 _SM_90 = 90
 
 
-def _require_attributes(library: str, owner: Any, *names: str) -> Any:
+def _require_attributes(library: str, owner: object, *names: str) -> Any:
     try:
         return operator.attrgetter(*names)(owner)
     except AttributeError as error:

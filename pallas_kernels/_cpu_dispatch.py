@@ -13,6 +13,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from _scape_common.mesh.shared_map import is_shared, on_own_device
+from _scape_common.typing import PyTree
 from pallas_kernels._dispatch import _is_auto_partitioned
 from pallas_kernels._pallas import equally_varying
 
@@ -147,7 +148,7 @@ def _tangent_transpose_rule(cotangent: Any, *args: Any, known: int, back: Callab
 
 
 def _tangent_batching_rule(
-    args: Any, dimensions: Any, *, known: int, like: Any, **forms: Callable
+    args: Any, dimensions: Any, *, known: int, like: PyTree, **forms: Callable
 ) -> tuple[jax.Array, int]:
     args = jax.vmap(lambda *x: x, tuple(dimensions))(*args)
     like = jax.make_jaxpr(lambda x: jax.lax.broadcast(x, args[0].shape[:1]))(like).out_avals[0]

@@ -16,6 +16,7 @@ import jax
 import numpy as np
 
 from _scape_common.arrays.trees import path_name
+from _scape_common.typing import PyTree
 
 
 def nnx() -> Any:
@@ -23,30 +24,30 @@ def nnx() -> Any:
     return sys.modules.get("flax.nnx")
 
 
-def is_nnx_object(x: Any) -> bool:
+def is_nnx_object(x: object) -> bool:
     """Returns whether `x` is a module, an optimizer or another object of flax.nnx."""
     return nnx() is not None and isinstance(x, getattr(nnx(), "Pytree", None) or nnx().Object)
 
 
-def is_nnx_variable(x: Any) -> bool:
+def is_nnx_variable(x: object) -> bool:
     return nnx() is not None and isinstance(x, nnx().Variable)
 
 
-def is_box(x: Any) -> bool:
+def is_box(x: object) -> bool:
     """Returns whether `x` is an nnx.Variable or a linen.Partitioned, which wrap an array with sharding metadata."""
     meta = sys.modules.get("flax.core.meta")
     return is_nnx_variable(x) or (meta is not None and isinstance(x, meta.Partitioned))
 
 
-def is_equinox(x: Any) -> bool:
+def is_equinox(x: object) -> bool:
     return "equinox" in sys.modules and isinstance(x, sys.modules["equinox"].Module)
 
 
-def is_array(x: Any) -> bool:
+def is_array(x: object) -> bool:
     return isinstance(x, jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct)
 
 
-def find_nodes(tree: Any, is_wanted: Callable[[Any], bool]) -> list[Any]:
+def find_nodes(tree: PyTree, is_wanted: Callable[[Any], bool]) -> list[Any]:
     """Returns the outermost nodes of a pytree that satisfy `is_wanted`."""
     return [x for x in jax.tree.leaves(tree, is_leaf=is_wanted) if is_wanted(x)]
 

@@ -11,6 +11,7 @@ from jax import lax
 from _scape_common.adapters.micro_batches import scale_by_share, split_micro_batches
 from _scape_common.adapters.partition import Changes, Rest, apply_changes
 from _scape_common.mesh.shared_map import loop_over_workers
+from _scape_common.typing import Batch, Params, PyTree
 
 # The key of auxiliary values that must not be averaged, such as counts and predictions.
 UNWEIGHTED = "(unweighted)"
@@ -34,9 +35,9 @@ class LossAndGrads(NamedTuple):
 
 def accumulate_gradients(
     loss_fn: Callable[[Any, Any], Any],
-    params: Any,
+    params: Params,
     rest: Rest,
-    batch: Any,
+    batch: Batch,
     *,
     accumulate: int = 1,
     has_aux: bool = False,
@@ -55,7 +56,7 @@ def accumulate_gradients(
       frozen: for each parameter, whether its gradient is replaced by 0. By default none is.
     """
 
-    def run(params: Any, rest: Rest, micro_batch: Any) -> tuple[jax.Array, Any]:
+    def run(params: Params, rest: Rest, micro_batch: Batch) -> tuple[jax.Array, Any]:
         if any(frozen):
             leaves, treedef = jax.tree.flatten(params)
             stopped = [lax.stop_gradient(x) if stop else x for x, stop in zip(leaves, frozen, strict=True)]
@@ -71,14 +72,14 @@ def accumulate_gradients(
 def _scan_micro_batches(
     run: Callable[..., Any],
     accumulate: int,
-    params: Any,
+    params: Params,
     rest: Rest,
-    batch: Any,
+    batch: Batch,
     share: Callable[[Any], jax.Array] | None,
 ) -> LossAndGrads:
     """Accumulates one worker's gradients of `run`, which maps (params, rest, micro-batch) to (loss, (aux, changes))."""
 
-    def value_and_grad(params: Any, rest: Rest, micro_batch: Any) -> LossAndGrads:
+    def value_and_grad(params: Params, rest: Rest, micro_batch: Batch) -> LossAndGrads:
         (loss, (aux, changes)), grads = jax.value_and_grad(run, has_aux=True, allow_int=True)(
             params, rest, micro_batch
         )
@@ -97,7 +98,7 @@ def _scan_micro_batches(
     micro = split_micro_batches(batch, accumulate)
 
     # Each term is scaled before it is added, since dividing after the loop would be one more pass over all gradients.
-    def add_micro_batch(carry: Any, micro_batch: Any) -> Any:
+    def add_micro_batch(carry: PyTree, micro_batch: Batch) -> Any:
         total, held = carry
         loss, grads, aux, changes, unweighted = value_and_grad(params, apply_changes(rest, held), micro_batch)
         new = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
@@ -116,7 +117,7 @@ def _scan_micro_batches(
     return LossAndGrads(loss, grads, jax.tree.map(lambda x: jnp.sum(x, axis=0), aux), changes, unweighted)
 
 
-def _mutated_leaves(run: Callable[..., Any], params: Any, rest: Rest, micro: Any) -> Changes:
+def _mutated_leaves(run: Callable[..., Any], params: Params, rest: Rest, micro: Batch) -> Changes:
     """Returns the non-trainable leaves that the loss function mutates, with None for those that a scan need not carry."""
     leaves = jax.tree.leaves(rest)
     if not leaves:

@@ -17,6 +17,7 @@ from _scape_common.arrays.digest import digest
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import is_spec
 from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.typing import Params, PyTree, Specs
 
 _REMEDY = "Initialise from one seed, or broadcast worker 0's parameters."
 
@@ -43,13 +44,13 @@ def place_param(x: Any, sharding: NamedSharding) -> jax.Array:
     return jax.device_put(jnp.asarray(x, jnp.result_type(x)), sharding)
 
 
-def copy_aliased_buffers(donated: Any, kept: Any) -> Any:
+def copy_aliased_buffers(donated: PyTree, kept: PyTree) -> Any:
     """Makes a pytree safe to donate, by copying each array whose buffer occurs twice in it or also in `kept`.
 
     XLA refuses such a call on one device, and on several it crashes.
     """
 
-    def buffer_pointers(x: Any) -> set[int]:
+    def buffer_pointers(x: jax.Array) -> set[int]:
         if not isinstance(x, jax.Array) or isinstance(x, jax.core.Tracer) or x.is_deleted() or not x.size:
             return set()
         if is_key(x):  # JAX does not expose a key's buffer without a copy
@@ -80,10 +81,10 @@ def _has_sharding(x: jax.Array, sharding: NamedSharding) -> bool:
 
 
 def check_initial_params(
-    params: Any,
+    params: Params,
     mesh: Mesh,
     workers: tuple[str, ...],
-    specs: Any = PartitionSpec(),
+    specs: Specs = PartitionSpec(),
     parts: tuple[str, ...] = (),
     *,
     finite: bool = False,
@@ -133,7 +134,7 @@ def check_initial_params(
         )
 
 
-def _check_same_trees(params: Any, mesh: Mesh, workers: tuple[str, ...]) -> None:
+def _check_same_trees(params: Params, mesh: Mesh, workers: tuple[str, ...]) -> None:
     """Checks that all processes have the same leaves, shapes and dtypes.
 
     Otherwise they would compile different programs and deadlock. Communicates 8 bytes a device between processes, and

@@ -5,11 +5,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import Batch, PyTree
 
-def split_micro_batches(batch: Any, count: int) -> Any:
+
+def split_micro_batches(batch: Batch, count: int) -> Any:
     """Reshapes each array to a leading axis of `count` micro-batches, preserving Explicit shardings."""
 
-    def reshape(x: Any) -> jax.Array:
+    def reshape(x: jax.Array) -> jax.Array:
         spec = jax.typeof(x).sharding.spec
         sharding = jax.sharding.PartitionSpec(None, *spec) if any(spec) else None
         return jnp.reshape(x, (count, x.shape[0] // count, *x.shape[1:]), out_sharding=sharding)
@@ -22,6 +24,6 @@ def relative_weight(weight: jax.Array, mean: jax.Array) -> jax.Array:
     return jnp.where(mean == 0, 0.0, weight / jnp.where(mean == 0, 1.0, mean))
 
 
-def scale_by_share(tree: Any, share: jax.Array) -> Any:
+def scale_by_share(tree: PyTree, share: jax.Array) -> Any:
     """Multiplies each array by `share`. A share of 0 gives 0, even for the NaN mean of an empty batch."""
     return jax.tree.map(lambda x: jnp.where(share == 0, 0, share * x).astype(x.dtype), tree)

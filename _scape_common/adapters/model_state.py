@@ -8,9 +8,10 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.collectives import low_latency
+from _scape_common.typing import PyTree
 
 
-def is_key(x: Any) -> bool:
+def is_key(x: object) -> bool:
     """Returns whether `x` is an array of typed PRNG keys, as from `jax.random.key`."""
     return jnp.issubdtype(getattr(x, "dtype", jnp.float32), jax.dtypes.prng_key)
 
@@ -20,7 +21,7 @@ def is_raw_key(x: Any) -> bool:
     return x.dtype == jnp.uint32 and x.shape == jax.eval_shape(lambda: jax.random.PRNGKey(0)).shape
 
 
-def split_keys(tree: Any) -> tuple[Any, Any]:
+def split_keys(tree: PyTree) -> tuple[Any, Any]:
     """Splits every PRNG key in a pytree, and returns (the tree to carry on, the tree to use now)."""
 
     def split(key: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -32,7 +33,7 @@ def split_keys(tree: Any) -> tuple[Any, Any]:
     return treedef.unflatten([x for x, _ in pairs]), treedef.unflatten([x for _, x in pairs])
 
 
-def per_worker_keys(tree: Any, worker: jax.Array) -> Any:
+def per_worker_keys(tree: PyTree, worker: jax.Array) -> Any:
     """Folds the worker index into every PRNG key. Worker 0 keeps its keys, and so matches a single-device run."""
 
     def fold_in_worker(key: jax.Array) -> jax.Array:
@@ -50,7 +51,7 @@ def per_worker_key(x: Any, worker: jax.Array) -> Any:
     return per_worker_keys(x, worker)
 
 
-def synchronize_state(tree: Any, axes: tuple[str, ...]) -> Any:
+def synchronize_state(tree: PyTree, axes: tuple[str, ...]) -> Any:
     """Averages floating-point leaves over the workers, and broadcasts all other leaves from worker 0.
 
     Communicates one all-reduce of the tree.
@@ -71,13 +72,13 @@ def synchronize_state(tree: Any, axes: tuple[str, ...]) -> Any:
     return jax.tree.map(from_sum, tree, low_latency.psum(jax.tree.map(to_summand, tree), axes))
 
 
-def broadcast_from(tree: Any, is_it: jax.Array, axes: tuple[str, ...]) -> Any:
+def broadcast_from(tree: PyTree, is_it: jax.Array, axes: tuple[str, ...]) -> Any:
     """Broadcasts a pytree, bit for bit, from the one worker on which `is_it` is true, using one all-reduce."""
     sent = jax.tree.map(lambda x: jnp.where(is_it, _to_bits(x), 0), tree)
     return jax.tree.map(_from_bits, lax.psum(sent, axes), tree)
 
 
-def exact_mean(tree: Any, axes: tuple[str, ...]) -> Any:
+def exact_mean(tree: PyTree, axes: tuple[str, ...]) -> Any:
     """Averages like `synchronize_state`, but keeps the exact bits of replicated values. It takes two all-reduces."""
     first = broadcast_from(tree, lax.axis_index(axes) == 0, axes)
     offsets = synchronize_state(
@@ -107,6 +108,6 @@ def _from_bits(bits: jax.Array, like: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(bits, like.dtype) if _is_floating(like) else bits.astype(like.dtype)
 
 
-def unwrap_keys(tree: Any) -> Any:
+def unwrap_keys(tree: PyTree) -> Any:
     """Replaces each typed PRNG key in a pytree by its raw uint32 data."""
     return jax.tree.map(lambda x: jax.random.key_data(x) if is_key(x) else x, tree)

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 
 from _scape_common.adapters.flatten import is_array, is_equinox, nnx
 from _scape_common.adapters.model_state import is_key, split_keys
+from _scape_common.typing import Batch, Filter, Model, Params, PyTree
 
 Changes = list[Any]  # the new value of each non-trainable leaf, or None if it is unchanged
 
@@ -30,19 +31,19 @@ class Rest(Protocol):
     @property
     def is_nothing(self) -> bool: ...
 
-    def join(self, trained: Any) -> Any:
+    def join(self, trained: Params) -> Any:
         """Combines the trainable parameters with this state into a model."""
 
-    def write(self, model: Any, trained: Any) -> Any:
+    def write(self, model: Model, trained: Params) -> Any:
         """Combines the trainable parameters with this state, updating `model` in place if it is mutable."""
 
     def run(
-        self, loss_fn: Callable[[Any, Any], Any], trained: Any, batch: Any, has_aux: bool
+        self, loss_fn: Callable[[Any, Any], Any], trained: Params, batch: Batch, has_aux: bool
     ) -> tuple[jax.Array, dict[str, jax.Array], Changes]:
         """Calls the loss function, and returns (loss, auxiliary scalars by name, state changes)."""
 
 
-def partition_model(model: Any, wrt: Any = None) -> tuple[Any, Any]:
+def partition_model(model: Model, wrt: Filter = None) -> tuple[Any, Any]:
     """Splits a model into its trainable parameters and its non-trainable state.
 
     Args:
@@ -77,19 +78,19 @@ def partition_model(model: Any, wrt: Any = None) -> tuple[Any, Any]:
     return model[wrt], _DictRest({name: x for name, x in model.items() if name != wrt}, wrt)
 
 
-def partition_nnx(objects: Any, wrt: Any) -> tuple[Any, Rest]:
+def partition_nnx(objects: Any, wrt: Filter) -> tuple[Any, Rest]:
     """Splits an nnx object, or a list of them, into the variables that pass the filter `wrt` and the rest."""
     graphdef, trained, others = nnx().split(objects, nnx().Param if wrt is None else wrt, ...)
     return trained, _ModuleRest(graphdef, others)
 
 
-def apply_changes(rest: Any, changes: Changes) -> Any:
+def apply_changes(rest: PyTree, changes: Changes) -> Any:
     """Replaces each leaf of the non-trainable state for which `changes` has a new value."""
     leaves, treedef = jax.tree.flatten(rest)
     return treedef.unflatten([x if new is None else new for x, new in zip(leaves, changes, strict=True)])
 
 
-def diff_state(before: Any, after: Any) -> Changes:
+def diff_state(before: PyTree, after: PyTree) -> Changes:
     """Returns the leaves of `after` that are new tracers, cast to their dtypes in `before`, and None for the others.
 
     Raises:
@@ -121,14 +122,14 @@ class _DictRest:
     def is_nothing(self) -> bool:
         return self.name is None
 
-    def join(self, trained: Any) -> Any:
+    def join(self, trained: Params) -> Any:
         return trained if self.name is None else {**self.others, self.name: trained}
 
-    def write(self, model: Any, trained: Any) -> Any:
+    def write(self, model: Model, trained: Params) -> Any:
         return self.join(trained)
 
     def run(
-        self, loss_fn: Callable[[Any, Any], Any], trained: Any, batch: Any, has_aux: bool
+        self, loss_fn: Callable[[Any, Any], Any], trained: Params, batch: Batch, has_aux: bool
     ) -> tuple[jax.Array, dict[str, jax.Array], Changes]:
         # A pure function cannot advance its keys, so each call gets fresh ones.
         carried, fresh = split_keys(self.others)
@@ -159,16 +160,16 @@ class _ModuleRest:
     def is_nothing(self) -> bool:
         return False  # the structure is always needed
 
-    def join(self, trained: Any) -> Any:
+    def join(self, trained: Params) -> Any:
         # Variables can only be mutated in the trace that created them, so they are copied.
         return nnx().merge(self.graphdef, *jax.tree.map(lambda x: x, (trained, self.state)))
 
-    def write(self, model: Any, trained: Any) -> Any:
+    def write(self, model: Model, trained: Params) -> Any:
         nnx().update(model, trained, self.state)
         return model
 
     def run(
-        self, loss_fn: Callable[[Any, Any], Any], trained: Any, batch: Any, has_aux: bool
+        self, loss_fn: Callable[[Any, Any], Any], trained: Params, batch: Batch, has_aux: bool
     ) -> tuple[jax.Array, dict[str, jax.Array], Changes]:
         model = self.join(trained)
         loss, aux = _unpack_loss_and_aux(loss_fn(model, batch), has_aux)
@@ -178,7 +179,7 @@ class _ModuleRest:
         return loss, _aux_to_float32(aux), diff_state(self.state, kept)
 
 
-def _unpack_loss_and_aux(result: Any, has_aux: bool) -> tuple[jax.Array, dict[str, Any]]:
+def _unpack_loss_and_aux(result: PyTree, has_aux: bool) -> tuple[jax.Array, dict[str, Any]]:
     if not has_aux:
         if isinstance(result, tuple):
             raise TypeError(

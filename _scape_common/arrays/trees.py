@@ -6,6 +6,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.typing import PyTree
+
 
 def path_name(path: tuple) -> str:
     """Formats a leaf's key path as "layers/attention/query/kernel", without the trailing `.value` of flax.nnx."""
@@ -13,17 +15,17 @@ def path_name(path: tuple) -> str:
     return re.sub(r"[/.]value$", "", name) or "(root)"
 
 
-def named_leaves(tree: Any) -> list[tuple[str, Any]]:
+def named_leaves(tree: PyTree) -> list[tuple[str, Any]]:
     return [(path_name(path), x) for path, x in jax.tree_util.tree_flatten_with_path(tree)[0]]
 
 
-def tree_signature(tree: Any) -> tuple[Any, ...]:
+def tree_signature(tree: PyTree) -> tuple[Any, ...]:
     """Returns a hashable key of a pytree's structure and shapes, cheaply enough for every step."""
     leaves, treedef = jax.tree.flatten(tree)
     return treedef, *[getattr(x, "shape", ()) for x in leaves]
 
 
-def describe_mismatch(given: Any, wanted: Any) -> str | None:
+def describe_mismatch(given: PyTree, wanted: PyTree) -> str | None:
     """Describes the first leaf whose path or shape differs between two pytrees, or returns None if they match."""
     found, expected = ({name: np.shape(x) for name, x in named_leaves(tree)} for tree in (given, wanted))
     for name, shape in expected.items():

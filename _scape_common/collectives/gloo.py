@@ -18,11 +18,12 @@ from jax import lax
 
 from _scape_common.arrays.finite import is_computed
 from _scape_common.collectives import low_latency
+from _scape_common.typing import PyTree
 
 Pairs = tuple[tuple[int, int], ...]
 
 
-def swap(tree: Any, axis_name: str, pairs: Pairs, turn: jax.Array | None = None) -> Any:
+def swap(tree: PyTree, axis_name: str, pairs: Pairs, turn: jax.Array | None = None) -> Any:
     """Swaps a pytree, bit for bit, between the two workers of each pair by a pairwise all-reduce.
 
     Sums of integers wrap around, so a worker can subtract its own tree again. Each sends its tree once.
@@ -40,7 +41,7 @@ def swap(tree: Any, axis_name: str, pairs: Pairs, turn: jax.Array | None = None)
     return jax.tree.map(lambda t, w, x: from_words(t - w, x), total, words, tree)
 
 
-def permute_sequentially(tree: Any, axis_name: str, messages: tuple[Pairs, ...]) -> tuple[Any, ...]:
+def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ...]) -> tuple[Any, ...]:
     """Runs one `ppermute` after another and returns the received pytrees, with zeros where nothing arrives.
 
     messages: (source, destination) pairs as for lax.ppermute. The whole tree travels as one array.
@@ -63,7 +64,7 @@ def permute_sequentially(tree: Any, axis_name: str, messages: tuple[Pairs, ...])
 
 
 def swap_sequentially(
-    tree: Any, axis_name: str, matchings: tuple[Pairs, ...], brought: np.ndarray
+    tree: PyTree, axis_name: str, matchings: tuple[Pairs, ...], brought: np.ndarray
 ) -> tuple[Any, ...]:
     """Runs the pairwise swaps of one matching after another, and returns the received pytree for each message.
 
@@ -85,7 +86,7 @@ def swap_sequentially(
     )
 
 
-def map_packed(collective: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
+def map_packed(collective: Callable[[jax.Array], jax.Array], tree: PyTree) -> Any:
     """Applies a collective over the leading axis to all leaves in one call, by packing them into uint32 words."""
     leaves, treedef = jax.tree.flatten(tree)
     words = list(map(jax.vmap(as_words), leaves))

@@ -15,6 +15,7 @@ import numpy as np
 from jax import lax
 
 from _scape_common.mesh.axis import assume_replicated, is_simulated
+from _scape_common.typing import PyTree
 
 AxisName = str | tuple[str, ...]
 # Smaller arrays are concatenated into buckets. Copying a larger one would be noticeable on a fast link.
@@ -35,7 +36,7 @@ def is_small_message(num_bytes: int) -> bool:
     return 0 < num_bytes <= _DIRECT_BYTES
 
 
-def map_bucketed(function: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
+def map_bucketed(function: Callable[[jax.Array], jax.Array], tree: PyTree) -> Any:
     """Maps an elementwise function over a pytree, concatenating the small arrays of each dtype into one call."""
     leaves, treedef = jax.tree.flatten(tree)
     groups: dict[Any, list[int]] = {}
@@ -55,7 +56,7 @@ def map_bucketed(function: Callable[[jax.Array], jax.Array], tree: Any) -> Any:
     return treedef.unflatten([results[i] for i in range(len(leaves))])
 
 
-def psum(tree: Any, axis_name: AxisName) -> Any:
+def psum(tree: PyTree, axis_name: AxisName) -> Any:
     """All-reduces a pytree like `lax.psum`. Between CPU processes it sums in another order, and may send 8 KiB more."""
     plain = functools.partial(lax.psum, axis_name=axis_name)
     if not is_between_processes(axis_name) or not jax.tree.leaves(tree):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
-from _scape_common.typing import PyTreeDef
+from _scape_common.typing import Params, PyTree, PyTreeDef, Shaped, Specs
 
 
 class Parts(NamedTuple):
@@ -28,7 +28,7 @@ class Parts(NamedTuple):
     copies: tuple[int, ...]
 
 
-def is_spec(x: Any) -> bool:
+def is_spec(x: object) -> bool:
     return isinstance(x, PartitionSpec)
 
 
@@ -39,7 +39,7 @@ def axes_in(spec: PartitionSpec) -> tuple[str, ...]:
     )
 
 
-def restrict_specs(specs: Any, axes: Iterable[str]) -> Any:
+def restrict_specs(specs: Specs, axes: Iterable[str]) -> Any:
     """Removes all axes but `axes` from PartitionSpecs, as a `shard_map` that is manual over `axes` requires."""
     kept = set(axes)
 
@@ -78,16 +78,16 @@ class Replica:
             self.axes, tuple(self.devices // math.prod(self.sizes[a] for a in names) for names in named)
         )
 
-    def part(self, params: Any) -> Any:
+    def part(self, params: Params) -> Any:
         """Returns the ShapeDtypeStructs of one device's parameter shards."""
 
-        def shard_struct(x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+        def shard_struct(x: Shaped, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
             num_shards = [math.prod(self.sizes[a] for a in axes_in(PartitionSpec(entry))) for entry in spec]
             return jax.ShapeDtypeStruct([n // c for n, c in zip(x.shape, num_shards, strict=True)], x.dtype)
 
         return jax.tree.map(shard_struct, params, self.specs)
 
-    def on_parts(self, fn: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+    def on_parts(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Maps `fn` over each device's shards, for use inside a `shard_map` that is manual over the worker axes."""
         return jax.shard_map(
             fn,
@@ -98,7 +98,7 @@ class Replica:
         )
 
 
-def make_replica(params: Any, specs: Any, mesh: Mesh, workers: tuple[str, ...]) -> Replica:
+def make_replica(params: Params, specs: Specs, mesh: Mesh, workers: tuple[str, ...]) -> Replica:
     """Builds a `Replica`, after validating the PartitionSpecs against the parameters and the mesh.
 
     Args:
@@ -119,7 +119,7 @@ def make_replica(params: Any, specs: Any, mesh: Mesh, workers: tuple[str, ...]) 
             "models.param_specs(config) gives one."
         )
 
-    def validate_and_pad(path: Any, x: Any, spec: PartitionSpec) -> PartitionSpec:
+    def validate_and_pad(path: Any, x: Shaped, spec: PartitionSpec) -> PartitionSpec:
         name, names = jax.tree_util.keystr(path, simple=True, separator="/"), axes_in(spec)
         if unknown := [a for a in names if a not in inner]:
             raise ValueError(
@@ -144,7 +144,7 @@ def make_replica(params: Any, specs: Any, mesh: Mesh, workers: tuple[str, ...]) 
     return Replica(padded_specs, tuple(inner), inner)
 
 
-def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica: Replica | None) -> Any:
+def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], replica: Replica | None) -> Any:
     """Returns the PartitionSpecs of an arbitrarily nested optimizer state.
 
     Args:
@@ -156,7 +156,7 @@ def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica:
     """
     params = None if replica is None else jax.tree.structure(replica.specs, is_leaf=is_spec)
 
-    def walk(node: Any, lead: tuple[Any, ...]) -> Any:
+    def walk(node: PyTree, lead: tuple[Any, ...]) -> Any:
         if node is None:
             return None
         if replica is not None and replica.axes not in lead and _mirrors_params(node, params):
@@ -176,7 +176,7 @@ def state_specs(tree: Any, lead: tuple[Any, ...], own: tuple[Any, ...], replica:
     return walk(tree, lead)
 
 
-def _mirrors_params(node: Any, params: PyTreeDef) -> bool:
+def _mirrors_params(node: PyTree, params: PyTreeDef) -> bool:
     """Returns whether `node` has the parameters' tree structure, with an array, None or a MaskedNode at each leaf."""
     try:
         found = params.flatten_up_to(node)

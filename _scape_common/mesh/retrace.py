@@ -11,17 +11,18 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import JaxprEqn, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.jaxpr_interpreter import bind_equation, interpret, source_context
 from _scape_common.mesh.replica import axes_in
 from _scape_common.mesh.user_mesh import is_bound, on_mesh, typed_spec
+from _scape_common.typing import PyTree, Shaped
 
 _PLACEHOLDER_AXIS = "(workers)"  # stands for the worker axes in a trace outside of shard_map
 
 
-def sum_over_workers(tree: Any, axes: tuple[str, ...]) -> Any:
+def sum_over_workers(tree: PyTree, axes: tuple[str, ...]) -> Any:
     """Sums a pytree over the workers, inside a function that `map_with_retrace` runs."""
     return jax.lax.psum(tree, axes if is_bound(axes) else _PLACEHOLDER_AXIS)
 
@@ -54,7 +55,7 @@ def map_with_retrace(
     return mapped(per_worker, consts)
 
 
-def _check_constraints(jaxpr: Any, axes: tuple[str, ...]) -> None:
+def _check_constraints(jaxpr: Jaxpr, axes: tuple[str, ...]) -> None:
     """Raises ValueError if a sharding constraint in the jaxpr names a worker axis, which JAX only reports later."""
     for eqn in jaxpr.eqns:
         is_constraint = eqn.primitive.name == "sharding_constraint"
@@ -95,7 +96,7 @@ def _retrace(
             continue
 
         def per_worker(
-            consts: list[Any], *args: Any, jaxpr: Any = closed.jaxpr, results: Any = results
+            consts: list[Any], *args: Any, jaxpr: Jaxpr = closed.jaxpr, results: Any = results
         ) -> Any:
             return jax.tree.structure(results).unflatten(
                 _eval_in_worker(jaxpr, axes, consts, *jax.tree.leaves(args))
@@ -118,7 +119,7 @@ def _mesh_with_traced_axis_types(traced: Mesh | AbstractMesh, axes: tuple[str, .
     return jax.sharding.get_abstract_mesh().update_axis_types(types)
 
 
-def _struct_with_sharding(x: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+def _struct_with_sharding(x: Shaped, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding, weak_type=x.weak_type)
 
 
@@ -131,7 +132,7 @@ def _drop_axes_from_spec(spec: PartitionSpec, axes: tuple[str, ...]) -> Partitio
     return PartitionSpec(*map(drop_axes, spec))
 
 
-def _eval_in_worker(jaxpr: Any, axes: tuple[str, ...], consts: list[Any], *args: Any) -> list[Any]:
+def _eval_in_worker(jaxpr: Jaxpr, axes: tuple[str, ...], consts: list[Any], *args: Any) -> list[Any]:
     """Evaluates a jaxpr that was traced on the global mesh inside one worker."""
 
     def evaluate(index: int, eqn: JaxprEqn, operands: list[Any]) -> list[Any]:

@@ -15,8 +15,8 @@ from _scape_common.typing import Specs
 def shard_map_any_mesh(
     fn: Callable,
     mesh: Any,
-    in_specs: Any,
-    out_specs: Any,
+    in_specs: Specs,
+    out_specs: Specs,
     *,
     results: Specs = None,
     apart: tuple[str, ...] = (),

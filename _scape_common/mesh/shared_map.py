@@ -21,6 +21,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from _scape_common.mesh.axis import assume_replicated
 from _scape_common.mesh.replica import axes_in, is_spec
 from _scape_common.mesh.shared_mesh import SharedMesh
+from _scape_common.typing import PyTree, Specs
 
 
 class _MapContext(NamedTuple):
@@ -58,7 +59,7 @@ def all_gather(x: jax.Array, axis_name: Any) -> jax.Array:
 
 
 def shared_map(
-    fn: Callable, workers: SharedMesh, in_specs: Any, out_specs: Any, apart: Sequence[str] = ()
+    fn: Callable, workers: SharedMesh, in_specs: Specs, out_specs: Specs, apart: Sequence[str] = ()
 ) -> Callable:
     """Maps `fn` over workers that share devices, like `jax.shard_map`, for use inside `jax.jit`.
 
@@ -82,11 +83,13 @@ def shared_map(
     return on_devices
 
 
-def _vmap_over_axis(fn: Callable, workers: SharedMesh, axis: str, in_specs: Any, out_specs: Any) -> Callable:
+def _vmap_over_axis(
+    fn: Callable, workers: SharedMesh, axis: str, in_specs: Specs, out_specs: Specs
+) -> Callable:
     """Maps `fn` over the workers of one axis by `vmap`, splitting and joining arrays as the specs say."""
     size = workers.shape[axis]
 
-    def sharded_dims(specs: Any, tree: Any) -> list[int | None]:
+    def sharded_dims(specs: Specs, tree: PyTree) -> list[int | None]:
         """Returns each leaf's dimension that is sharded over the axis, or None."""
         is_split = lambda entry: size > 1 and axis in axes_in(PartitionSpec(entry))  # noqa: E731
         leaf_specs = jax.tree.leaves(jax.tree.broadcast(specs, tree, is_leaf=is_spec), is_leaf=is_spec)
@@ -188,10 +191,10 @@ def on_own_device(fn: Callable) -> Callable:
     )
 
 
-def _find_aliases(args: Any, results: Any) -> list[int | None]:
+def _find_aliases(args: Any, results: PyTree) -> list[int | None]:
     """Returns, for each result leaf, the index of the argument leaf with the same path, shape and dtype, or None."""
 
-    def signatures(tree: Any) -> list[Any]:
+    def signatures(tree: PyTree) -> list[Any]:
         types = [(path, jax.typeof(x)) for path, x in jax.tree.leaves_with_path(tree)]
         return [(path, x.shape, x.dtype) for path, x in types]
 

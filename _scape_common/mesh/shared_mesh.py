@@ -143,5 +143,5 @@ def check_unshared(workers: Workers, option: str, is_given: bool) -> None:
         )
 
 
-def _is_positive_int(x: Any) -> bool:
+def _is_positive_int(x: object) -> bool:
     return isinstance(x, numbers.Integral) and not isinstance(x, bool) and int(x) >= 1

@@ -13,6 +13,7 @@ from jax.interpreters import mlir
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from _scape_common.mesh.replica import restrict_specs
+from _scape_common.typing import PyTree, Shaped, Specs
 
 
 def is_bound(axes: tuple[str, ...]) -> bool:
@@ -24,7 +25,7 @@ def is_bound(axes: tuple[str, ...]) -> bool:
     return True
 
 
-def find_mesh(axes: tuple[str, ...], tree: Any) -> AbstractMesh | None:
+def find_mesh(axes: tuple[str, ...], tree: PyTree) -> AbstractMesh | None:
     """Returns the mesh of `jax.set_mesh` or of the arrays if it has `axes` as non-manual axes, and None otherwise."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty:
@@ -33,7 +34,7 @@ def find_mesh(axes: tuple[str, ...], tree: Any) -> AbstractMesh | None:
     return None if mesh.empty or not set(axes) <= set(mesh.axis_names) - set(mesh.manual_axes) else mesh
 
 
-def typed_spec(x: Any) -> PartitionSpec:
+def typed_spec(x: Shaped) -> PartitionSpec:
     """Returns the PartitionSpec in an array's type, which covers only Explicit axes."""
     return PartitionSpec(*jax.typeof(x).sharding.spec)
 
@@ -45,14 +46,14 @@ def on_mesh(mesh: AbstractMesh) -> Iterator[None]:
         yield
 
 
-def reshard_explicit(tree: Any, specs: Any) -> Any:
+def reshard_explicit(tree: PyTree, specs: Specs) -> Any:
     """Reshards arrays according to `specs` along the Explicit axes of the context's mesh."""
     explicit = jax.sharding.get_abstract_mesh().explicit_axes
     return jax.reshard(tree, restrict_specs(specs, explicit))
 
 
 def shard_map_workers(
-    fn: Callable[..., Any], axes: tuple[str, ...], in_specs: tuple[Any, ...], out_specs: Any
+    fn: Callable[..., Any], axes: tuple[str, ...], in_specs: tuple[Any, ...], out_specs: Specs
 ) -> Callable[..., Any]:
     """Wraps `fn` in a `shard_map` over the worker axes of the context's mesh, leaving the other axes to XLA.
 
@@ -98,7 +99,7 @@ def prepend_worker_axes(spec: PartitionSpec, axes: tuple[str, ...]) -> Partition
     return PartitionSpec((*axes, *(a for a in inner if a not in axes)), *others)
 
 
-def propagation_barrier(tree: Any) -> Any:
+def propagation_barrier(tree: PyTree) -> Any:
     """Returns the arrays unchanged, but stops XLA from propagating shardings through them."""
     return jax.tree.map(_barrier_p.bind, tree)
 

@@ -13,6 +13,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.typing import PyTree
+
 # Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
 SMALL = 1 << 16
 
@@ -37,7 +39,7 @@ class Bucketing:
         """Returns the padded size of one device's shard of a bucket."""
         return -(-size // (self.num_devices * self.multiple)) * self.multiple
 
-    def cut(self, tree: Any) -> list[jax.Array]:
+    def cut(self, tree: PyTree) -> list[jax.Array]:
         """Returns this device's float32 shard of each bucket."""
         leaves = [x.astype(jnp.float32) for x in jax.tree.leaves(tree)]
         small = [x.reshape(-1) for x in leaves if x.size < SMALL]
@@ -52,7 +54,7 @@ class Bucketing:
             return padded
         return [x.reshape(self.num_devices, -1)[lax.axis_index(self.island_axis)] for x in padded]
 
-    def join(self, shards: Sequence[jax.Array], like: Any) -> Any:
+    def join(self, shards: Sequence[jax.Array], like: PyTree) -> Any:
         """All-gathers the shards over the island, and restores the structure and shapes of `like`."""
         if self.num_devices > 1:
             shards = [lax.all_gather(x, self.island_axis, tiled=True) for x in shards]
@@ -68,7 +70,7 @@ class Bucketing:
         return treedef.unflatten(out)
 
 
-def bucket_sizes(tree: Any) -> list[int]:
+def bucket_sizes(tree: PyTree) -> list[int]:
     """Returns the unpadded size of each bucket of a pytree, whose leaves may be ShapeDtypeStructs."""
     sizes = [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
     small = [size for size in sizes if size < SMALL]

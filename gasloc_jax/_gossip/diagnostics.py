@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.typing import PyTreeDef
 from gasloc_jax._compat import running_chains
 
 USAGE_ADVICE = (
@@ -54,7 +55,7 @@ def worker_count(axis_name: str | None) -> int:
         raise error from cause
 
 
-def is_outer_state(x: Any) -> bool:
+def is_outer_state(x: object) -> bool:
     """Returns whether `x` is the state of one of this package's outer optimizers."""
     return getattr(type(x), "_fields", ())[:1] == ("round",) and type(x).__module__.startswith("gasloc_jax.")
 
@@ -82,7 +83,7 @@ def warn_if_chained(axis_name: str | None) -> None:
 
 
 @functools.lru_cache(maxsize=16)
-def _acts_as_optimizer(update_fns: tuple[Any, ...], treedef: Any, leaf_types: tuple[Any, ...]) -> bool:
+def _acts_as_optimizer(update_fns: tuple[Any, ...], treedef: PyTreeDef, leaf_types: tuple[Any, ...]) -> bool:
     """Returns whether these transformations turn a positive gradient into a negative update other than -1 times it.
 
     The factor -1 alone correctly turns a worker's parameter change into its pseudo-gradient.

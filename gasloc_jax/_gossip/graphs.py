@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.typing import Scalar
 from gasloc_jax._gossip.consensus import (
     cyclic_growth,
     cyclic_spectral_gap,
@@ -173,7 +174,7 @@ class Pool:
     seed: int | None = None
     all_reduce: bool = False
 
-    def index(self, round: Any) -> Any:
+    def index(self, round: Scalar) -> Any:
         """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
         if len(self.graphs) == 1:
             return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)

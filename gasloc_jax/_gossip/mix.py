@@ -17,9 +17,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import DTypeLike
 
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.mesh.axis import is_simulated
+from _scape_common.typing import Params, PyTree
 from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes
 from gasloc_jax._gossip.diagnostics import worker_count
 from gasloc_jax._gossip.graphs import Graph, Pool
@@ -31,7 +33,7 @@ from pallas_kernels import touched
 Collective = Callable[[jax.Array, str], jax.Array]
 
 
-def has_varying_types(tree: Any, axis_name: str | None) -> bool:
+def has_varying_types(tree: PyTree, axis_name: str | None) -> bool:
     """Returns whether `shard_map` types the pytree as varying (`check_vma=True`), which grouped all-reduces reject."""
     return any(axis_name in jax.typeof(x).manual_axis_type.varying for x in jax.tree.leaves(tree))
 
@@ -39,7 +41,7 @@ def has_varying_types(tree: Any, axis_name: str | None) -> bool:
 def make_mixer(
     topology: Topology | None,
     axis_name: str | None,
-    payload_dtype: Any,
+    payload_dtype: DTypeLike | None,
     payload_block_size: int,
     island_axis: str | None,
     averages: bool = True,
@@ -84,7 +86,7 @@ class Mixer:
         """Returns the topology's graphs for the number of workers on the axis."""
         return self.topology.build(worker_count(self.axis_name))
 
-    def init(self, tree: Any) -> tuple[jax.Array, ...] | None:
+    def init(self, tree: PyTree) -> tuple[jax.Array, ...] | None:
         """Returns this device's zero residual for each bucket, or None if the payload is lossless.
 
         Raises:
@@ -97,7 +99,12 @@ class Mixer:
         return tuple(jnp.zeros((1, buckets.shard_size(size)), jnp.float32) for size in bucket_sizes(tree))
 
     def mix(
-        self, tree: Any, residual: Any, round: jax.Array, turn: jax.Array | None = None, delta: Any = None
+        self,
+        tree: PyTree,
+        residual: PyTree,
+        round: jax.Array,
+        turn: jax.Array | None = None,
+        delta: Params = None,
     ) -> tuple[Any, Any]:
         """Mixes every leaf over this round's graph, and returns the float32 result and the new residual.
 
@@ -122,7 +129,7 @@ class Mixer:
             mixed, residual = self._gossip(shards, residual, pool, index)
         return buckets.join(mixed, tree), residual
 
-    def mean(self, tree: Any, residual: Any) -> tuple[Any, Any]:
+    def mean(self, tree: PyTree, residual: PyTree) -> tuple[Any, Any]:
         """Averages a pytree over all workers, and returns the bitwise replicated mean and the new residual.
 
         float32 takes one all-reduce. Quantized payloads take an all-to-all of shards, of which each worker averages one in
@@ -153,7 +160,7 @@ class Mixer:
         is_nonzero = treedef.unflatten(touched.masks(flags, [x.shape for x in leaves]))
         return jax.tree.map(lambda x, is_nonzero: jnp.where(is_nonzero, x, 0.0), mean, is_nonzero), residual
 
-    def flag_bytes(self, tree: Any, workers: int) -> int:
+    def flag_bytes(self, tree: PyTree, workers: int) -> int:
         """Returns the bytes per round of the flags that mark all-zero rows. Leaves may be ShapeDtypeStructs."""
         if workers == 1 or not self.payload.of_drifts_only:
             return 0
@@ -190,7 +197,7 @@ class Mixer:
         return [decode(x).reshape(-1) for x in reduced], tuple(residual), flags
 
     def _gossip(
-        self, buckets: list[jax.Array], residual: Any, pool: Pool, index: jax.Array
+        self, buckets: list[jax.Array], residual: PyTree, pool: Pool, index: jax.Array
     ) -> tuple[list[jax.Array], Any]:
         """Mixes all buckets with the neighbours in graph `index`, and returns them with the new residual."""
         decode, worker = self.payload.decode, lax.axis_index(self.axis_name)
@@ -236,7 +243,7 @@ class Mixer:
 
     # Messages -----------------------------------------------------------------------------------------------------
 
-    def _psum(self, tree: Any) -> Any:
+    def _psum(self, tree: PyTree) -> Any:
         assert self.axis_name is not None
         return low_latency.psum(tree, self.axis_name)
 
@@ -256,7 +263,7 @@ class Mixer:
             return branch(graphs[0])(messages)
         return lax.switch(index, [branch(graph) for graph in graphs], messages)
 
-    def _all_to_all(self, tree: Any) -> Any:
+    def _all_to_all(self, tree: PyTree) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
         return self._run_collective(
             tree,
@@ -264,7 +271,7 @@ class Mixer:
             lambda x, axis: gloo.all_to_all(x, axis, len(x)),
         )
 
-    def _all_gather(self, tree: Any) -> Any:
+    def _all_gather(self, tree: PyTree) -> Any:
         rows = jax.tree.map(lambda x: x[None], tree)
         return self._run_collective(
             rows,
@@ -272,7 +279,7 @@ class Mixer:
             lambda x, axis: low_latency.all_gather(x[0], axis),
         )
 
-    def _run_collective(self, tree: Any, plain: Collective, on_gloo: Collective) -> Any:
+    def _run_collective(self, tree: PyTree, plain: Collective, on_gloo: Collective) -> Any:
         """Applies a collective to each array, packed into one under gloo, which would pay a round trip for each."""
         axis = self.axis_name
         assert axis is not None

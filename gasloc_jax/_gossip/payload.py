@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import DTypeLike
 
 from gasloc_jax._checks import check_integer
 from pallas_kernels.few_bits import from_bits, rotated, to_bits
@@ -110,7 +111,7 @@ class _FewBits(Payload):
         return rotated(from_bits(message[0], self.bits)).reshape(-1)
 
 
-def make_payload(dtype: Any, block_size: int = 256) -> Payload:
+def make_payload(dtype: DTypeLike | None, block_size: int = 256) -> Payload:
     """Returns the codec for a payload dtype, where None means float32.
 
     Raises:

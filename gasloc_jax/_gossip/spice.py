@@ -22,6 +22,7 @@ from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import Params
 from gasloc_jax._checks import check_momentum
 from gasloc_jax._gossip.payload import Payload
 from pallas_kernels import masked
@@ -133,7 +134,7 @@ def make_sparse_payload(values: Payload, density: float | None, decay: float | N
     return Sparse(values.dtype, CHUNK, values=values, keep=max(1, round(float(density) * CHUNK)), decay=decay)
 
 
-def check_int32_indexable(params: Any, sent_by_one: Callable[[int], int]) -> None:
+def check_int32_indexable(params: Params, sent_by_one: Callable[[int], int]) -> None:
     """Raises ValueError if a device's shard of some leaf has too many entries for int32 indices."""
     for name, x in named_leaves(params):
         if (entries := sent_by_one(math.prod(jnp.shape(x)))) >= 1 << 31:

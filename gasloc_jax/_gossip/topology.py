@@ -34,7 +34,7 @@ class Topology:
         return self.make(int(num_workers))
 
 
-def check_topology(value: Any) -> None:
+def check_topology(value: object) -> None:
     """Raises TypeError unless `value` is a Topology. Suggests the call for a name, an uncalled function, or a matrix."""
     if isinstance(value, Topology):
         return
@@ -66,7 +66,7 @@ def _single_worker_pool(name: str) -> Pool:
     return Pool(name, 1, (graph_from_matrix(np.ones((1, 1))),))
 
 
-def _check_seed(seed: Any) -> None:
+def _check_seed(seed: object) -> None:
     check_integer("seed", seed, 0, "All processes must use the same one.")
 
 

@@ -11,6 +11,7 @@ from jax import lax
 
 from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
+from _scape_common.typing import Grads, OptState, Params, PyTree
 from gasloc_jax._checks import check_floating
 from gasloc_jax._gossip.buckets import bucket_sizes
 from gasloc_jax._gossip.diagnostics import warn_if_chained
@@ -45,7 +46,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
     def made(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
         """Builds an outer optimizer whose `update` rejects the state of another model or worker."""
 
-        def update_with_checks(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        def update_with_checks(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
             like = jax.eval_shape(init, updates if params is None else params)
             if differs := describe_mismatch(state, like):
                 raise ValueError(
@@ -73,7 +74,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         """Returns the communication graphs for W workers."""
         return self.mixer.topology.build(num_workers)
 
-    def bytes_per_round(self, params: Any, num_workers: int) -> int:
+    def bytes_per_round(self, params: Params, num_workers: int) -> int:
         """Returns the bytes that all devices of a worker send in a round. `params` may be ShapeDtypeStructs."""
         sent, pool = (params,) * self.trees_sent, self.pool(num_workers)
         sizes = (
@@ -85,7 +86,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         """Returns the per-round factor of the squared consensus distance (`Pool.growth`), or None if it is unknown."""
         return None if self.recursion is None else self.pool(num_workers).growth(*self.recursion)
 
-    def describe(self, params: Any, num_workers: int) -> str:
+    def describe(self, params: Params, num_workers: int) -> str:
         """Returns a one-line summary of the topology, its spectral gap, its speed of consensus and its bytes."""
         pool, growth = self.pool(num_workers), self.growth(num_workers)
         if num_workers == 1:
@@ -135,11 +136,11 @@ class OuterStep:
         pool = self.mixer.pool()
         return pool.num_workers == 1 or (pool.all_reduce and self.mixer.averages)
 
-    def mean(self, tree: Any) -> tuple[Any, Any]:
+    def mean(self, tree: PyTree) -> tuple[Any, Any]:
         """Averages a pytree over all workers, and returns it with the new residual."""
         return self.mixer.mean(tree, self.residual)
 
-    def mix(self, tree: Any) -> tuple[Any, Any]:
+    def mix(self, tree: PyTree) -> tuple[Any, Any]:
         """Mixes a pytree over the round's graph, and returns it with the new residual."""
         return self.mixer.mix(tree, self.residual, self.round, self.turn, self.delta)
 
@@ -147,7 +148,7 @@ class OuterStep:
         """Evaluates a schedule at this step, or returns a constant rate unchanged."""
         return jnp.asarray(rate(self.count), jnp.float32) if callable(rate) else rate
 
-    def cast(self, tree: Any) -> Any:
+    def cast(self, tree: PyTree) -> Any:
         """Casts a pytree to the dtypes of the updates, which optax's transformations use for their state."""
         return jax.tree.map(lambda u, x: x.astype(u.dtype), self.updates, tree)
 
@@ -201,12 +202,12 @@ def make_outer(
     return OuterOptimizer.made(init, update, mixer, trees_sent=trees_sent, **attributes)
 
 
-def any_nonfinite(tree: Any) -> jax.Array:
+def any_nonfinite(tree: PyTree) -> jax.Array:
     """Returns an int32 1 if an entry is NaN or infinite, or if the sum of squares overflows, and 0 otherwise."""
     return finite.any_nonfinite(jax.tree.leaves(tree)).astype(jnp.int32)
 
 
-def materialize_on_cpu(tree: Any) -> Any:
+def materialize_on_cpu(tree: PyTree) -> Any:
     """Forces XLA on a CPU to compute the arrays once, instead of fusing them into each consumer.
 
     XLA on CPU makes a loop for each result. It would mix once for the updates and again for the momentum, and keep copies of

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
 from gasloc_jax._gossip.mix import make_mixer
@@ -23,7 +24,7 @@ def diloco(
     momentum: float = 0.9,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
@@ -52,7 +53,7 @@ def diloco(
 def local_sgd(
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
@@ -72,7 +73,7 @@ def local_gossip(
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
@@ -93,7 +94,7 @@ def local_dadam(
     axis_name: str | None = None,
     *,
     outer: optax.GradientTransformation | None = None,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
@@ -141,7 +142,7 @@ def dadam(
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:
@@ -188,7 +189,7 @@ def noloco(
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:

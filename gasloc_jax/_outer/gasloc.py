@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from gasloc_jax._checks import check_momentum, check_one_of, check_rate, check_transformation
 from gasloc_jax._gossip.mix import Mixer, make_mixer
@@ -67,7 +68,7 @@ def gasloc(
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     payload_density: float | None = None,
     payload_decay: float | None = None,
@@ -156,7 +157,7 @@ def nesterov_gossip(
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
-    payload_dtype: Any = None,
+    payload_dtype: DTypeLike | None = None,
     payload_block_size: int = 256,
     island_axis: str | None = None,
 ) -> OuterOptimizer:

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.typing import Params, PyTree, Scalar, Shaped
 from gasloc_jax._checks import check_integer, path_name
 
 
@@ -33,7 +34,7 @@ class Fragments:
     count: int
     stacked: Callable[[str], bool] = layers_are_stacked
 
-    def check(self, params: Any) -> None:
+    def check(self, params: Params) -> None:
         """Raises ValueError unless there is a layer for each fragment."""
         check_integer("fragments", self.count, 1, "1 exchanges the whole model in every round.")
         if self.count == 1:
@@ -55,7 +56,7 @@ class Fragments:
                 f"{name!r}. Use fragments <= {layers[name]}."
             )
 
-    def take(self, tree: Any, number: jax.Array) -> Any:
+    def take(self, tree: PyTree, number: jax.Array) -> Any:
         """Extracts the fragment with the traced index `number` from a pytree like the parameters."""
         if self.count == 1:
             return tree
@@ -68,7 +69,7 @@ class Fragments:
 
         return jax.tree_util.tree_map_with_path(take, tree)
 
-    def put(self, tree: Any, fragment: Any, number: jax.Array) -> Any:
+    def put(self, tree: PyTree, fragment: Scalar, number: jax.Array) -> Any:
         """Returns `tree` with its fragment `number` replaced."""
         if self.count == 1:
             return fragment
@@ -86,7 +87,9 @@ class Fragments:
 
         return jax.tree_util.tree_map_with_path(put, tree, fragment)
 
-    def _row_ranges(self, path: Any, leaf: Any, number: jax.Array) -> list[tuple[jax.Array, jax.Array, int]]:
+    def _row_ranges(
+        self, path: Any, leaf: Shaped, number: jax.Array
+    ) -> list[tuple[jax.Array, jax.Array, int]]:
         """Returns a fragment's ranges of consecutive rows as (start, first row that belongs to it, length).
 
         Slices, since XLA on CPU gathers and scatters entry by entry. A run that would end past the leaf starts earlier, with

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh
 
+from _scape_common.typing import Batch
 from gasloc_jax._checks import check_integer, path_name
 
 
@@ -55,7 +56,7 @@ def needs_synchronous_dispatch(mesh: Mesh) -> bool:
     return len(local) > 1 and local[0].platform == "cpu"
 
 
-def check_batches(batches: Any, num_workers: int, island_size: int) -> int:
+def check_batches(batches: Batch, num_workers: int, island_size: int) -> int:
     """Validates the shapes of a round's batches, and returns the number of steps that they hold.
 
     Raises:

@@ -17,6 +17,7 @@ from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh.axis import assume_replicated
 from _scape_common.mesh.replica import is_spec
 from _scape_common.mesh.shared_mesh import SharedMesh, result_sharding
+from _scape_common.typing import Batch, OptState, Params, PyTree
 from gasloc_jax._checks import reads_loss
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.layout import Layout
@@ -30,17 +31,17 @@ class RoundBuilder:
     def __init__(self, worker: WorkerRound, layout: Layout):
         self._worker, self._layout = worker, layout
 
-    def init(self, params: Any, rest: Rest) -> RoundState:
+    def init(self, params: Params, rest: Rest) -> RoundState:
         """Creates the initial state, with each worker's on its devices."""
         init, _ = self._make_init(params, rest)
         state = jax.jit(init)(params, rest)
         return state._replace(outer=self._move_offloaded(state.outer, jax.memory.Space.Host))
 
-    def abstract_state(self, params: Any, rest: Rest) -> RoundState:
+    def abstract_state(self, params: Params, rest: Rest) -> RoundState:
         """Returns the sharded ShapeDtypeStructs of a state, without allocating."""
         init, specs = self._make_init(params, rest)
 
-        def place(spec: PartitionSpec, part: Any) -> Any:
+        def place(spec: PartitionSpec, part: PyTree) -> Any:
             sharding = result_sharding(self._layout.mesh, spec)
             return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), part)
 
@@ -71,7 +72,7 @@ class RoundBuilder:
         elif name == "round":
             local, exchange = self._make_local_half(specs), self._make_exchange_half(specs)
 
-            def fn(state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
+            def fn(state: RoundState, batches: Batch, steps: jax.Array) -> tuple[RoundState, dict]:
                 if worker.delay:
                     state = exchange(state)
                     return local(state._replace(arrival=None), batches, steps, state.arrival)
@@ -83,7 +84,7 @@ class RoundBuilder:
         else:
             exchange = self._make_exchange_half(specs)
 
-            def fn(state: RoundState, anchor: Any) -> RoundState:
+            def fn(state: RoundState, anchor: Params) -> RoundState:
                 return exchange(state if worker.keeps_anchor else state._replace(anchor=anchor))
 
         return jax.jit(fn, donate_argnums=0)
@@ -96,11 +97,11 @@ class RoundBuilder:
 
     # Parts --------------------------------------------------------------------------------------------------------
 
-    def _make_init(self, params: Any, rest: Rest) -> tuple[Callable, RoundState]:
+    def _make_init(self, params: Params, rest: Rest) -> tuple[Callable, RoundState]:
         """Returns `WorkerRound.init` mapped over all workers, and the PartitionSpecs of its result."""
         layout = self._layout
 
-        def on_worker(params: Any, rest: Rest) -> RoundState:
+        def on_worker(params: Params, rest: Rest) -> RoundState:
             device = lax.axis_index((layout.axis_name, *layout.inner_axes))
             return self._worker.init(params, per_worker_keys(rest, device))
 
@@ -121,7 +122,7 @@ class RoundBuilder:
         # all rows for every worker.
         anchor_outside = isinstance(layout.mesh, SharedMesh) and not self._worker.keeps_anchor
 
-        def on_worker(state: RoundState, batches: Any, steps: jax.Array, arrival: Any) -> Any:
+        def on_worker(state: RoundState, batches: Batch, steps: jax.Array, arrival: Any) -> Any:
             state, metrics = self._worker.local(state._replace(arrival=arrival), batches, steps)
             return state._replace(anchor=None) if anchor_outside else state, metrics
 
@@ -181,11 +182,11 @@ class RoundBuilder:
             return num_workers > 1 and any(g.messages for g in outer.pool(num_workers).graphs)
         return num_workers > 1
 
-    def _move_offloaded(self, outer: Any, space: Any) -> Any:
+    def _move_offloaded(self, outer: OptState, space: Any) -> Any:
         """Moves the offloadable arrays of the outer state to the memory space `space`."""
         return jax.tree.map(lambda x: jax.device_put(x, space) if self._is_offloaded(x) else x, outer)
 
-    def _is_offloaded(self, x: Any) -> bool:
+    def _is_offloaded(self, x: object) -> bool:
         """Returns whether an array of the outer state is kept in host memory between exchanges. Scalars never are."""
         return self._worker.offload and len(x.shape) > 1
 

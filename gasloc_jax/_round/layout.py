@@ -10,6 +10,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from _scape_common.mesh.replica import Replica, restrict_specs, state_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
+from _scape_common.typing import Specs
 from gasloc_jax._round.worker_round import RoundState
 
 
@@ -79,7 +80,7 @@ class Layout:
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
         return NamedSharding(device_mesh(self.mesh), spec)
 
-    def shard_map(self, fn: Callable, in_specs: Any, out_specs: Any, *, local: bool = False) -> Callable:
+    def shard_map(self, fn: Callable, in_specs: Specs, out_specs: Specs, *, local: bool = False) -> Callable:
         """Wraps `fn` in a `shard_map` over all devices of the round's mesh.
 
         With `local`, `fn` takes local steps. It then sees global arrays along the axes that shard the parameters, which XLA

@@ -12,6 +12,7 @@ from jax.tree_util import Partial
 from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
 from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
+from _scape_common.typing import Batch, Filter, Params, Scalar
 from gasloc_jax._checks import check_integer, reads_loss
 from gasloc_jax._round.preflight import NO_GRADIENTS
 
@@ -58,7 +59,7 @@ def make_local_step(
     *,
     value_and_grad: Callable[[Callable], Callable[[Any, Any], tuple[jax.Array, Any]]] = jax.value_and_grad,
     accumulate: int = 1,
-    wrt: Any = None,
+    wrt: Filter = None,
     has_aux: bool = False,
 ) -> LocalStep:
     """Builds the inner step for a loss function and any optax transformation.
@@ -102,7 +103,7 @@ def make_local_step(
     # scape_jax's optimizers can write into the parameters, without an update tree of the same size.
     apply = getattr(tx, "apply", None)
 
-    def compute_gradients(params: Any, rest: Rest, batch: Any, share: Any) -> LossAndGrads:
+    def compute_gradients(params: Params, rest: Rest, batch: Batch, share: Scalar) -> LossAndGrads:
         if not has_custom_grad:
             shares = _make_weighting(loss_fn, batch, accumulate, share)
             return accumulate_gradients(
@@ -160,7 +161,7 @@ def bind_island_axes(step: Callable[..., Any], axes: tuple[str, ...]) -> Callabl
 
 
 def _make_weighting(
-    loss_fn: Callable[..., Any], batch: Any, accumulate: int, share: Any
+    loss_fn: Callable[..., Any], batch: Batch, accumulate: int, share: Scalar
 ) -> Callable[[Any], Any] | None:
     """Returns a function from a micro-batch to its weight, or None if all count equally.
 

@@ -1,14 +1,12 @@
 """Checks a round's collectives before it is compiled, since a wrong one would deadlock or never exchange."""
 
-from typing import Any
-
-from jax.extend.core import jaxprs_in_params
+from jax.extend.core import Jaxpr, jaxprs_in_params
 
 # The scope of collectives that do not count as those of an inner optimizer.
 NO_GRADIENTS = "loss_of_island"
 
 
-def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], exchanges: bool) -> None:
+def check_collectives(jaxpr: Jaxpr, axis_name: str, inner_axes: tuple[str, ...], exchanges: bool) -> None:
     """Checks that local steps communicate within their island and not between workers, and that the exchange does.
 
     Args:
@@ -43,14 +41,14 @@ def check_collectives(jaxpr: Any, axis_name: str, inner_axes: tuple[str, ...], e
         )
 
 
-def axes_of_collectives(jaxpr: Any) -> set[str]:
+def axes_of_collectives(jaxpr: Jaxpr) -> set[str]:
     """Returns all mesh axes over which a jaxpr communicates."""
     axes: set[str] = set()
     _collect_collective_axes(jaxpr, axes, axes, in_loop=False)
     return axes
 
 
-def _collect_collective_axes(jaxpr: Any, inside: set[str], outside: set[str], in_loop: bool) -> None:
+def _collect_collective_axes(jaxpr: Jaxpr, inside: set[str], outside: set[str], in_loop: bool) -> None:
     for eqn in jaxpr.eqns:
         name = eqn.primitive.name
         if NO_GRADIENTS in str(eqn.source_info.name_stack):

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.model_state import broadcast_from, exact_mean, synchronize_state
 from _scape_common.mesh.replica import Parts
+from _scape_common.typing import Specs
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState, drop_leading_axis
@@ -93,7 +94,7 @@ class Reductions:
         fn: Callable,
         part: Callable[[RoundState], Any],
         state: RoundState,
-        out_specs: Any,
+        out_specs: Specs,
         *args: Any,
     ) -> Any:
         """Runs `fn` on one field of the state under `shard_map`, jitting it once for each `name`."""

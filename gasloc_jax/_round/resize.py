@@ -18,6 +18,7 @@ import jax.numpy as jnp
 
 from _scape_common.adapters.model_state import is_key, per_worker_keys
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.typing import OptState, PyTree
 from gasloc_jax._round.worker_round import RoundState
 
 
@@ -59,11 +60,11 @@ def _tile_workers(x: jax.Array, num_workers: int) -> jax.Array:
     )
 
 
-def _resize_outer_state(state: Any, like: Any, num_workers: int) -> Any:
+def _resize_outer_state(state: OptState, like: PyTree, num_workers: int) -> Any:
     """Converts the outer optimizer's state to `num_workers`, including the length of its residuals."""
     has_residual = lambda x: bool(getattr(type(x), "per_worker", ()))  # noqa: E731
 
-    def convert(node: Any, like: Any) -> Any:
+    def convert(node: PyTree, like: PyTree) -> Any:
         if not has_residual(node):
             joins = num_workers > node.shape[0] and jnp.issubdtype(node.dtype, jnp.floating)
             return resize_worker_axis(node, num_workers) if joins else _tile_workers(node, num_workers)
@@ -76,12 +77,12 @@ def _resize_outer_state(state: Any, like: Any, num_workers: int) -> Any:
     return jax.tree.map(convert, state, like, is_leaf=has_residual)
 
 
-def _resize_residuals(buckets: Any, like: Any, num_workers: int) -> Any:
+def _resize_residuals(buckets: Any, like: PyTree, num_workers: int) -> Any:
     """Converts the error feedback buffers (W, [F,] devices, entries), whose padding depends on W."""
     if buckets is None or like is None:  # a single worker sends nothing
         return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), like)
 
-    def convert(x: jax.Array, like: Any) -> jax.Array:
+    def convert(x: jax.Array, like: PyTree) -> jax.Array:
         x, size = resize_worker_axis(x, num_workers), like.shape[-2] * like.shape[-1]
         entries = x.reshape(*x.shape[:-2], -1)[..., :size]
         padding = [(0, 0)] * (entries.ndim - 1) + [(0, size - entries.shape[-1])]

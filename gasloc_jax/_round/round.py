@@ -22,6 +22,7 @@ from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, partition_model
 from _scape_common.mesh.replica import Replica, is_spec
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
+from _scape_common.typing import Batch, Params
 from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_low_precision
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps
@@ -56,7 +57,7 @@ class Round:
 
     # Rounds -------------------------------------------------------------------------------------------------------
 
-    def init(self, params: Any) -> RoundState:
+    def init(self, params: Params) -> RoundState:
         """Checks the parameters and makes the state of all workers, each worker's on its own devices.
 
         Communicates 4 bytes per leaf and device.
@@ -85,7 +86,7 @@ class Round:
         return state
 
     def __call__(
-        self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
+        self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
         """Runs one round. `state` is donated, so use the returned one.
 
@@ -112,7 +113,7 @@ class Round:
         )
 
     def local(
-        self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
+        self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
         """Runs only the local steps of a round, so that a driver can time them. It takes the round's arguments.
 
@@ -157,7 +158,7 @@ class Round:
         )
 
     def lower(
-        self, state: RoundState, batches: Any, *, platforms: tuple[str, ...] | None = None
+        self, state: RoundState, batches: Batch, *, platforms: tuple[str, ...] | None = None
     ) -> jax.stages.Lowered:
         """Lowers the round without compiling or running it, so that it can be inspected or compiled elsewhere.
 
@@ -177,7 +178,7 @@ class Round:
 
     # Data ---------------------------------------------------------------------------------------------------------
 
-    def place(self, batches: Any) -> Any:
+    def place(self, batches: Batch) -> Any:
         """Shards host arrays over the workers' devices, and leaves jax.Arrays as they are.
 
         Raises:
@@ -226,7 +227,7 @@ class Round:
         self._state_checker.check(state)
         return self._reductions.distance(state)
 
-    def wire_bytes(self, params: Any) -> int:
+    def wire_bytes(self, params: Params) -> int:
         """Returns the bytes that all devices of one worker send in a round.
 
         Args:
@@ -237,7 +238,7 @@ class Round:
         """
         return self._bytes_per_round(partition_model(params, self.worker.local_step.wrt)[0])
 
-    def _bytes_per_round(self, params: Any) -> int:
+    def _bytes_per_round(self, params: Params) -> int:
         if not isinstance(self.worker.outer, OuterOptimizer):
             return 0
         take = lambda tree: self.worker.fragments.take(tree, jnp.int32(0))  # noqa: E731
@@ -249,7 +250,7 @@ class Round:
         """Returns the PartitionSpecs of a state, as a prefix of its pytree."""
         return self._layout.state(state)
 
-    def abstract_state(self, params: Any) -> RoundState:
+    def abstract_state(self, params: Params) -> RoundState:
         """Returns the sharded ShapeDtypeStructs of the state, for restoring a checkpoint without allocating."""
         params, rest = partition_model(params, self.worker.local_step.wrt)
         self._state_checker.remember_model(params)
@@ -257,7 +258,7 @@ class Round:
 
     # Programs -----------------------------------------------------------------------------------------------------
 
-    def _abstract_state(self, params: Any, rest: Rest) -> RoundState:
+    def _abstract_state(self, params: Params, rest: Rest) -> RoundState:
         self._check_params(params)
         like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
         return self._build.abstract_state(like, rest)
@@ -277,7 +278,7 @@ class Round:
 
     # Arguments ----------------------------------------------------------------------------------------------------
 
-    def _check_params(self, params: Any) -> None:
+    def _check_params(self, params: Params) -> None:
         check_floating(params)
         self.worker.fragments.check(params)
 
@@ -296,7 +297,7 @@ class Round:
                 f"{'after' if is_after else 'before'} the first. Call them in turn."
             )
 
-    def _prepare_inputs(self, batches: Any, local_steps: Any) -> tuple[Any, jax.Array]:
+    def _prepare_inputs(self, batches: Batch, local_steps: Any) -> tuple[Any, jax.Array]:
         """Validates and places a round's inputs, and returns the batches and each worker's step count."""
         steps = resolve_local_steps(
             local_steps,

@@ -11,6 +11,7 @@ import numpy as np
 
 from _scape_common.adapters.partition import EMPTY_REST, Rest
 from _scape_common.arrays.trees import describe_mismatch, named_leaves, tree_signature
+from _scape_common.typing import OptState, Params, PyTree
 from gasloc_jax._round.local_step import InnerState
 from gasloc_jax._round.worker_round import RoundState
 
@@ -28,12 +29,12 @@ class StateChecker:
         self._known: set[Any] = set()
         self._model: Any = None  # ShapeDtypeStructs of one worker's parameters, after `remember_model`
 
-    def remember_model(self, params: Any) -> None:
+    def remember_model(self, params: Params) -> None:
         """Remembers the model, so that the states of others are refused."""
         self._model = jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), np.float32), params)
         self._known.clear()
 
-    def check(self, state: Any) -> None:
+    def check(self, state: OptState) -> None:
         """Raises ValueError if `state` belongs to another round, and says what differs."""
         comparable = _drop_transient_fields(state)
         if (kind := tree_signature(comparable)) in self._known:
@@ -55,7 +56,7 @@ class StateChecker:
             )
         self._known.add(kind)
 
-    def check_resizable(self, state: Any) -> RoundState:
+    def check_resizable(self, state: OptState) -> RoundState:
         """Validates a state of any number of workers, and returns the ShapeDtypeStructs that it would have here."""
         _drop_transient_fields(state)
         like = self._like(self._validate_params(state), _non_trainable_structs(state))
@@ -88,7 +89,7 @@ class StateChecker:
         return params
 
 
-def per_worker_structs(tree: Any) -> Any:
+def per_worker_structs(tree: PyTree) -> Any:
     """Returns the ShapeDtypeStructs of a pytree without its leading worker axis."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), tree)
 
@@ -102,7 +103,7 @@ def _non_trainable_structs(state: RoundState) -> Rest:
     )
 
 
-def _outer_state_structure(outer: Any) -> list[Any]:
+def _outer_state_structure(outer: OptState) -> list[Any]:
     """Returns the structure and types of an outer state, ignoring residuals, which depend on the number of workers."""
     has_residual = lambda x: bool(getattr(type(x), "per_worker", ()))  # noqa: E731
     nodes, treedef = jax.tree.flatten(outer, is_leaf=has_residual)
@@ -117,7 +118,7 @@ def _outer_state_structure(outer: Any) -> list[Any]:
     return kinds
 
 
-def _drop_transient_fields(state: Any) -> RoundState:
+def _drop_transient_fields(state: OptState) -> RoundState:
     """Returns a round's state without the fields that exist only between its two halves."""
     if not isinstance(state, RoundState):
         raise ValueError(

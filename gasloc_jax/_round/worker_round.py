@@ -15,6 +15,7 @@ from jax import lax
 from _scape_common.adapters.micro_batches import relative_weight
 from _scape_common.adapters.partition import Rest
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import Batch, OptState, Params, PyTree, Scalar
 from gasloc_jax._checks import path_name
 from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, materialize_on_cpu
 from gasloc_jax._round.fragments import Fragments
@@ -85,7 +86,7 @@ class WorkerRound:
         """Returns whether the anchor must be stored between rounds, because it differs from the parameters."""
         return self.fragments.count > 1 or self.delay > 0
 
-    def init(self, params: Any, rest: Rest) -> RoundState:
+    def init(self, params: Params, rest: Rest) -> RoundState:
         """Initializes one worker's state from a model's trainable parameters and its rest."""
         inner = self.local_step.init(params)
         if not rest.is_nothing:
@@ -105,14 +106,14 @@ class WorkerRound:
         )
         return add_leading_axis(state)
 
-    def round(self, state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
+    def round(self, state: RoundState, batches: Batch, steps: jax.Array) -> tuple[RoundState, dict]:
         """Runs the local steps and the exchange, in the order that the delay requires."""
         if self.delay:
             return self.local(self.exchange(state), batches, steps)
         state, metrics = self.local(state, batches, steps)
         return self.exchange(state), metrics
 
-    def local(self, state: RoundState, batches: Any, steps: jax.Array) -> tuple[RoundState, dict]:
+    def local(self, state: RoundState, batches: Batch, steps: jax.Array) -> tuple[RoundState, dict]:
         """Takes `steps` inner steps on batches (1, H_max, ...), and returns the state and their mean metrics."""
         state, batches, steps = drop_leading_axis((state, batches, steps))
         anchor = state.anchor if self.keeps_anchor else state.params
@@ -193,7 +194,7 @@ class WorkerRound:
         params = self.fragments.put(state.params, new, index)
         return add_leading_axis(state._replace(params=params, round=state.round + 1))
 
-    def first_loss(self, params: Any, inner: Any, batches: Any) -> jax.Array:
+    def first_loss(self, params: Params, inner: OptState, batches: Batch) -> jax.Array:
         """Returns the loss of the first local step as float32 (1,). XLA eliminates the rest of that step."""
         params, inner, batch = drop_leading_axis((params, inner, drop_leading_axis(batches)))
         loss = self.local_step.step(params, inner, batch)[2]["loss"].astype(jnp.float32)
@@ -201,7 +202,7 @@ class WorkerRound:
 
     # Parts --------------------------------------------------------------------------------------------------------
 
-    def _target_weights(self, batches: Any) -> "Weights | None":
+    def _target_weights(self, batches: Batch) -> "Weights | None":
         """Returns the target weights of each local step, or None if batches are unweighted.
 
         Communicates 4 bytes a step among the devices of an island, all at once.
@@ -214,7 +215,9 @@ class WorkerRound:
         devices = lax.axis_size(self.inner_axes) if self.inner_axes else 1
         return Weights(total, relative_weight(weights, total / devices))
 
-    def _run_steps(self, carry: Any, batches: Any, weights: "Weights | None", start: Any, stop: Any) -> Any:
+    def _run_steps(
+        self, carry: PyTree, batches: Batch, weights: "Weights | None", start: Scalar, stop: Scalar
+    ) -> Any:
         """Runs the local steps `start` to `stop` - 1 on the carry (parameters, inner state, metric sums)."""
 
         def step(i, carry):
@@ -230,7 +233,7 @@ class WorkerRound:
 
         return lax.fori_loop(start, stop, step, carry)
 
-    def _zero_metrics(self, state: RoundState, batches: Any) -> dict[str, Any]:
+    def _zero_metrics(self, state: RoundState, batches: Batch) -> dict[str, Any]:
         """Returns a zero for each metric, after checking the step's results more clearly than JAX's loop would."""
         batch = jax.tree.map(lambda x: x[0], batches)
         params, inner, metrics = jax.eval_shape(self.local_step.step, state.params, state.inner, batch)
@@ -250,18 +253,18 @@ class WorkerRound:
     def _fragment_index(self, state: RoundState) -> jax.Array:
         return lax.rem(state.round, jnp.int32(self.fragments.count))
 
-    def _take_outer_state(self, outer: Any, index: jax.Array) -> Any:
+    def _take_outer_state(self, outer: OptState, index: jax.Array) -> Any:
         if self.fragments.count == 1:
             return outer
         return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, index, 0, keepdims=False), outer)
 
-    def _put_outer_state(self, outer: Any, new: Any, index: jax.Array) -> Any:
+    def _put_outer_state(self, outer: OptState, new: OptState, index: jax.Array) -> Any:
         if self.fragments.count == 1:
             return new
         return jax.tree.map(lambda x, n: lax.dynamic_update_index_in_dim(x, n, index, 0), outer, new)
 
 
-def reset_if_nonfinite(params: Any, inner: Any, anchor: Any) -> tuple[Any, Any, jax.Array]:
+def reset_if_nonfinite(params: Params, inner: OptState, anchor: Params) -> tuple[Any, Any, jax.Array]:
     """Resets non-finite parameters to the anchor, and returns (parameters, inner state, 1 if they were reset)."""
     bad = any_nonfinite(params)
     # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise.
@@ -274,11 +277,11 @@ def _target_weighted_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
     return {name: x for name, x in metrics.items() if name in ("loss", "aux")}
 
 
-def add_leading_axis(tree: Any) -> Any:
+def add_leading_axis(tree: PyTree) -> Any:
     return jax.tree.map(lambda x: x[None], tree)
 
 
-def drop_leading_axis(tree: Any) -> Any:
+def drop_leading_axis(tree: PyTree) -> Any:
     return jax.tree.map(lambda x: x[0], tree)
 
 
@@ -286,7 +289,7 @@ def _zero_where_nonfinite(x: jax.Array) -> jax.Array:
     return jnp.where(jnp.isfinite(x), x, 0) if jnp.issubdtype(x.dtype, jnp.floating) else x
 
 
-def check_same_types(kind: str, before: Any, after: Any) -> None:
+def check_same_types(kind: str, before: PyTree, after: PyTree) -> None:
     if jax.tree.structure(before) != jax.tree.structure(after):
         raise TypeError(
             f"a local step must keep the structure of its {kind}, which it changed. Return the same tree."

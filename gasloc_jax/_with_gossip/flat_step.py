@@ -84,7 +84,7 @@ def assemble_result(parts: tuple[Any, Any], state: Sequence[Any]) -> Any:
     return jax.tree.map(merge, *parts, is_leaf=lambda x: x is None or isinstance(x, StatePlaceholder))
 
 
-def _extract_state(state: list[Any], result: Any) -> tuple[list[Any], Any]:
+def _extract_state(state: list[Any], result: PyTree) -> tuple[list[Any], Any]:
     """Splits a step's result into the new state and the rest, matching each state argument by its structure."""
     is_state_itself = any(_has_same_structure(result, x) for x in state)
     found, treedef = flatten_one_level([result] if is_state_itself else result)
@@ -105,7 +105,7 @@ def _extract_state(state: list[Any], result: Any) -> tuple[list[Any], Any]:
     return new, parts[0] if is_state_itself else treedef.unflatten(parts)
 
 
-def _check_unambiguous(old: Any, position: int, like: list[Any], unmatched: list[Any]) -> None:
+def _check_unambiguous(old: PyTree, position: int, like: list[Any], unmatched: list[Any]) -> None:
     """Raises TypeError if more results match a state argument than there are such unmatched arguments."""
 
     def count(trees: Sequence[PyTree]) -> int:
@@ -118,11 +118,11 @@ def _check_unambiguous(old: Any, position: int, like: list[Any], unmatched: list
         )
 
 
-def _has_same_structure(x: Any, old: Any) -> bool:
+def _has_same_structure(x: Any, old: PyTree) -> bool:
     if is_nnx_object(x) or is_nnx_object(old):
         return type(x) is type(old)
     return jax.tree.structure(x) == jax.tree.structure(old)
 
 
-def _leaf_types(tree: Any) -> list[Any]:
+def _leaf_types(tree: PyTree) -> list[Any]:
     return [(x.shape, x.dtype) if is_array(x) else x for x in jax.tree.leaves(tree)]

@@ -9,12 +9,14 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, synchronize_state
 from _scape_common.mesh.replica import axes_in, restrict_specs
 from _scape_common.mesh.retrace import constant_specs, map_with_retrace
 from _scape_common.mesh.user_mesh import on_mesh, shard_map_workers
+from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
@@ -82,14 +84,14 @@ def jit_local_step(
     return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
 
 
-def _struct_like(x: Any, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:
+def _struct_like(x: Shaped, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:
     """Returns a ShapeDtypeStruct with the dtype of `x` and the given shape and spec."""
     mesh = jax.sharding.get_abstract_mesh()
     sharding = NamedSharding(mesh, restrict_specs(PartitionSpec(*spec), mesh.explicit_axes))
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding, weak_type=jax.typeof(x).weak_type)
 
 
-def _local_shard_struct(x: Any, spec: PartitionSpec, axis_name: str) -> jax.ShapeDtypeStruct:
+def _local_shard_struct(x: Shaped, spec: PartitionSpec, axis_name: str) -> jax.ShapeDtypeStruct:
     """Returns the ShapeDtypeStruct of one worker's shard of a value, with the global spec if its rows still divide."""
     mesh, shape = jax.sharding.get_abstract_mesh(), list(x.shape)
     for d, entry in enumerate(spec):
@@ -106,7 +108,7 @@ def _to_averageable(x: jax.Array) -> jax.Array:
     return x if is_kept else x.astype(jnp.float32)
 
 
-def _check_no_worker_collectives(jaxpr: Any, axis_name: str) -> None:
+def _check_no_worker_collectives(jaxpr: Jaxpr, axis_name: str) -> None:
     if axis_name in axes_of_collectives(jaxpr):
         raise _CommunicationError(
             f"a step with gossip must not communicate over the workers' axis {axis_name!r}, got one that does: workers "

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from _scape_common.adapters import flatten
 from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object, is_nnx_variable, nnx
 from _scape_common.arrays.trees import path_name
+from _scape_common.typing import Filter, PyTree
 
 _ATTRIBUTE = "gossip"
 
@@ -41,14 +42,14 @@ class GossipState(NamedTuple):
         )
 
 
-def holds_optimizer(x: Any) -> bool:
+def holds_optimizer(x: object) -> bool:
     """Returns whether `x` contains the state of an optax transformation."""
     if is_nnx_object(x):
         return hasattr(x, "opt_state")
     return bool(find_nodes(x, lambda node: type(node).__module__.startswith("optax.")))
 
 
-def flatten_one_level(node: Any) -> tuple[list[tuple[Any, Any]], Any]:
+def flatten_one_level(node: PyTree) -> tuple[list[tuple[Any, Any]], Any]:
     """Flattens only the top level of a pytree into ([(path, child)], treedef)."""
     return jax.tree.flatten_with_path(node, is_leaf=lambda x: x is not node)
 
@@ -66,7 +67,7 @@ def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
             setattr(x, _ATTRIBUTE, nnx().data(gossip))
 
 
-def get_gossip_state(arg: Any) -> GossipState | None:
+def get_gossip_state(arg: PyTree) -> GossipState | None:
     """Returns the gossip state that is attached to an argument, without `inner`, or None."""
     if isinstance(arg, GossipState):
         return arg._replace(inner=None)
@@ -75,7 +76,7 @@ def get_gossip_state(arg: Any) -> GossipState | None:
     return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_nnx_variable)
 
 
-def attach_gossip_state(arg: Any, gossip: GossipState) -> Any:
+def attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
     """Attaches the gossip state to an argument, in place if that is an nnx object."""
     if not is_nnx_object(arg):
         return gossip._replace(inner=arg)
@@ -93,7 +94,9 @@ def _has_gossip(x: Any) -> bool:
     return is_nnx_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
 
 
-def find_exchanged_params(args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Any) -> Any:
+def find_exchanged_params(
+    args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Filter
+) -> Any:
     """Returns the pytree of the parameters that gossip exchanges, with their indices in `leaves` as its leaves.
 
     Raises:

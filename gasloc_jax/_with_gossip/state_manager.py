@@ -14,6 +14,7 @@ from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object
 from _scape_common.adapters.initial_params import copy_aliased_buffers, place_param
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.mesh.replica import make_replica
+from _scape_common.typing import Filter, Params, PyTree
 from gasloc_jax._checks import check_hyperparams
 from gasloc_jax._gossip.diagnostics import UnboundAxis, is_outer_state
 from gasloc_jax._outer.base import OuterOptimizer
@@ -43,7 +44,7 @@ class StateManager:
       ops: the jitted operations on such arrays.
     """
 
-    def __init__(self, state: Sequence[Any], outer: optax.GradientTransformation, wrt: Any):
+    def __init__(self, state: Sequence[Any], outer: optax.GradientTransformation, wrt: Filter):
         self.count, (self.structure, leaves) = len(state), state_args.split(state)
         self._names = self.structure.names()
         leaves = list(map(as_array, self._names, leaves))
@@ -163,7 +164,7 @@ class StateManager:
                     f"{spec}. Place it by jax.device_put before step.init."
                 )
 
-    def wait(self, arrays: Any) -> None:
+    def wait(self, arrays: PyTree) -> None:
         """Blocks on the arrays if programs must not be dispatched ahead."""
         if self._one_at_a_time:
             jax.block_until_ready(arrays)
@@ -205,7 +206,7 @@ class StateManager:
         )
 
 
-def _infer_axes(outer: Any, params: Any) -> tuple[str, ...]:
+def _infer_axes(outer: Any, params: Params) -> tuple[str, ...]:
     """Returns an outer optimizer's worker axis and any island axis, probing its `init` if optax has wrapped it."""
     axis, island = None, None
     if isinstance(outer, OuterOptimizer):

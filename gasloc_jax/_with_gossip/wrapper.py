@@ -8,6 +8,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
+from _scape_common.typing import Filter, PyTree
 from gasloc_jax._checks import check_integer, check_transformation
 from gasloc_jax._round.inputs import resolve_local_steps
 from gasloc_jax._with_gossip import state_args
@@ -24,7 +25,7 @@ from gasloc_jax._with_gossip.state_manager import StateManager
 
 
 def with_gossip(
-    step: Callable[..., Any], outer: optax.GradientTransformation, local_steps: int, *, wrt: Any = None
+    step: Callable[..., Any], outer: optax.GradientTransformation, local_steps: int, *, wrt: Filter = None
 ) -> "GossipStep":
     """Runs your training step on independent workers, which exchange their parameters in every `local_steps`-th call.
 
@@ -77,7 +78,7 @@ def with_gossip(
 class GossipStep:
     """Runs a user's step on all workers, with periodic gossip. `with_gossip` creates it."""
 
-    def __init__(self, step: Callable[..., Any], outer: Any, local_steps: int, wrt: Any):
+    def __init__(self, step: Callable[..., Any], outer: Any, local_steps: int, wrt: Filter):
         self._step, self._outer, self._local_steps, self._wrt = step, outer, local_steps, wrt
         self._manager: StateManager | None = None
         self._programs: dict[Any, tuple[Any, list[NamedSharding]]] = {}
@@ -137,7 +138,7 @@ class GossipStep:
         manager.remember(leaves, gossip, count + 1)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
-    def mean(self, part: Any) -> Any:
+    def mean(self, part: PyTree) -> Any:
         """Averages a state argument, or a part of one, over the workers, which gives the model to evaluate or export.
 
         It has the type and the shapes that `init` got, and an nnx object is a new one. Leaves that are not floating-point

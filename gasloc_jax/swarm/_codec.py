@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.typing import Params, PyTree, Scalar
 from gasloc_jax._gossip.buckets import Bucketing
 from gasloc_jax._gossip.payload import Payload
 from gasloc_jax._gossip.spice import CHUNK, Sparse
@@ -47,7 +48,7 @@ class Codec:
       form: the shapes and dtypes of a message.
     """
 
-    def __init__(self, params: Any, payload: Payload, fragments: Fragments):
+    def __init__(self, params: Params, payload: Payload, fragments: Fragments):
         self._params, self._payload, self._fragments = params, payload, fragments
         self._bucketing = Bucketing(None, 1, payload.granularity, flat=not payload.lossless)
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
@@ -73,23 +74,32 @@ class Codec:
     def init_residual(self) -> Any:
         return None if self._payload.lossless else [np.zeros(x.shape, x.dtype) for x in self._buckets]
 
-    def offer(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
+    def offer(
+        self, proposal: Params, anchor: Params, residual: PyTree, fragment: Scalar, sends: Scalar
+    ) -> Offer:
         """Encodes a proposal with error feedback. The residual is donated, and stays unchanged unless `sends`."""
         offer: Offer = self._offer(proposal, anchor, residual, fragment, sends)
         return offer._replace(own=offer.message) if offer.own is None else offer
 
     def pull(
-        self, own: Any, shift: Any, messages: Sequence[Sequence[Any]], weights: Sequence[float], fragment: int
+        self,
+        own: Params,
+        shift: PyTree,
+        messages: Sequence[Sequence[Any]],
+        weights: Sequence[float],
+        fragment: int,
     ) -> Any:
         """Returns the float32 correction that mixing these messages adds to the proposal, shaped like the model."""
         trees = [self._treedef.unflatten(arrays) for arrays in messages]
         return self._pull(own, shift, trees, np.array(weights, np.float32), np.int32(fragment))
 
-    def distance(self, own: Any, message: Sequence[Any]) -> float:
+    def distance(self, own: Params, message: Sequence[Any]) -> float:
         """Returns the norm of the correction that a peer's message would cause with weight 1."""
         return float(self._distance(own, self._treedef.unflatten(message)))
 
-    def _encode(self, proposal: Any, anchor: Any, residual: Any, fragment: Any, sends: Any) -> Offer:
+    def _encode(
+        self, proposal: Params, anchor: Params, residual: PyTree, fragment: Scalar, sends: Scalar
+    ) -> Offer:
         payload, cut = self._payload, lambda tree: self._bucketing.cut(self._fragments.take(tree, fragment))
         buckets = cut(proposal)
         if isinstance(payload, Sparse):
@@ -105,17 +115,17 @@ class Codec:
         return Offer(message, None, None, residual)  # XLA would copy a message that is returned twice
 
     def _compute_correction(
-        self, own: Any, shift: Any, messages: list[Any], weights: jax.Array, fragment: Any
+        self, own: Params, shift: PyTree, messages: list[Any], weights: jax.Array, fragment: Scalar
     ) -> Any:
         buckets = self._bucket_corrections(own, messages, weights)
         buckets = buckets if shift is None else jax.tree.map(jnp.add, buckets, shift)
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
         return self._fragments.put(zeros, self._bucketing.join(buckets, self._fragment), fragment)
 
-    def _correction_norm(self, own: Any, message: Any) -> jax.Array:
+    def _correction_norm(self, own: Params, message: Any) -> jax.Array:
         return global_norm(self._bucket_corrections(own, [message], jnp.ones(1)))
 
-    def _bucket_corrections(self, own: Any, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
+    def _bucket_corrections(self, own: Params, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
         payload, buckets = self._payload, []
         for mine, *theirs in zip(own, *messages, strict=True):
             if isinstance(payload, Sparse):

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import PyTree
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import WorkerRound
@@ -55,7 +56,7 @@ def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age:
     }
 
 
-def tree_fingerprint(tree: Any) -> str:
+def tree_fingerprint(tree: PyTree) -> str:
     """Describes a pytree by its number of entries and a hash of its leaves' names and shapes."""
     shapes = repr([(name, tuple(x.shape)) for name, x in named_leaves(tree)])
     count = sum(math.prod(x.shape) for x in jax.tree.leaves(tree))

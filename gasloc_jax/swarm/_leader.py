@@ -14,6 +14,7 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.initial_params import place_host_array
+from _scape_common.typing import Params, PyTree
 
 T = TypeVar("T")
 _DECISION_BYTES = 4096
@@ -45,23 +46,23 @@ class Leader:
             raise problem or ValueError(found["problem"])
         return found["value"]
 
-    def mean(self, tree: Any) -> Any:
+    def mean(self, tree: PyTree) -> Any:
         """Averages a pytree over the workers in float32 onto one local device. Integers come from worker 0."""
         return jax.tree.map(lambda x: x.addressable_data(0), jax.block_until_ready(self._mean(tree)))
 
-    def drift(self, before: Any, after: Any) -> list[float]:
+    def drift(self, before: Params, after: Params) -> list[float]:
         """Returns the update norm, the parameter norm and the relative shrinkage between two sets of parameters."""
         return np.asarray(self._drift(before, after).addressable_data(0)).tolist()
 
-    def add_to_workers(self, tree: Any, change: Any) -> Any:
+    def add_to_workers(self, tree: PyTree, change: Params) -> Any:
         """Adds the first process's float32 `change` to every worker's copy in `tree`, which is donated."""
         return self._broadcast_and_apply(_add_broadcast, tree, change)
 
-    def set_on_workers(self, tree: Any, new: Any) -> Any:
+    def set_on_workers(self, tree: PyTree, new: Params) -> Any:
         """Replaces every worker's copy in `tree` by the first process's `new`."""
         return self._broadcast_and_apply(_replace_broadcast, tree, new)
 
-    def _broadcast_and_apply(self, rule: Callable, tree: Any, new: Any) -> Any:
+    def _broadcast_and_apply(self, rule: Callable, tree: PyTree, new: Params) -> Any:
         if self._is_multi_process:
             zeros = lambda x: np.zeros(x.shape, x.dtype)  # noqa: E731
             new = new if self.is_first else jax.tree.map(zeros, mean_structs(tree))
@@ -82,14 +83,14 @@ class Leader:
         return jax.block_until_ready(self._programs[key](tree, new))
 
 
-def mean_structs(tree: Any) -> Any:
+def mean_structs(tree: PyTree) -> Any:
     """Returns the shapes and dtypes of a per-worker pytree after averaging over the workers."""
     return jax.eval_shape(
         _mean_over_workers, jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), tree)
     )
 
 
-def _mean_over_workers(tree: Any) -> Any:
+def _mean_over_workers(tree: PyTree) -> Any:
     def mean(x: jax.Array) -> jax.Array:
         x = jax.device_put(x, jax.memory.Space.Device)
         return x.astype(jnp.float32).mean(axis=0) if jnp.issubdtype(x.dtype, jnp.floating) else x[0]
@@ -97,12 +98,12 @@ def _mean_over_workers(tree: Any) -> Any:
     return jax.tree.map(mean, tree)
 
 
-def global_norm(tree: Any) -> jax.Array:
+def global_norm(tree: PyTree) -> jax.Array:
     """Returns the L2 norm of all arrays in a pytree, clamped to 1e30 if it overflows."""
     return jnp.minimum(jnp.sqrt(sum(jnp.sum(jnp.square(x)) for x in jax.tree.leaves(tree))), 1e30)
 
 
-def _drift_statistics(before: Any, after: Any) -> jax.Array:
+def _drift_statistics(before: Params, after: Params) -> jax.Array:
     xs, ys = (jax.tree.leaves(_mean_over_workers(tree)) for tree in (before, after))
     old, new = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (xs, ys))
     # Weighted by size, not by norm: norm scales have few entries, but a larger norm than all matrices together.

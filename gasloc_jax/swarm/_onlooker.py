@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.typing import Params
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._compatibility import tree_fingerprint
 from gasloc_jax.swarm._health import rejected_ids
@@ -73,7 +74,7 @@ class Onlooker:
         """Returns the `about` metadata of the member that is furthest ahead."""
         return self._fetch_metadata(self._healthy_members()[0]).user
 
-    def mean_params(self, like: Any) -> tuple[Any, list[Status]]:
+    def mean_params(self, like: Params) -> tuple[Any, list[Status]]:
         """Returns the float32 mean of the members' parameters at the ends of their rounds, and those members.
 
         Members that are joining, refused or lag behind are left out. Each of the others sends 4 bytes a parameter.

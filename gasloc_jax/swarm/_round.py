@@ -22,6 +22,7 @@ import numpy as np
 
 from _scape_common.mesh.replica import Replica
 from _scape_common.mesh.shared_mesh import Workers
+from _scape_common.typing import Batch, Params
 from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.inputs import check_batches, resolve_local_steps
@@ -67,7 +68,7 @@ class SwarmRound(Round):
 
     # Coming and going ---------------------------------------------------------------------------------------------
 
-    def init(self, params: Any) -> RoundState:
+    def init(self, params: Params) -> RoundState:
         """Initializes the state like `Round.init`, and then joins the swarm."""
         return self.join(super().init(params))
 
@@ -157,14 +158,14 @@ class SwarmRound(Round):
     # Rounds -------------------------------------------------------------------------------------------------------
 
     def __call__(
-        self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
+        self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
         """Runs `local`, `exchange` and `catch_up`. The metric local_steps reports how many steps were taken."""
         state, metrics = self.local(state, batches, local_steps)
         return self.catch_up(self.exchange(state)), metrics
 
     def local(
-        self, state: RoundState, batches: Any, local_steps: int | Sequence[int]
+        self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
     ) -> tuple[RoundState, dict[str, Any]]:
         """Asks the peers for their proposals, and takes as many of the local steps as there is time for."""
         self._check_half(state, after_first=False)
@@ -190,7 +191,7 @@ class SwarmRound(Round):
             self._member.record_steps(drift, secs)
         return state, metrics
 
-    def _measure_loss_increase(self, state: RoundState, batches: Any) -> float:
+    def _measure_loss_increase(self, state: RoundState, batches: Batch) -> float:
         """Measures by two forward passes how much this round's steps raised the loss of its first batch."""
         if "first loss" not in self._programs:
             self._programs["first loss"] = self._build.first_loss(state)
@@ -223,7 +224,7 @@ class SwarmRound(Round):
             self._publish_model(state)
         return state
 
-    def _bytes_per_round(self, params: Any) -> int:
+    def _bytes_per_round(self, params: Params) -> int:
         """Returns the bytes per round in a swarm with enough neighbours, or per member on the complete graph."""
         pool, like = self._pool(_LARGE), jax.eval_shape(lambda tree: tree, params)
         spec = Codec(like, self._outer.mixer.payload, self.worker.fragments).form
@@ -244,7 +245,7 @@ class SwarmRound(Round):
         pool, round = self._pool(members), self.swarm.round
         return pool.graph(round // self._fragments if pool.in_turn else round)
 
-    def _encode_proposal(self, proposal: Any, anchor: Any) -> Offer:
+    def _encode_proposal(self, proposal: Params, anchor: Params) -> Offer:
         codec, round = self._codec, self.swarm.round
         fragment = round % self._fragments
         residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.init_residual()

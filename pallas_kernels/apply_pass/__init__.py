@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, no_kernel
@@ -65,7 +66,7 @@ def apply_pass(
     bias_correction: str = "both",
     clip_all: bool = True,
     finite: bool = False,
-    update_dtype: Any = None,
+    update_dtype: DTypeLike | None = None,
     after: tuple[jax.Array, ...] = (),
     next_k: jax.Array | tuple[int, int] | None = None,
     implementation: str | None = None,

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import Scalar
+
 BIAS_CORRECTIONS = ("both", "none", "momentum")
 # The root of the smallest normal float32. A square below that is rounded to 0, so a smaller eps could meet 0 / 0.
 MIN_EPS = 1.1e-19
@@ -27,12 +29,12 @@ class Coefficients(NamedTuple):
     v_scale: Any  # 1 / (1 - b2^t)
 
 
-def usable_eps(eps: Any) -> Any:
+def usable_eps(eps: Scalar) -> Any:
     """Returns max(eps, MIN_EPS), so that an entry whose gradients are all zero gets a zero update instead of NaN."""
     return jnp.maximum(eps, MIN_EPS) if isinstance(eps, jax.Array) else max(eps, MIN_EPS)
 
 
-def coefficients(step: Any, *, b1: Any, b2: Any, eps: Any) -> Coefficients:
+def coefficients(step: Scalar, *, b1: Scalar, b2: Scalar, eps: Scalar) -> Coefficients:
     """Returns the AdamS coefficients of step t, counted from 1."""
     return Coefficients(b1, 1 - b1, b2, 1 - b2, usable_eps(eps), 1 - b1**step, 1 / (1 - b2**step))
 

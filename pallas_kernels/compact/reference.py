@@ -15,6 +15,7 @@ from jax import lax
 
 from _scape_common.arrays.finite import is_computed
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import PyTree
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
 
@@ -107,7 +108,7 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
     return word_id * 32 + position.astype(jnp.int32)
 
 
-def materialize(tree: Any) -> Any:
+def materialize(tree: PyTree) -> Any:
     """Forces XLA to compute the arrays once, instead of fusing them into each consumer.
 
     XLA's CPU backend fuses a producer into a gather of its result, and then computes it for every gathered element; it

@@ -12,8 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 from jax import ShapeDtypeStruct as Like
+from jax.typing import DTypeLike
 
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import Scalar
 from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._native import Library, numbers
 from pallas_kernels._rows import Rows, no_kernel
@@ -23,7 +25,7 @@ LIBRARY = Library(Path(__file__).with_name("native.c"))
 
 
 def take(
-    h: Array, g: Array, last: Array, words: Array, rows: Rows, *, b1: Any, checks: bool
+    h: Array, g: Array, last: Array, words: Array, rows: Rows, *, b1: Scalar, checks: bool
 ) -> tuple[Array, Array, Array]:
     """Gathers m_{t-1} and the error-corrected gradient on the mask. It reads all of g only if it `checks`."""
     results = tuple(Like((size,), jnp.float32) for size in (rows.kept, rows.kept, rows.count))
@@ -46,7 +48,7 @@ def take_bytes(x: Array, words: Array, rows: Rows) -> Array:
 
 
 def select(
-    h: Array, g: Array, last: Array, k: Array, first_row: Any, rows: Rows, *, b1: Any, finite: bool
+    h: Array, g: Array, last: Array, k: Array, first_row: Scalar, rows: Rows, *, b1: Scalar, finite: bool
 ) -> Array:
     """Selects the k[i] largest |mt| in row first_row + i, and returns the packed mask."""
     result = Like((len(k) * rows.row_words,), jnp.uint32)
@@ -63,7 +65,16 @@ def select(
 
 
 def put(
-    h: Array, g: Array, last: Array, words: Array, m: Array, rows: Rows, *, b1: Any, finite: bool, ok: Any
+    h: Array,
+    g: Array,
+    last: Array,
+    words: Array,
+    m: Array,
+    rows: Rows,
+    *,
+    b1: Scalar,
+    finite: bool,
+    ok: Scalar,
 ) -> Array:
     """Writes m on the mask and mt off it into `h`, in place, moving 12 bytes per entry."""
     args = (
@@ -76,7 +87,15 @@ def put(
 
 
 def move(
-    theta: Array, words: Array, u: Array, rows: Rows, *, eta: Any, lam: Any, ok: Any, change: bool = False
+    theta: Array,
+    words: Array,
+    u: Array,
+    rows: Rows,
+    *,
+    eta: Scalar,
+    lam: Scalar,
+    ok: Scalar,
+    change: bool = False,
 ) -> Array:
     """Applies the sparse update and weight decay to float32 parameters in place, or with `change` returns the update."""
     args = (
@@ -88,7 +107,7 @@ def move(
     return _run_kernel_or_reference("change" if change else "move", args[0], rows, *args)
 
 
-def replace(x: Array, words: Array, new: Array, rows: Rows, *, ok: Any) -> Array:
+def replace(x: Array, words: Array, new: Array, rows: Rows, *, ok: Scalar) -> Array:
     """Writes `new` on the mask of `x`, in place, for a dtype of two or four bytes."""
     args = (
         _check_and_cast(x, rows.size, x.dtype),
@@ -122,7 +141,7 @@ def mask_rows(columns: Array, size: int, *, block: int) -> Array:
     )
 
 
-def _check_and_cast(x: Any, size: int, dtype: Any = jnp.float32) -> Array:
+def _check_and_cast(x: Any, size: int, dtype: DTypeLike = jnp.float32) -> Array:
     if jnp.size(x) != size:
         raise ValueError(f"an array must have {size} entries for these rows, got shape {jnp.shape(x)}.")
     return jnp.asarray(x, dtype)

@@ -3,10 +3,9 @@
 Source: arXiv 2607.01678, Algorithm 1. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, no_kernel
@@ -40,7 +39,7 @@ def moment_pass(
     k_last: int | None = None,
     block: int = BLOCK,
     squares: bool = True,
-    dtype: Any = jnp.float32,
+    dtype: DTypeLike | None = jnp.float32,
     into: jax.Array | int | None = None,
     first: int = 0,
     implementation: str | None = None,

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.typing import Scalar
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import reference as compact
@@ -19,7 +20,7 @@ LARGEST = 2.0**40
 
 
 def semi_updated(
-    h: jax.Array, g: jax.Array, had_m: jax.Array, b1: Any, rest: Any, finite: bool = False
+    h: jax.Array, g: jax.Array, had_m: jax.Array, b1: Scalar, rest: Any, finite: bool = False
 ) -> jax.Array:
     """Computes mt = b1 m_{t-1} + (1-b1) g + e, where `h` holds m_{t-1} on `had_m` and e off it. `rest` is 1 - b1.
 

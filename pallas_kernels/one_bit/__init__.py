@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from jax import ShapeDtypeStruct as Like
 
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import Scalar
 from pallas_kernels import touched
 from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._dispatch import divided_by_xla
@@ -29,10 +30,10 @@ def has_kernels() -> bool:
 def encode(
     residual: jax.Array,
     g: jax.Array,
-    factor: Any,
-    decay: Any,
-    count: Any,
-    ok: Any,
+    factor: Scalar,
+    decay: Scalar,
+    count: Scalar,
+    ok: Scalar,
     *,
     k: int,
     with_first: bool = True,
@@ -55,10 +56,10 @@ def encode(
 def combine(
     m: jax.Array,
     messages: jax.Array,
-    decay: Any,
-    momentum: Any,
-    count: Any,
-    ok: Any,
+    decay: Scalar,
+    momentum: Scalar,
+    count: Scalar,
+    ok: Scalar,
     *,
     with_first: bool = True,
 ) -> tuple[jax.Array, jax.Array]:
@@ -79,7 +80,7 @@ def combine(
     )
 
 
-def decode(message: jax.Array, count: Any, *, row: int, with_first: bool = True) -> jax.Array:
+def decode(message: jax.Array, count: Scalar, *, row: int, with_first: bool = True) -> jax.Array:
     """Decodes a message to int8 update signs, rotating only the entries that were sent."""
     (rows, words), plain = message.shape, functools.partial(reference.decode, row=row, with_first=with_first)
     fits = with_first and _is_supported(row, 32 * words - 32)
@@ -108,7 +109,7 @@ def _as_float32(*values: Any) -> list[jax.Array]:
     return [jnp.asarray(x, jnp.float32) for x in values]
 
 
-def _cast_scalars(first: Any, second: Any, count: Any, ok: Any) -> list[jax.Array]:
+def _cast_scalars(first: Any, second: Any, count: Scalar, ok: Scalar) -> list[jax.Array]:
     """Casts scalars to the dtypes that the C kernels read without checking."""
     return [x.reshape(()) for x in (*_as_float32(first, second), jnp.int32(count), jnp.asarray(ok, bool))]
 

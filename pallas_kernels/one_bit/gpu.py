@@ -9,8 +9,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from _scape_common.mesh.shared_map import on_own_device
+from _scape_common.typing import Scalar
 from pallas_kernels import _dispatch, _pallas, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
 from pallas_kernels.one_bit import pallas, reference
@@ -51,10 +53,10 @@ def survey(g: jax.Array, *, finite: bool = False, **choice: Any) -> tuple[jax.Ar
 def encode(
     residual: jax.Array,
     g: jax.Array,
-    factor: Any,
-    decay: Any,
-    count: Any,
-    ok: Any,
+    factor: Scalar,
+    decay: Scalar,
+    count: Scalar,
+    ok: Scalar,
     *,
     k: int,
     finite: bool = False,
@@ -78,7 +80,13 @@ def encode(
 
 
 def combine(
-    m: jax.Array, messages: jax.Array, decay: Any, momentum: Any, count: Any, ok: Any, **choice: Any
+    m: jax.Array,
+    messages: jax.Array,
+    decay: Scalar,
+    momentum: Scalar,
+    count: Scalar,
+    ok: Scalar,
+    **choice: Any,
 ) -> tuple[jax.Array, jax.Array]:
     """Averages the workers' messages into the momentum in place, and quantizes the resulting direction."""
     (rows, row), k = m.shape, 32 * (messages.shape[2] - 1)
@@ -98,7 +106,7 @@ def combine(
     )
 
 
-def decode(message: jax.Array, count: Any, *, row: int, **choice: Any) -> jax.Array:
+def decode(message: jax.Array, count: Scalar, *, row: int, **choice: Any) -> jax.Array:
     """Decodes a message to update signs. The kernel writes two bits per entry, which XLA unpacks in their consumer."""
     rows, k = len(message), 32 * (message.shape[1] - 1)
 
@@ -122,11 +130,11 @@ def _zero_nonfinite(g: jax.Array, finite: bool) -> jax.Array:
     return jnp.where(jnp.isfinite(g), g, 0.0) if finite else g
 
 
-def _pack_pair(first: Any, second: Any, dtype: Any) -> jax.Array:
+def _pack_pair(first: Any, second: Any, dtype: DTypeLike) -> jax.Array:
     return jnp.stack([jnp.asarray(x, dtype).reshape(()) for x in (first, second)])
 
 
-def _step_scalars(count: Any, ok: Any, turns: int) -> jax.Array:
+def _step_scalars(count: Scalar, ok: Scalar, turns: int) -> jax.Array:
     return _pack_pair(count % turns, ok, jnp.int32)
 
 

@@ -6,13 +6,13 @@ the messages of the first release.
 """
 
 import functools
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.typing import Scalar
 from pallas_kernels.bits import pack, unpack
 from pallas_kernels.few_bits import from_bits, rotated, to_bits
 
@@ -20,8 +20,8 @@ from pallas_kernels.few_bits import from_bits, rotated, to_bits
 def encode(
     residual: jax.Array,
     g: jax.Array,
-    factor: Any,
-    decay: Any,
+    factor: Scalar,
+    decay: Scalar,
     count: jax.Array,
     ok: jax.Array,
     *,
@@ -40,8 +40,8 @@ def encode(
 def combine(
     m: jax.Array,
     messages: jax.Array,
-    decay: Any,
-    momentum: Any,
+    decay: Scalar,
+    momentum: Scalar,
     count: jax.Array,
     ok: jax.Array,
     *,

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
+from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
 from scape_jax._baselines.fused_adam import FusedAdam
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
@@ -35,7 +37,7 @@ class AllReduceState(NamedTuple):
 def all_reduce_gradients(
     axis_name: AxisName = None,
     clip_norm: float | None = 1.0,
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike | None = "float32",
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -77,11 +79,11 @@ def adams(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     bias_correction: BiasCorrection = "both",
     axis_name: AxisName = None,
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike | None = "float32",
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -115,10 +117,10 @@ def adamw(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike | None = "float32",
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -145,7 +147,7 @@ def adamw(
 def _make_dense_optimizer(
     moments: optax.GradientTransformation,
     exchange: Exchange,
-    payload_dtype: Any,
+    payload_dtype: DTypeLike | None,
     rates: tuple[Any, Any, Any],
     *constants: Any,
 ) -> Optimizer:
@@ -161,7 +163,7 @@ def _make_dense_optimizer(
 
 @register_wire_bytes("all_reduce")
 def _wire_bytes(
-    params: Any, num_workers: int, step: int | None, payload_dtype: Any = "float32", **_: Any
+    params: Params, num_workers: int, step: int | None, payload_dtype: DTypeLike | None = "float32", **_: Any
 ) -> WireBytes:
     total = num_entries(params)
     return all_gather_method_bytes(

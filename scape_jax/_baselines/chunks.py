@@ -20,6 +20,7 @@ import optax
 from jax import lax
 
 from _scape_common.mesh.shared_mesh import largest_divisor
+from _scape_common.typing import Params, PyTree
 from pallas_kernels.bits import num_words, pack, unpack
 from scape_jax._core import collectives
 from scape_jax._core.checks import check_density, check_integer
@@ -72,7 +73,7 @@ class Chunks:
         return x.reshape(-1, m // h, n // w, h, w).swapaxes(2, 3).reshape(self.shape)
 
 
-def leaf_chunks(tree: Any, density: float, block_size: int) -> list[Chunks]:
+def leaf_chunks(tree: PyTree, density: float, block_size: int) -> list[Chunks]:
     """Returns the chunk layout of every leaf, in tree order.
 
     The layers of a model are stacked: a leaf's last two axes are its matrix, for norm scales and biases the last one alone.
@@ -100,7 +101,7 @@ def index_bits(block_size: int) -> int:
 
 
 def chunk_bytes(
-    params: Any, num_workers: int, density: float, block_size: int, value_bits: int, levels: int
+    params: Params, num_workers: int, density: float, block_size: int, value_bits: int, levels: int
 ) -> WireBytes:
     """Counts the bytes of a chunked exchange: a value and an index per sent entry, and `levels` floats per leaf."""
     check_density(density)
@@ -122,7 +123,7 @@ class ChunkExchange:
     index_bits: int
     axis_name: AxisName
 
-    def split(self, tree: Any) -> list[jax.Array]:
+    def split(self, tree: PyTree) -> list[jax.Array]:
         """Splits each leaf of a pytree into its chunks."""
         return [c.split(x) for c, x in zip(self.chunks, self.treedef.flatten_up_to(tree), strict=True)]
 

@@ -17,7 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import lax
+from jax.typing import DTypeLike
 
+from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_number, check_payload_dtype, check_rates, clamp_decay
@@ -70,7 +72,7 @@ def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = Fals
     return transformed
 
 
-def _float_codec(dtype: Any) -> Codec:
+def _float_codec(dtype: jnp.dtype) -> Codec:
     """Returns a codec that sends values as float32 or bfloat16."""
     narrow = jnp.uint16 if dtype == jnp.bfloat16 else jnp.uint32
 
@@ -90,11 +92,11 @@ def demo(
     *,
     momentum_decay: float = 0.999,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike | None = "float32",
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -155,7 +157,7 @@ def demo(
 
 
 @register_wire_bytes("demo")
-def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     value_bits = 8 * jnp.dtype(options.get("payload_dtype", "float32")).itemsize
     return chunk_bytes(params, num_workers, *size, value_bits, levels=0)

@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.checks import check_number, clamp_decay
@@ -47,7 +48,7 @@ def distributed_lion(
     b1: float = 0.9,
     b2: float = 0.99,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     skip_nonfinite: bool = True,
@@ -109,7 +110,7 @@ def distributed_lion(
 
 
 @register_wire_bytes("distributed_lion")
-def _wire_bytes(params: Any, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
     to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
     return scatter_gather_method_bytes(
         params, num_workers, num_entries(params), to_owner, answer, num_dense=0

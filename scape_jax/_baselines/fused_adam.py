@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.typing import Grads, OptState, Params
 from pallas_kernels import dense_pass
 from pallas_kernels.apply_pass import coefficients
 from pallas_kernels.dense_pass.reference import Numbers
@@ -34,12 +35,12 @@ class FusedAdam:
     def optimizer(self) -> Optimizer:
         """Returns the chain as an optimizer that uses the fused kernel for float32 parameters on a CPU."""
 
-        def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+        def update(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> tuple[Any, Any]:
             if self._can_use_kernel(updates, state, params):
                 return self._fused_step(updates, state, params, extra, change=True)
             return self.chain.update(updates, state, params, **extra)
 
-        def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+        def apply(grads: Grads, state: OptState, params: Params, **extra: Any) -> tuple[Any, Any]:
             if self._can_use_kernel(grads, state, params):
                 return self._fused_step(grads, state, params, extra, change=False)
             assert self.chain.apply
@@ -49,7 +50,7 @@ class FusedAdam:
         optimizer.apply, optimizer.wire = apply, self.chain.wire
         return optimizer
 
-    def _can_use_kernel(self, grads: Any, state: Any, params: Any) -> bool:
+    def _can_use_kernel(self, grads: Grads, state: OptState, params: Params) -> bool:
         if jax.tree.structure(grads) != jax.tree.structure(params) or callable(self.weight_decay):
             return False
         rate = self.learning_rate
@@ -62,7 +63,7 @@ class FusedAdam:
         )
 
     def _fused_step(
-        self, grads: Any, state: Any, params: Any, extra: dict[str, Any], *, change: bool
+        self, grads: Grads, state: OptState, params: Params, extra: dict[str, Any], *, change: bool
     ) -> tuple[Any, Any]:
         exchange = self.exchange
         # The norm of the sum shows what is not finite.
@@ -82,7 +83,7 @@ class FusedAdam:
             squares, Control(nonfinite, share * loss), exchanged.stats, local.parts
         )
 
-        def increment_count(state: Any) -> Any:
+        def increment_count(state: OptState) -> Any:
             return state._replace(count=jnp.where(ok, optax.safe_increment(state.count), state.count))
 
         eta = self.learning_rate

@@ -17,6 +17,7 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
@@ -109,7 +110,7 @@ def sparseloco(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,
@@ -188,6 +189,6 @@ def sparseloco(
 
 
 @register_wire_bytes("sparseloco")
-def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     return chunk_bytes(params, num_workers, *size, value_bits=2, levels=2)

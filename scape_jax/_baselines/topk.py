@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.bits import pack
 from pallas_kernels.compact import row_indices
@@ -148,7 +149,7 @@ def topk(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     bias_correction: BiasCorrection = "both",
     axis_name: AxisName = None,
@@ -185,7 +186,7 @@ def topk(
 
 @register_wire_bytes("topk")
 def _wire_bytes(
-    params: Any,
+    params: Params,
     num_workers: int,
     step: int | None,
     density: float = DENSITY,

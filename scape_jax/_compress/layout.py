@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import Params, PyTree
 from pallas_kernels.low_rank.reference import width_of
 from scape_jax._core.layout import is_norm_or_bias
 from scape_jax._core.matrices import Matrices, leaf_matrices
@@ -65,7 +66,7 @@ class Stack(NamedTuple):
         )
 
 
-def leaf_stacks(tree: Any) -> list[Stack | None]:
+def leaf_stacks(tree: PyTree) -> list[Stack | None]:
     """Returns each leaf's view as a stack of matrices, or None if it is sent uncompressed."""
     pairs = zip(named_leaves(tree), leaf_matrices(tree), strict=True)
     return [
@@ -101,14 +102,16 @@ def group_by_shape(stacks: list[Stack | None]) -> list[tuple[Stack, list[int]]]:
     return [group for same_shape in groups.values() for group in same_shape]
 
 
-def state_entries(params: Any) -> int:
+def state_entries(params: Params) -> int:
     """Returns the number of entries in one worker's `compress` state."""
     stacks = filter(None, leaf_stacks(params))
     return num_entries(params) + sum(x.count * math.prod(shape) for x in stacks for shape in x.memory)
 
 
 @register_wire_bytes("compress")
-def sent_bytes(params: Any, num_workers: int, step: int | None = None, bits: int = 2, **_: Any) -> WireBytes:
+def sent_bytes(
+    params: Params, num_workers: int, step: int | None = None, bits: int = 2, **_: Any
+) -> WireBytes:
     """Counts the bytes that a worker sends in one step's reduce-scatter and all-gather, whose messages have one size."""
 
     def shard_size(count: int) -> int:

@@ -13,6 +13,7 @@ import optax
 from jax import lax
 
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import Grads, Params
 from pallas_kernels._dispatch import on_gpu
 from scape_jax._compress import low_rank
 from scape_jax._compress.all_reduce import quantized_all_reduce
@@ -101,7 +102,7 @@ def compress(
     )
 
 
-def _init_fields(params: Any) -> dict[str, Any]:
+def _init_fields(params: Params) -> dict[str, Any]:
     memory = [stack and low_rank.init_memory(stack) for stack in leaf_stacks(params)]
     return {"memory": jax.tree.structure(params).unflatten(memory), "usual_norm": jnp.zeros((), jnp.float32)}
 
@@ -110,9 +111,9 @@ def _compress_step(
     axis_name: AxisName,
     bits: int,
     implementation: Implementation,
-    grads: Any,
+    grads: Grads,
     fields: dict[str, Any],
-    params: Any,
+    params: Params,
     count: jax.Array,
     control: jax.Array,
 ) -> tuple[Any, dict[str, Any], jax.Array]:

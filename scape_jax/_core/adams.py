@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.typing import Params, PyTreeDef, Scalar
 from pallas_kernels.apply_pass import BIAS_CORRECTIONS, adams, coefficients
 from scape_jax._core.checks import check_hyperparameters, check_one_of, clamp_decay
 
@@ -36,9 +37,9 @@ def adams_rule(
     m_prev: jax.Array,
     step: jax.Array,
     *,
-    b1: Any,
-    b2: Any,
-    eps: Any,
+    b1: Scalar,
+    b2: Scalar,
+    eps: Scalar,
     bias_correction: str,
     g_in_v: jax.Array | None = None,
 ) -> tuple[jax.Array, jax.Array]:
@@ -112,7 +113,7 @@ def scale_by_adams(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def output_dtypes(leaves: list[jax.Array], treedef: Any, params: Any) -> list[Any]:
+def output_dtypes(leaves: list[jax.Array], treedef: PyTreeDef, params: Params) -> list[Any]:
     """Returns the dtypes for the updates, which are the parameters' if given and otherwise the gradients'."""
     like = leaves if params is None else treedef.flatten_up_to(params)
     return [jnp.result_type(x) for x in like]

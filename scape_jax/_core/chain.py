@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.typing import Grads, LeafMask, OptState, Params, PyTree
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_rates, has_weight_decay
 from scape_jax._core.exchange import communicating_states, extra_args_after_exchange, is_communicating_state
@@ -54,7 +55,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
 def upcast_float16(rule: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
     """Wraps `rule` to use float32 for float16 parameters, in which the square of a small gradient underflows."""
 
-    def upcast(tree: Any) -> Any:
+    def upcast(tree: PyTree) -> Any:
         return jax.tree.map(lambda x: x.astype(jnp.float32) if jnp.result_type(x) == jnp.float16 else x, tree)
 
     def update(updates, state, params=None, **extra_args):
@@ -83,7 +84,9 @@ def freeze_on_skip(tx: optax.GradientTransformationExtraArgs) -> optax.GradientT
     return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
-def apply_unless_skipped(params: Any, updates: Any, old_state: Any, new_state: Any) -> tuple[Any, Any]:
+def apply_unless_skipped(
+    params: Params, updates: Grads, old_state: OptState, new_state: OptState
+) -> tuple[Any, Any]:
     """Applies the updates and returns (params, state), which are bitwise unchanged if the step was skipped."""
     ok = step_was_taken(old_state, new_state)
     # Adding 0.0 would turn a frozen parameter's -0.0 into 0.0.
@@ -94,13 +97,13 @@ def apply_unless_skipped(params: Any, updates: Any, old_state: Any, new_state: A
     return new_params, select_state(depend_on(new_params, ok), new_state, old_state)
 
 
-def step_was_taken(old_state: Any, new_state: Any) -> jax.Array:
+def step_was_taken(old_state: OptState, new_state: OptState) -> jax.Array:
     """Returns a bool scalar that is true unless an exchange in the optax state skipped the step."""
     pairs = zip(communicating_states(old_state), communicating_states(new_state), strict=True)
     return jnp.all(jnp.stack([new.stats.skipped == old.stats.skipped for old, new in pairs]))
 
 
-def select_state(ok: jax.Array, new_state: Any, old_state: Any) -> Any:
+def select_state(ok: jax.Array, new_state: OptState, old_state: OptState) -> Any:
     """Selects `new_state` if `ok` and else `old_state`, except for communicating states, which handle skips themselves."""
     return jax.tree.map(
         lambda new, old: new if is_communicating_state(new) else jnp.where(ok, new, old),
@@ -117,7 +120,9 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     """
     exchanges = hasattr(front, "wire")
 
-    def call(method: Any, grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+    def call(
+        method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
+    ) -> tuple[Any, Any]:
         control = {name: extra[name] for name in ("value", "nonfinite") if exchanges and name in extra}
         grads, first = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
         extra = extra_args_after_exchange(extra, first) if exchanges else extra
@@ -136,7 +141,9 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     return optimizer
 
 
-def per_leaf_weight_decay(weight_decay: Any, weight_decay_mask: Any, params: Any) -> list[Any] | None:
+def per_leaf_weight_decay(
+    weight_decay: optax.ScalarOrSchedule, weight_decay_mask: LeafMask, params: Params
+) -> list[Any] | None:
     """Returns each leaf's weight decay coefficient, or None if there is no decay at all."""
     if not has_weight_decay(weight_decay):
         return None
@@ -150,8 +157,8 @@ def per_leaf_weight_decay(weight_decay: Any, weight_decay_mask: Any, params: Any
 def make_optimizer(
     rule: optax.GradientTransformation,
     learning_rate: optax.ScalarOrSchedule,
-    weight_decay: Any,
-    weight_decay_mask: Any,
+    weight_decay: optax.ScalarOrSchedule,
+    weight_decay_mask: LeafMask,
     *,
     norm_finds_nonfinite: bool = False,
     **wire: Any,
@@ -171,7 +178,7 @@ def make_optimizer(
     parts.append(optax.scale_by_learning_rate(learning_rate))
     optimizer = Optimizer(*freeze_on_skip(optax.chain(*parts)))
 
-    def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+    def apply(grads: Grads, state: OptState, params: Params, **extra: Any) -> tuple[Any, Any]:
         nonfinite = any_nonfinite([] if norm_finds_nonfinite else jax.tree.leaves(grads))
         updates, new_state = optimizer.update(grads, state, params, **{"nonfinite": nonfinite} | extra)
         return apply_unless_skipped(params, updates, state, new_state)

@@ -10,6 +10,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
+from jax.typing import DTypeLike
+
+from _scape_common.typing import Scalar
 
 PAYLOAD_DTYPES = (jnp.dtype(jnp.float32), jnp.dtype(jnp.bfloat16))
 
@@ -50,7 +54,7 @@ def check_positive_or_none(name: str, value: Any, hint: str) -> None:
         check_number(name, value, "a finite number > 0", lambda x: 0 < x < math.inf, hint)
 
 
-def check_payload_dtype(dtype: Any, name: str = "payload_dtype") -> None:
+def check_payload_dtype(dtype: DTypeLike | None, name: str = "payload_dtype") -> None:
     """Raises ValueError unless `dtype` is float32 or bfloat16."""
     try:
         dtype = jnp.dtype(dtype)
@@ -60,27 +64,27 @@ def check_payload_dtype(dtype: Any, name: str = "payload_dtype") -> None:
         raise ValueError(f"{name} must be jnp.float32 or jnp.bfloat16, got {dtype!r}. Use one of these.")
 
 
-def check_one_of(name: str, value: Any, allowed: tuple[Any, ...]) -> None:
+def check_one_of(name: str, value: object, allowed: tuple[Any, ...]) -> None:
     """Raises ValueError unless `value` is one of the allowed ones."""
     if value not in allowed:
         raise ValueError(f"{name} must be one of {allowed}, got {value!r}. Use {allowed[0]!r} if in doubt.")
 
 
-def check_hyperparameters(b1: Any, b2: Any, eps: Any) -> None:
+def check_hyperparameters(b1: Scalar, b2: Scalar, eps: Scalar) -> None:
     """Raises ValueError for constants of AdamS or AdamW outside their range."""
     for name, value in (("b1", b1), ("b2", b2)):
         check_number(name, value, "in [0, 1)", lambda b: 0 <= b < 1, "Typical: b1=0.9, b2=0.95.")
     check_number("eps", eps, "a finite number >= 0", lambda e: 0 <= e < math.inf, "Typical: 1e-8.")
 
 
-def clamp_decay(rate: Any) -> Any:
+def clamp_decay(rate: Scalar) -> Any:
     """Clamps a 16-bit EMA decay to below 1 in float32, since optax.inject_hyperparams rounds 0.999 to 1 in bfloat16."""
     if not isinstance(rate, jax.Array) or rate.dtype not in (jnp.bfloat16, jnp.float16):
         return rate
     return jnp.minimum(rate.astype(jnp.float32), 1 - float(jnp.finfo(rate.dtype).eps) / 8)
 
 
-def check_rates(learning_rate: Any, weight_decay: Any) -> None:
+def check_rates(learning_rate: optax.ScalarOrSchedule, weight_decay: optax.ScalarOrSchedule) -> None:
     """Raises ValueError if the learning rate or weight decay is negative or not finite. Schedules are not checked."""
     for name, value in (("learning_rate", learning_rate), ("weight_decay", weight_decay)):
         if not callable(value) or name == "weight_decay":
@@ -88,6 +92,6 @@ def check_rates(learning_rate: Any, weight_decay: Any) -> None:
             check_number(name, value, "a finite number >= 0", lambda r: 0 <= r < math.inf, hint)
 
 
-def has_weight_decay(weight_decay: Any) -> bool:
+def has_weight_decay(weight_decay: optax.ScalarOrSchedule) -> bool:
     """Returns whether weight decay may be nonzero, which a traced value always may."""
     return not (isinstance(weight_decay, int | float) and weight_decay == 0)

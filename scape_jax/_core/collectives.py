@@ -12,6 +12,7 @@ from jax import lax
 
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.mesh import axis, shared_map
+from _scape_common.typing import Grads, PyTree
 from scape_jax._core.varying import AxisName, axis_tuple, mark_replicated
 
 
@@ -29,7 +30,7 @@ def worker_index(axis_name: AxisName) -> jax.Array:
     return lax.axis_index(axis_name) if axis_size(axis_name) > 1 else jnp.zeros((), jnp.int32)
 
 
-def check_local(updates: Any, axis_name: AxisName) -> None:
+def check_local(updates: Grads, axis_name: AxisName) -> None:
     """Checks that gradients are still local, since `check_vma=True` silently sums those of replicated parameters.
 
     Raises:
@@ -49,7 +50,7 @@ def check_local(updates: Any, axis_name: AxisName) -> None:
             )
 
 
-def all_reduce_sum(tree: Any, axis_name: AxisName) -> Any:
+def all_reduce_sum(tree: PyTree, axis_name: AxisName) -> Any:
     """Sums every array of a pytree over the workers in a single `psum`."""
     if axis_name is None or axis_size(axis_name) == 1:
         return jax.tree.map(lambda x: mark_replicated(x, axis_name), tree)
@@ -61,7 +62,7 @@ def all_reduce_sum(tree: Any, axis_name: AxisName) -> Any:
     )
 
 
-def _psum_keeping_bfloat16(tree: Any, *, axis_name: str | tuple[str, ...]) -> Any:
+def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) -> Any:
     """All-reduces a pytree and sends bfloat16 arrays in that dtype, which XLA's CPU all-reduce would upcast.
 
     Each worker sums one shard in float32 and rounds it once. The bytes are those of a ring all-reduce.

@@ -9,6 +9,8 @@ from typing import Any, Final, Literal
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.typing import Scalar
+
 WARM_UP: Final = "warm-up"
 # What is statically known about a step's density: its level's index, only that it is not final, or nothing.
 Level = int | Literal["warm-up"] | None
@@ -55,7 +57,7 @@ class DensityLevels:
             return list(range(self.last + 1))
         return list(range(max(self.last, 1))) if isinstance(level, str) else [level]
 
-    def index_after(self, count: Any) -> Any:
+    def index_after(self, count: Scalar) -> Any:
         """Returns the index of the density level after `count` steps, as an int or a traced int32."""
         where, minimum = (np.where, np.minimum) if isinstance(count, int) else (jnp.where, jnp.minimum)
         selected = (count - 1) // self.mask_every * self.mask_every + 1

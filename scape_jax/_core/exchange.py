@@ -13,9 +13,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import DTypeLike
 
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
+from _scape_common.typing import Grads, OptState, Params
 from scape_jax._core import collectives
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_positive_or_none
@@ -49,30 +51,30 @@ class StepStats(NamedTuple):
 LOSS_EMA_WEIGHT = 0.05  # of the newest loss, so the EMA covers about 20 steps
 
 
-def is_communicating_state(state: Any) -> bool:
+def is_communicating_state(state: OptState) -> bool:
     """Returns whether this is the state of a transformation that exchanges gradients."""
     return isinstance(getattr(state, "stats", None), StepStats)
 
 
-def is_preprocessor_state(state: Any) -> bool:
+def is_preprocessor_state(state: OptState) -> bool:
     """Returns whether this is the state of a transformation of local gradients before their exchange."""
     return getattr(type(state), "in_front", False)
 
 
-def communicating_states(opt_state: Any) -> list[Any]:
+def communicating_states(opt_state: OptState) -> list[Any]:
     """Returns the states of all transformations in an optax state that exchange gradients."""
     return [
         x for x in jax.tree.leaves(opt_state, is_leaf=is_communicating_state) if is_communicating_state(x)
     ]
 
 
-def step_stats(opt_state: Any) -> StepStats:
+def step_stats(opt_state: OptState) -> StepStats:
     """Returns a step's statistics, preferring those of an optimizer after `compress` to those of `compress` itself."""
     states = communicating_states(opt_state)
     return next((x for x in states if not getattr(type(x), "hands_on", False)), states[0]).stats
 
 
-def extra_args_after_exchange(extra: dict[str, Any], state: Any) -> dict[str, Any]:
+def extra_args_after_exchange(extra: dict[str, Any], state: OptState) -> dict[str, Any]:
     """Returns the extra arguments for an optimizer that follows an exchange, with the mean loss for the local one.
 
     With a local loss or non-finite flag, the workers would not all skip the same steps.
@@ -98,7 +100,7 @@ class Gradients:
     control: Control
     parts: Parts | None  # the devices of this worker, if it spans several
 
-    def updates(self, values: Iterable[jax.Array], params: Any) -> Any:
+    def updates(self, values: Iterable[jax.Array], params: Params) -> Any:
         """Unflattens `values` like the gradients, cast to the dtypes of `params` or else of the gradients."""
         dtypes = output_dtypes(self.leaves, self.treedef, params)
         return self.treedef.unflatten([x.astype(t) for x, t in zip(values, dtypes, strict=True)])
@@ -134,15 +136,15 @@ class Exchange:
         usual_loss = None if self.skip_spike is None else zero()
         return StepStats(zero(), zero(), jnp.ones((), jnp.float32), jnp.zeros((), jnp.int32), usual_loss)
 
-    def check(self, updates: Any, state: Any, init: Callable[[Any], Any], parts: Parts | None) -> None:
+    def check(self, updates: Grads, state: OptState, init: Callable[[Any], Any], parts: Parts | None) -> None:
         """Raises ValueError unless the gradients are local and `state` matches what `init` creates for them."""
         collectives.check_local(updates, self.axis_name)
         check_local_state(state, init, updates, parts)
 
     def gradients(
         self,
-        updates: Any,
-        state: Any,
+        updates: Grads,
+        state: OptState,
         init: Callable[[Any], Any],
         extra_args: Mapping[str, Any],
         *,
@@ -241,7 +243,7 @@ def all_reduce_mean(
     payload: list[jax.Array],
     control: Control,
     axis_name: AxisName,
-    dtype: Any = jnp.float32,
+    dtype: DTypeLike | None = jnp.float32,
     bundle: bool = False,
 ) -> tuple[list[jax.Array], Control]:
     """Averages the payload arrays and reduces the control scalars over the workers in a single `psum`.

@@ -11,6 +11,7 @@ from jax.sharding import NamedSharding
 
 from _scape_common.adapters.flatten import is_box, is_nnx_variable, nnx
 from _scape_common.mesh.replica import axes_in
+from _scape_common.typing import OptState, Params, PyTree, Specs
 
 
 def sharding_annotation(x: Any) -> Any:
@@ -19,11 +20,11 @@ def sharding_annotation(x: Any) -> Any:
     return found.spec if isinstance(found, NamedSharding) else found
 
 
-def unbox(tree: Any) -> Any:
+def unbox(tree: PyTree) -> Any:
     return jax.tree.map(lambda x: next(iter(jax.tree.leaves(x)), None), tree, is_leaf=is_box)
 
 
-def annotate_state(state: Any, specs: Any, params: Any) -> Any:
+def annotate_state(state: OptState, specs: Specs, params: Params) -> Any:
     """Wraps each sharded array of the state in a Flax box with its spec, if the parameters are boxed."""
     template = next(filter(is_box, jax.tree.leaves(params, is_leaf=is_box)), None)
     if template is None:

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common.arrays.trees import path_name
+from _scape_common.typing import PyTree, Shaped
 
 BLOCK_SIZE = 4096
 DENSITY = 0.1
@@ -81,7 +82,7 @@ class LeafLayout:
         return k, last, (self.rows - 1) * k + last
 
 
-def check_real(name: str, leaf: Any) -> None:
+def check_real(name: str, leaf: Shaped) -> None:
     """Raises TypeError unless `leaf` is a real floating-point array; `name` is its path."""
     dtype = jnp.result_type(leaf)
     if not jnp.issubdtype(dtype, jnp.floating):
@@ -102,7 +103,7 @@ def check_int32_indexable(name: str, entries: int) -> None:
 
 
 def leaf_layouts(
-    tree: Any,
+    tree: PyTree,
     *,
     density: float,
     block_size: int,

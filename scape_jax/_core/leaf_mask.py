@@ -13,6 +13,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import PyTree
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import (
     in_turn,
@@ -148,7 +149,7 @@ def delay_mask(turn: jax.Array, kept: LeafMask, layout: LeafLayout) -> LeafMask:
     return dataclasses.replace(later, words=later.packed(layout))
 
 
-def depend_on(results: Any, ok: jax.Array) -> jax.Array:
+def depend_on(results: PyTree, ok: jax.Array) -> jax.Array:
     """Returns `ok` with a data dependency on `results` on CPUs, so that their inputs can be overwritten in place.
 
     XLA on a CPU makes a loop for each result, and copies a buffer that one of them writes while another may still read it.

@@ -3,11 +3,12 @@
 import dataclasses
 import math
 import re
-from typing import Any
 
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import PyTree
 from scape_jax._core.layout import is_norm_or_bias
 
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
@@ -41,12 +42,12 @@ class Matrices:
         return max(self.rows, self.columns)
 
 
-def leaf_matrices(tree: Any) -> list[Matrices | None]:
+def leaf_matrices(tree: PyTree) -> list[Matrices | None]:
     """Returns each leaf's view as matrices, or None for vectors, norm scales, biases and non-floating arrays."""
     return [_infer_matrices(name, jnp.shape(x), jnp.result_type(x)) for name, x in named_leaves(tree)]
 
 
-def _infer_matrices(name: str, shape: tuple[int, ...], dtype: Any) -> Matrices | None:
+def _infer_matrices(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Matrices | None:
     if len(shape) < 2 or is_norm_or_bias(name) or not jnp.issubdtype(dtype, jnp.floating):
         return None
     *stack, rows, columns = shape

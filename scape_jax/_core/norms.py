@@ -1,10 +1,11 @@
 """Computes global gradient norms and clip factors."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
+
+from _scape_common.typing import Scalar
 
 
 def sum_of_squares(arrays: Iterable[jax.Array], copies: Iterable[int] | None = None) -> jax.Array:
@@ -16,7 +17,7 @@ def sum_of_squares(arrays: Iterable[jax.Array], copies: Iterable[int] | None = N
     return sum(sums, jnp.zeros((), jnp.float32))
 
 
-def clip_factor(grad_norm: jax.Array, clip_norm: Any) -> jax.Array:
+def clip_factor(grad_norm: jax.Array, clip_norm: Scalar) -> jax.Array:
     """Returns min(1, clip_norm / grad_norm), which is 1 for a zero gradient or without clipping."""
     if clip_norm is None:
         return jnp.ones((), jnp.float32)

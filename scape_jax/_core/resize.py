@@ -18,6 +18,7 @@ import numpy as np
 
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import OptState, PyTree
 from scape_jax._core.checks import check_integer, check_one_of
 from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
 from scape_jax._core.flax_boxes import unbox
@@ -25,7 +26,7 @@ from scape_jax._core.layout import BLOCK_SIZE
 
 
 def resize_workers(
-    opt_state: Any,
+    opt_state: OptState,
     num_workers: int,
     *,
     block_size: int | Literal["leaf"] = BLOCK_SIZE,
@@ -58,7 +59,7 @@ def resize_workers(
     check_one_of("selection", selection, ("block", "leaf"))
     rows = None if "leaf" in (selection, block_size) else int(block_size)
 
-    def resize(node: Any) -> Any:
+    def resize(node: PyTree) -> Any:
         if not (
             is_preprocessor_state(node) or (is_communicating_state(node) and hasattr(node, "per_worker"))
         ):
@@ -75,7 +76,7 @@ def resize_workers(
     return jax.tree.structure(opt_state).unflatten(jax.tree.leaves(resized_state))
 
 
-def _check_global(node: Any) -> None:
+def _check_global(node: PyTree) -> None:
     """Raises ValueError unless `node` is a step's global state, with a leading worker axis on its per-worker fields."""
     if np.ndim(node.stats.skipped if is_communicating_state(node) else node.count):
         raise ValueError(

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import describe_mismatch, tree_signature
 from _scape_common.mesh.replica import Replica, axes_in, is_spec, state_specs
+from _scape_common.typing import Grads, OptState, Params, PyTree, Specs
 from scape_jax._core.varying import AxisName, axis_tuple
 
 _ADVICE = "Use what init(params) or the step before returned."
@@ -28,7 +29,7 @@ class StateLayout:
       num_workers: W.
     """
 
-    def __init__(self, like: Any, specs: Any, workers: tuple[str, ...], num_workers: int):
+    def __init__(self, like: PyTree, specs: Specs, workers: tuple[str, ...], num_workers: int):
         self.like, self.specs, self._num_workers = like, specs, num_workers
         self._signature = tree_signature(like)
         # For each leaf whether it has the axis of workers.
@@ -36,7 +37,7 @@ class StateLayout:
             bool(set(axes_in(spec)) & set(workers)) for spec in jax.tree.leaves(specs, is_leaf=is_spec)
         ]
 
-    def check(self, state: Any) -> None:
+    def check(self, state: OptState) -> None:
         """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""
         if tree_signature(state) == self._signature:
             return
@@ -76,8 +77,8 @@ class StateLayout:
 def infer_state_layout(
     init: Callable[[Any], Any],
     shard_map: Callable[..., Any],
-    params: Any,
-    param_specs: Any,
+    params: Params,
+    param_specs: Specs,
     mesh: Any,
     axis_name: AxisName,
     replica: Replica | None,
@@ -94,12 +95,12 @@ def infer_state_layout(
     return StateLayout(like, specs, workers, math.prod(mesh.shape[a] for a in workers))
 
 
-def _is_round_state(state: Any) -> bool:
+def _is_round_state(state: OptState) -> bool:
     """Returns whether `state` looks like a gasloc_jax.RoundState, which this package cannot import."""
     return {"params", "inner", "outer"} <= set(getattr(type(state), "_fields", ()))
 
 
-def check_local_state(state: Any, init: Callable[[Any], Any], updates: Any, parts: Any) -> None:
+def check_local_state(state: OptState, init: Callable[[Any], Any], updates: Grads, parts: Any) -> None:
     """Checks at trace time, inside `shard_map`, that `state` matches what `init` creates for these gradients.
 
     parts: as given to `update`; if a worker has several devices, the step has compared the whole state.

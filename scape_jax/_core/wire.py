@@ -13,6 +13,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.typing import Params
+
 CONTROL_BYTES = 8  # in each all-reduce: the non-finite flag and the loss, float32
 # Methods that clip local gradients also send the squared norm and the clip factor.
 LOCAL_NORM_BYTES = 8
@@ -79,7 +81,7 @@ def ring_reduce_scatter_bytes(operand_bytes: int, num_workers: int) -> int:
 
 
 def wire_bytes(
-    params: Any, *, num_workers: int, step: int | None = None, method: str = "scape", **options: Any
+    params: Params, *, num_workers: int, step: int | None = None, method: str = "scape", **options: Any
 ) -> WireBytes:
     """Returns the bytes that one worker sends in a step, in closed form and without running anything.
 
@@ -114,16 +116,16 @@ def wire_bytes(
     return _FORMULAS[method](params, num_workers, step, **given)
 
 
-def float32_all_reduce_bytes(params: Any, num_workers: int) -> int:
+def float32_all_reduce_bytes(params: Params, num_workers: int) -> int:
     """Returns the bytes that a worker sends in dense float32 training, the baseline of every ratio."""
     return ring_all_reduce_bytes(4 * num_entries(params), num_workers)
 
 
-def num_entries(params: Any) -> int:
+def num_entries(params: Params) -> int:
     return sum(int(np.prod(jnp.shape(p), dtype=np.int64)) for p in jax.tree.leaves(params))
 
 
-def step_bytes(params: Any, num_workers: int, exchanged: float, **sent: int) -> WireBytes:
+def step_bytes(params: Params, num_workers: int, exchanged: float, **sent: int) -> WireBytes:
     """Builds a step's `WireBytes` from the bytes `sent` and the number of `exchanged` entries."""
     names = ("all_reduce_operand", "all_gather_operand", "values_bytes", "mask_bytes", "dense_bytes")
     return WireBytes(
@@ -134,7 +136,7 @@ def step_bytes(params: Any, num_workers: int, exchanged: float, **sent: int) -> 
 
 
 def all_gather_method_bytes(
-    params: Any, num_workers: int, exchanged: int, reduced: int, gathered: int
+    params: Params, num_workers: int, exchanged: int, reduced: int, gathered: int
 ) -> WireBytes:
     """Returns the bytes of a method that all-reduces dense leaves, and all-gathers sparse values with their indices."""
     return step_bytes(
@@ -148,7 +150,7 @@ def all_gather_method_bytes(
     )
 
 
-def scale_to_worker(wire: WireBytes, devices: int, params: Any, num_workers: int) -> WireBytes:
+def scale_to_worker(wire: WireBytes, devices: int, params: Params, num_workers: int) -> WireBytes:
     """Scales one device's bytes to all devices of a worker, given the unsharded `params`."""
     summed = {
         field.name: getattr(wire, field.name) * devices
@@ -160,7 +162,7 @@ def scale_to_worker(wire: WireBytes, devices: int, params: Any, num_workers: int
 
 
 def scatter_gather_method_bytes(
-    params: Any, num_workers: int, exchanged: float, to_owner: int, from_owner: int, num_dense: int
+    params: Params, num_workers: int, exchanged: float, to_owner: int, from_owner: int, num_dense: int
 ) -> WireBytes:
     """Returns the bytes of a method that scatters to owners and gathers from them, and all-reduces dense entries."""
     reduced = 4 * num_dense + LOCAL_NORM_BYTES + CONTROL_BYTES

@@ -19,6 +19,7 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
 from _scape_common.mesh.user_mesh import find_mesh, typed_spec
+from _scape_common.typing import PyTree
 from scape_jax._grad.data_parallel import differentiate_on_workers
 from scape_jax._grad.jaxpr_analysis import BATCH, LOCAL_KEY, Operation, summed_axes
 from scape_jax._grad.local_loss import LossTrace
@@ -215,7 +216,7 @@ def _call_as_single_worker(fn: Callable[[Any], Any], call: LossCall, argument: A
         return jax.tree.map(lambda x: x.reshape(x.shape[len(call.loss.axes) :]), run())
 
 
-def _periodic_pattern(like: Any, rows: int) -> jax.Array:
+def _periodic_pattern(like: PyTree, rows: int) -> jax.Array:
     """Returns evenly spread stand-ins for random numbers, which repeat with the local batch size along each axis."""
     fraction = jnp.full(like.shape, 0.01, jnp.float32)
     for axis, length in enumerate(like.shape):
@@ -225,7 +226,7 @@ def _periodic_pattern(like: Any, rows: int) -> jax.Array:
     return (fraction % 1 * scale).astype(like.dtype)
 
 
-def _aux_l1_norms(aux: Any) -> dict[str, jax.Array]:
+def _aux_l1_norms(aux: PyTree) -> dict[str, jax.Array]:
     """Returns the L1 norm of each floating-point auxiliary array, by its path."""
     leaves = [(path, x) for path, x in jax.tree.leaves_with_path(aux) if isinstance(x, jax.Array)]
     return {

@@ -22,6 +22,7 @@ from _scape_common.mesh.user_mesh import (
     shard_map_workers,
     typed_spec,
 )
+from _scape_common.typing import Shaped
 from scape_jax._core.varying import mark_varying
 from scape_jax._grad.local_loss import LocalLoss
 from scape_jax._grad.loss_call import Arrays, LossCall
@@ -113,7 +114,7 @@ def _evaluate_in_shard_map(worker: LocalLoss, mesh: AbstractMesh, arrays: Arrays
     def abstract_arguments() -> Any:
         """Returns the shapes of one worker's arguments, with the shardings that they have in the user's step."""
 
-        def to_struct(x: Any, rows: tuple[int, ...] = ()) -> jax.ShapeDtypeStruct:
+        def to_struct(x: Shaped, rows: tuple[int, ...] = ()) -> jax.ShapeDtypeStruct:
             shape, sharding = (*rows, *x.shape[len(rows) :]), NamedSharding(mesh, typed_spec(x))
             return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding, weak_type=jax.typeof(x).weak_type)
 

@@ -8,13 +8,14 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import jaxprs_in_params
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from _scape_common.adapters.gradients import UNWEIGHTED, LossAndGrads, accumulate_gradients
 from _scape_common.adapters.micro_batches import split_micro_batches
 from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, per_worker_keys
 from _scape_common.mesh.retrace import sum_over_workers
+from _scape_common.typing import Batch, Params
 from scape_jax._grad.jaxpr_analysis import (
     BATCH,
     LOCAL_KEY,
@@ -148,7 +149,7 @@ class LossTrace:
         return grown[0]
 
 
-def _is_used_as_key(jaxpr: Any, variable: Any) -> bool:
+def _is_used_as_key(jaxpr: Jaxpr, variable: Any) -> bool:
     """Returns whether a uint32 variable, or a copy of it, is used as a PRNG key in the jaxpr or its sub-jaxprs."""
     for eqn in jaxpr.eqns:
         for position in (i - len(eqn.invars) for i, x in enumerate(eqn.invars) if x is variable):
@@ -170,7 +171,7 @@ class _MicroBatchState:
     state: list[Any]
     number: Any
 
-    def run(self, loss_fn: Callable[..., Any], trained: Any, batch: Any, has_aux: bool) -> Any:
+    def run(self, loss_fn: Callable[..., Any], trained: Params, batch: Batch, has_aux: bool) -> Any:
         loss, aux, changes = loss_fn(trained, self.state, batch, self.number)
         return loss, aux, [*changes, self.number + 1]
 

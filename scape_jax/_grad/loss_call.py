@@ -13,6 +13,7 @@ from _scape_common.adapters.flatten import find_nodes, is_box, is_equinox, is_nn
 from _scape_common.adapters.model_state import is_key, is_raw_key
 from _scape_common.adapters.partition import Changes, diff_state
 from _scape_common.arrays.trees import path_name
+from _scape_common.typing import Filter, Model
 
 
 class Arrays(NamedTuple):
@@ -147,11 +148,11 @@ class LossCall:
         return (*args[: self.loss.at], model, *args[self.loss.at + 1 :]), kwargs
 
 
-def _is_array(x: Any) -> bool:
+def _is_array(x: object) -> bool:
     return isinstance(x, jax.Array | np.ndarray)
 
 
-def _trainable_indices(model: Any, indices: Any, values: list[Any], wrt: Any) -> Any:
+def _trainable_indices(model: Model, indices: Any, values: list[Any], wrt: Filter) -> Any:
     """Returns a pytree shaped like the gradients, whose leaves are the parameters' indices in `values`."""
     if find_nodes(model, is_equinox):
         return jax.tree.map(lambda i: i if jnp.issubdtype(values[i].dtype, jnp.inexact) else None, indices)

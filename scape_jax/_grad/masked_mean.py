@@ -14,11 +14,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from _scape_common.adapters.micro_batches import relative_weight
 from _scape_common.adapters.partition import Rest
 from _scape_common.jaxpr_interpreter import bind_equation, interpret, source_context
+from _scape_common.typing import Batch, Params
 from scape_jax._compat import warn
 from scape_jax._core import collectives
 from scape_jax._core.varying import AxisName, varying_like
@@ -68,10 +69,10 @@ class MaskedMeanGuard:
 
     rest: Rest
 
-    def run(self, loss_fn: Callable[..., Any], trained: Any, batch: Any, has_aux: bool) -> Any:
+    def run(self, loss_fn: Callable[..., Any], trained: Params, batch: Batch, has_aux: bool) -> Any:
         model = trained, self.rest
 
-        def trace(batch: Any) -> tuple[Dataflow, Any, Any]:
+        def trace(batch: Batch) -> tuple[Dataflow, Any, Any]:
             run = lambda model, batch: model[1].run(loss_fn, model[0], batch, has_aux)  # noqa: E731
             closed, like = jax.make_jaxpr(run, return_shape=True)(model, batch)
             args = [ValueInfo(TRAINED)] * len(jax.tree.leaves(model)) + [ValueInfo(BATCH)] * len(
@@ -133,7 +134,7 @@ class MaskedMeans:
         totals = [path for op, at in means if op.path in uses for path, _ in op.inputs[at].totals]
         return cls(list(dict.fromkeys(totals)), uses)
 
-    def local_counts(self, jaxpr: Any, values: Sequence[Any]) -> list[Any]:
+    def local_counts(self, jaxpr: Jaxpr, values: Sequence[Any]) -> list[Any]:
         """Evaluates only the counts for one shard. `values` are the jaxpr's inputs, with None for the model."""
         found = {}
 
@@ -145,7 +146,7 @@ class MaskedMeans:
         return [found[path][0] for path in self.totals]
 
     def divisors(
-        self, jaxpr: Any, values: Sequence[Any], totals: list[Any], parts: int
+        self, jaxpr: Jaxpr, values: Sequence[Any], totals: list[Any], parts: int
     ) -> dict[EqnPath, Any]:
         """Returns the global divisor over the number of shards, D / P, for each division in `uses`."""
         found, global_totals = {}, dict(zip(self.totals, totals, strict=True))
@@ -160,7 +161,7 @@ class MaskedMeans:
         return found
 
     def evaluate(
-        self, jaxpr: Any, values: Sequence[Any], divisors: dict[EqnPath, Any]
+        self, jaxpr: Jaxpr, values: Sequence[Any], divisors: dict[EqnPath, Any]
     ) -> tuple[list[Any], list[Any]]:
         """Evaluates the jaxpr with the global divisors and unchanged, sharing common subexpressions between the two."""
 
@@ -176,7 +177,7 @@ class MaskedMeans:
 
 
 def _eval_with_overrides(
-    jaxpr: Any,
+    jaxpr: Jaxpr,
     values: Sequence[Any],
     paths: set[EqnPath],
     override: Callable[..., Any],
@@ -214,7 +215,7 @@ def _eval_with_overrides(
     return interpret(jaxpr, values, evaluate, lambda literal: literal.val)
 
 
-def mean_batch_weight(weight_fn: Any, batch: Any, axis_name: AxisName) -> jax.Array | None:
+def mean_batch_weight(weight_fn: Any, batch: Batch, axis_name: AxisName) -> jax.Array | None:
     """Averages the weight of the local batch over the workers, or returns None if batches are unweighted."""
     if weight_fn is None or (weight := weight_fn(batch)) is None:
         return None

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from _scape_common.typing import Params, PyTree
 from pallas_kernels import touched
 from scape_jax._core.checks import check_density, check_integer
 from scape_jax._core.density import DensityLevels
@@ -34,7 +35,7 @@ def period_levels(density: Any, block_size: int, warmup_steps: int) -> DensityLe
 
 
 def quantized_layouts(
-    tree: Any, block_size: int, dense: Callable[[str], bool] | None
+    tree: PyTree, block_size: int, dense: Callable[[str], bool] | None
 ) -> tuple[list[LeafLayout], Any]:
     """Returns leaf layouts in which `sparse` marks the leaves that are quantized to one bit, at any density."""
     return leaf_layouts(tree, density=0.5, block_size=block_size, dense=dense)
@@ -47,7 +48,7 @@ def rows_per_worker(layouts: Sequence[LeafLayout], num_workers: int) -> int:
 
 @register_wire_bytes("onebit")
 def _wire_bytes(
-    params: Any,
+    params: Params,
     num_workers: int,
     step: int | None,
     *,

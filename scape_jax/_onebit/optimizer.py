@@ -38,6 +38,7 @@ from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.shared_map import is_shared
+from _scape_common.typing import LeafMask
 from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
 from scape_jax._core import collectives
@@ -242,7 +243,7 @@ def onebit(
     eps: float = 1e-8,
     momentum: float = MOMENTUM,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,

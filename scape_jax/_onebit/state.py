@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.typing import OptState
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.resize import reshard_flat
 
@@ -66,7 +67,7 @@ LingeringOneBitState.per_worker = (*OneBitState.per_worker, "steps_left")  # typ
 LingeringOneBitState.per_device = (*OneBitState.per_device, "steps_left")  # type: ignore[attr-defined]
 
 
-def _resize_state(state: Any, num_workers: int) -> Any:
+def _resize_state(state: OptState, num_workers: int) -> Any:
     """Converts the state to `num_workers`, preserving the residuals' mean and resharding the momentum."""
     row = state.momentum.shape[2]
     rows = sum(x.shape[1] // row for x in jax.tree.leaves(state.residual))

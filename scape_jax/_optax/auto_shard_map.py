@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 from _scape_common.adapters.flatten import is_equinox
 from _scape_common.mesh.replica import axes_in
 from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
+from _scape_common.typing import Grads, OptState, Params, PyTree
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
@@ -56,7 +57,7 @@ def auto_shard_map(
     return optimizer
 
 
-def _is_traced(tree: Any) -> bool:
+def _is_traced(tree: PyTree) -> bool:
     return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
 
 
@@ -80,7 +81,7 @@ class ShardMapDispatcher:
         as_source.__name__ = SOURCE  # type: ignore[attr-defined]
         self._call_preprocessor = jax.jit(as_source, static_argnums=(0, 1, 2, 3))
 
-    def init(self, params: Any) -> Any:
+    def init(self, params: Params) -> Any:
         if probing_axis.get():
             raise AxisFound(self.axis_name)
         placement = self._find_placement(params, jax.tree.leaves(params))
@@ -97,7 +98,7 @@ class ShardMapDispatcher:
             self._check_equal_on_hosts(params)
         return self._init(placement, params)
 
-    def call(self, method: str, updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+    def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
@@ -141,7 +142,7 @@ class ShardMapDispatcher:
             results = jax.tree.map(lambda x: PerWorkerGradient(x, self.workers), results)
         return results, state
 
-    def _find_placement(self, arrays: Any, leaves: list[Any], lead: int = 0) -> Placement | None:
+    def _find_placement(self, arrays: PyTree, leaves: list[Any], lead: int = 0) -> Placement | None:
         """Returns the mesh and shardings for `shard_map`, or None if the transformation can be called directly."""
         if self.workers and is_bound(self.workers):
             return None
@@ -178,7 +179,7 @@ class ShardMapDispatcher:
             )
         return True
 
-    def _check_equal_on_hosts(self, params: Any) -> None:
+    def _check_equal_on_hosts(self, params: Params) -> None:
         """Raises ValueError if hosts start from different parameters, since their replicas would never converge."""
         if jax.process_count() == 1 or _is_traced(params):
             return
@@ -192,13 +193,13 @@ class ShardMapDispatcher:
         specs = jax.tree.structure(params).unflatten([getattr(s, "spec", PartitionSpec()) for s in shardings])
         check_equal_on_workers(params, mesh, self.axis_name, specs)
 
-    def _state_layout(self, placement: Placement, params: Any) -> StateLayout:
+    def _state_layout(self, placement: Placement, params: Params) -> StateLayout:
         specs, replica = placement.param_specs(params), placement.replica(params)
         return infer_state_layout(
             self.tx.init, placement.shard_map, params, specs, placement.mesh, self.axis_name, replica
         )
 
-    def _init_on_devices(self, placement: Placement, params: Any) -> Any:
+    def _init_on_devices(self, placement: Placement, params: Params) -> Any:
         specs = self._state_layout(placement, params).specs
         init = placement.shard_map(self.tx.init, (placement.param_specs(params),), specs)
         return annotate_state(init(placement.isolate_shardings(params)), specs, params)
@@ -209,9 +210,9 @@ class ShardMapDispatcher:
         method: str,
         is_per_worker: bool,
         level: Level,
-        grads: Any,
-        state: Any,
-        params: Any,
+        grads: Grads,
+        state: OptState,
+        params: Params,
         scalars: dict[str, Any],
     ) -> Any:
         like = params
@@ -230,7 +231,7 @@ class ShardMapDispatcher:
 
         stays_per_worker = is_per_worker and self.optimizer.in_front
 
-        def on_device(grads: Any, state: Any, params: Any, scalars: Any) -> Any:
+        def on_device(grads: Grads, state: OptState, params: Params, scalars: Any) -> Any:
             results, state = step(
                 jax.tree.map(lambda g: g[0] if is_per_worker else g, grads), state, params, **scalars
             )

@@ -7,33 +7,36 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.mesh.replica import axes_in
+from _scape_common.typing import Grads, OptState, Params, Specs
 from scape_jax import _compat
 from scape_jax._compat import warn
 from scape_jax._core.exchange import communicating_states
+from scape_jax._core.varying import AxisName
 from scape_jax._optax.per_worker_gradient import is_averaged, is_per_worker_gradient, mixes_workers
 
 
-def conversion_advice(axis_name: Any) -> str:
+def conversion_advice(axis_name: AxisName) -> str:
     return (
         f"Under `with jax.set_mesh(mesh):` build the optimizer with axis_name={axis_name!r}, and take the gradients by "
         f"`loss, grads = scape_jax.value_and_grad(loss_fn, axis_name={axis_name!r})(params, batch)`."
     )
 
 
-def pmap_advice(axis_name: Any) -> str:
+def pmap_advice(axis_name: AxisName) -> str:
     return (
         f"With pmap, give the optimizer and pmap the same axis_name, leave out the pmean of the gradients, and make the "
         f"state inside it: `jax.pmap(tx.init, axis_name={axis_name!r})(replicated_params)`."
     )
 
 
-def missing_mesh_error(axis_name: Any) -> ValueError:
+def missing_mesh_error(axis_name: AxisName) -> ValueError:
     """Returns the error for an axis that neither a mesh nor a surrounding map defines."""
     mesh = jax.sharding.get_abstract_mesh()
     found = "which is not bound here" + ("" if mesh.empty else f"; the mesh has {mesh.axis_names}")
@@ -47,14 +50,14 @@ def missing_mesh_error(axis_name: Any) -> ValueError:
 # Summed gradients ------------------------------------------------------------------------------------------------------
 
 
-def warn_already_summed(axis_name: Any) -> None:
+def warn_already_summed(axis_name: AxisName) -> None:
     warn(
         "the optimizer got gradients that are already summed over the devices, so the step sends all of them as AdamW's "
         f"would, and compressing them saves nothing. {conversion_advice(axis_name)}"
     )
 
 
-def warn_if_multi_device(grads: Any) -> Any:
+def warn_if_multi_device(grads: Grads) -> Any:
     """Tags the gradients of an optimizer without an axis, so that lowering warns if they span several devices."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.manual_axes:
@@ -91,7 +94,7 @@ batching.defvectorized(_device_check_p)
 ad.deflinear2(_device_check_p, lambda cotangent, x: [cotangent])
 
 
-def warn_if_state_replicated(state: Any, workers: tuple[str, ...], specs: Any) -> Any:
+def warn_if_state_replicated(state: OptState, workers: tuple[str, ...], specs: Specs) -> Any:
     """Tags the optimizer state, so that lowering warns if the jit's out_shardings replicate its per-worker buffers."""
     leaves, treedef = jax.tree.flatten(state)
     per_worker = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
@@ -102,7 +105,7 @@ def warn_if_state_replicated(state: Any, workers: tuple[str, ...], specs: Any) -
     return treedef.unflatten(leaves)
 
 
-def warn_if_state_unmapped(state: Any, workers: tuple[str, ...]) -> Any:
+def warn_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
     """Tags the optimizer state, so that lowering warns if pmap or shard_map returns per-worker buffers as replicated."""
     per_worker = [
         getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())
@@ -148,7 +151,7 @@ batching.defvectorized(_state_check_p)
 ad.deflinear2(_state_check_p, lambda cotangent, x, **_: [cotangent])
 
 
-def check_not_averaged(grads: Any, axes: tuple[str, ...]) -> None:
+def check_not_averaged(grads: Grads, axes: tuple[str, ...]) -> None:
     """Warns if the gradients were already averaged by a `pmean`, which is not detectable in whitened leaves."""
     if jax.lax.axis_size(axes) > 1 and any(is_averaged(x, axes) for x in jax.tree.leaves(grads)):
         warn(
@@ -183,7 +186,7 @@ def check_wrappers() -> None:
             raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]} {CHAIN_ORDER_ADVICE}")
 
 
-def check_not_after_compress(axis_name: Any) -> None:
+def check_not_after_compress(axis_name: AxisName) -> None:
     """Warns if an optimizer with an axis follows `compress` in a chain, and thus exchanges the gradients again."""
     for chain in _compat.running_chains("update_fn"):
         if any(getattr(type(state), "hands_on", False) for state in chain.get("new_state", ())):
@@ -211,7 +214,7 @@ def _check_clipping_in_chains() -> None:
         if not {"update_fns", "fn", "updates", "state", "params"} <= set(chain):
             continue
 
-        def run_preceding(updates: Any, chain: Any = chain) -> None:
+        def run_preceding(updates: Grads, chain: Any = chain) -> None:
             for fn, state in zip(chain["update_fns"], chain["state"], strict=True):
                 if fn is chain["fn"]:
                     break
@@ -230,7 +233,7 @@ def _check_clipping_in_chains() -> None:
 # Parameters ------------------------------------------------------------------------------------------------------------
 
 
-def warn_if_unsharding(params: Any, specs: Any) -> None:
+def warn_if_unsharding(params: Params, specs: Specs) -> None:
     """Warns if `make_train_step` is about to replicate a parameter that the user has sharded."""
     for (name, x), spec in zip(named_leaves(params), jax.tree.leaves(specs), strict=True):
         sharding = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
@@ -246,7 +249,7 @@ _TYPICAL_LEARNING_RATE = 1e-3
 _SCALE = re.compile(r"(^|/)scale$|norm(?!.*bias)", re.IGNORECASE)
 
 
-def warn_if_updates_underflow(params: Any, learning_rate: Any) -> None:
+def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSchedule) -> None:
     """Warns about 16-bit parameters whose updates would be lost because they are below half an ulp.
 
     learning_rate: the size of a step, a number or a schedule; anything else if it is not known.

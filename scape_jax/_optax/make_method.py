@@ -5,6 +5,7 @@ from typing import Any
 
 import optax
 
+from _scape_common.typing import LeafMask, Params
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import has_weight_decay
 from scape_jax._core.exchange import Exchange
@@ -30,7 +31,7 @@ def make_method(
     init: Callable[[Any], dict[str, Any]] | None = None,
     learning_rate: optax.ScalarOrSchedule | None = None,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
@@ -95,7 +96,7 @@ def make_method(
             f"weight_decay needs a learning_rate, got {weight_decay} without one. Leave it to the optimizer."
         )
 
-    def wire(params: Any, *, num_workers: int, step: int | None = None) -> WireBytes:
+    def wire(params: Params, *, num_workers: int, step: int | None = None) -> WireBytes:
         if isinstance(sent := sent_bytes(params, num_workers), WireBytes):
             return sent
         control_bytes = LOCAL_NORM_BYTES + CONTROL_BYTES

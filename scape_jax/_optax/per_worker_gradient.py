@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.typing import Shaped
 from scape_jax._compat import literal_value, optax_callers, tracer_origin, warn
 
 # The name of the jitted function that computes the gradients. Provenance searches stop at it.
@@ -78,7 +79,7 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         raise ValueError(f"a per-worker gradient was added to a replicated array. {_ADVICE}")
 
 
-def is_per_worker_gradient(x: Any) -> bool:
+def is_per_worker_gradient(x: object) -> bool:
     return isinstance(x, PerWorkerGradient)
 
 
@@ -112,7 +113,7 @@ def _ancestors(start: Sequence[Any], follows: Callable[[jax.Array, jax.Array], b
             waiting += [y for y in _tracer_inputs(x) if follows(x, y)]
 
 
-def _same_shape(x: Any, y: Any) -> bool:
+def _same_shape(x: Shaped, y: Shaped) -> bool:
     return x.shape == y.shape
 
 
@@ -128,7 +129,7 @@ def mixes_workers(values: Sequence[Any]) -> bool:
     return any(id(x) in gradients for x in _ancestors(reduced, lambda x, y: True))
 
 
-def is_averaged(x: Any, axes: tuple[str, ...]) -> bool:
+def is_averaged(x: object, axes: tuple[str, ...]) -> bool:
     """Returns whether a traced gradient is the result of `lax.pmean` or `lax.psum` over the axes."""
     scales = functools.partial(_is_elementwise_edge, ("div", "mul", "convert_element_type", "pvary"))
     return any(
@@ -137,5 +138,5 @@ def is_averaged(x: Any, axes: tuple[str, ...]) -> bool:
     )
 
 
-def _is_elementwise_edge(primitives: tuple[str, ...], x: Any, y: Any) -> bool:
+def _is_elementwise_edge(primitives: tuple[str, ...], x: object, y: Any) -> bool:
     return _producing_primitive(x) in primitives and _same_shape(x, y)

@@ -13,6 +13,7 @@ from _scape_common.adapters.flatten import is_box
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import Replica, axes_in, make_replica
 from _scape_common.mesh.user_mesh import on_mesh, propagation_barrier, reshard_explicit, typed_spec
+from _scape_common.typing import Params, PyTree, Shaped, Specs
 from scape_jax._core.flax_boxes import sharding_annotation
 from scape_jax._core.layout import BLOCK_SIZE
 
@@ -45,16 +46,16 @@ class Placement:
         )
         return cls(mesh, workers, tuple(specs))
 
-    def param_specs(self, params: Any) -> Any:
+    def param_specs(self, params: Params) -> Any:
         return jax.tree.structure(params).unflatten(self.specs)
 
-    def replica(self, params: Any) -> Replica | None:
+    def replica(self, params: Params) -> Replica | None:
         """Returns how the parameters are sharded inside a worker, or None if they are replicated."""
         if not any(map(axes_in, self.specs)):
             return None
         return make_replica(params, self.param_specs(params), self.mesh, self.workers)  # type: ignore[arg-type]
 
-    def shard_map(self, fn: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+    def shard_map(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Wraps `fn` in a `shard_map` over all devices of the mesh."""
 
         def call(*args: Any) -> Any:
@@ -66,7 +67,7 @@ class Placement:
 
         return call
 
-    def isolate_shardings(self, tree: Any) -> Any:
+    def isolate_shardings(self, tree: PyTree) -> Any:
         """Stops the optimizer's chosen shardings from propagating through these arrays into the user's code."""
         is_chosen = any(a in self.mesh.auto_axes for spec in self.specs for a in axes_in(spec))
         return propagation_barrier(tree) if is_chosen else tree
@@ -85,13 +86,13 @@ def _spec_with_auto_axes(
     return PartitionSpec(*(names or None for names in entries))
 
 
-def known_spec(x: Any) -> PartitionSpec:
+def known_spec(x: Shaped) -> PartitionSpec:
     """Returns an array's PartitionSpec as far as it is known, which under `jit` excludes Auto axes."""
     sharding = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
     return sharding.spec if isinstance(sharding, NamedSharding) else typed_spec(x)
 
 
-def check_replicated_over_workers(params: Any, workers: tuple[str, ...], mesh: AbstractMesh) -> None:
+def check_replicated_over_workers(params: Params, workers: tuple[str, ...], mesh: AbstractMesh) -> None:
     """Raises ValueError if a parameter is known to be sharded over the worker axis."""
     boxes = [x for x in jax.tree.leaves(params, is_leaf=is_box) for _ in jax.tree.leaves(x)]
     for (name, x), box in zip(named_leaves(params), boxes, strict=True):

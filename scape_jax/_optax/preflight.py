@@ -6,20 +6,21 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend.core import jaxprs_in_params
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.initial_params import check_initial_params, place_param
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import axes_in, is_spec
 from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.typing import OptState, Params, PyTree, Specs
 from scape_jax._core.exchange import communicating_states, is_communicating_state
 from scape_jax._core.varying import AxisName, axis_tuple, mark_varying, varying_axes
 from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE
 
 
 def check_equal_on_workers(
-    params: Any, mesh: Mesh, axis_name: AxisName = "data", specs: Any = PartitionSpec()
+    params: Params, mesh: Mesh, axis_name: AxisName = "data", specs: Specs = PartitionSpec()
 ) -> None:
     """Checks that all workers hold the same parameters, bit for bit. Communicates 4 bytes per leaf and worker.
 
@@ -47,7 +48,7 @@ _LOCAL_WRAPPERS: dict[type, str] = {
 }
 
 
-def check_wrappers(state: Any, mesh: Any, axis_name: AxisName) -> None:
+def check_wrappers(state: OptState, mesh: Any, axis_name: AxisName) -> None:
     """Raises ValueError if an optax wrapper, such as MultiSteps, sees local gradients and would make replicas diverge."""
     if any(mesh.shape[a] > 1 for a in axis_tuple(axis_name)):
         for wrapper, trouble in _LOCAL_WRAPPERS.items():
@@ -57,10 +58,10 @@ def check_wrappers(state: Any, mesh: Any, axis_name: AxisName) -> None:
 
 def check_exchange(
     update: Callable[..., Any],
-    params: Any,
-    state: Any,
-    param_specs: Any,
-    specs: Any,
+    params: Params,
+    state: OptState,
+    param_specs: Specs,
+    specs: Specs,
     mesh: Mesh | AbstractMesh,
     axis_name: AxisName,
     frozen: Sequence[bool],
@@ -85,7 +86,7 @@ def check_exchange(
         return
     differing: dict[str, list[str]] = {"updates": [], "state": []}
 
-    def probe(params: Any, state: Any) -> jax.Array:
+    def probe(params: Params, state: OptState) -> jax.Array:
         leaves, treedef = jax.tree.flatten(params)
         # Zeros that are made like the gradient of a frozen parameter get its type, but are equal on all workers.
         local = [
@@ -98,12 +99,12 @@ def check_exchange(
         differing["state"] = undeclared_varying(new_state, specs)
         return jnp.zeros(())
 
-    def undeclared_varying(tree: Any, specs: Any) -> list[str]:
+    def undeclared_varying(tree: PyTree, specs: Specs) -> list[str]:
         """Returns the names of leaves that vary between workers although their specs say that they are replicated."""
         leaves = zip(named_leaves(tree), jax.tree.leaves(specs, is_leaf=is_spec), strict=True)
         return [name for (name, x), spec in leaves if varying_axes(x) & axes - set(axes_in(spec))]
 
-    def shard_map(fn: Callable, out_specs: Any, check_vma: bool) -> Callable:
+    def shard_map(fn: Callable, out_specs: Specs, check_vma: bool) -> Callable:
         return shard_map_any_mesh(fn, mesh, (param_specs, specs), out_specs, check_vma=check_vma)
 
     try:
@@ -126,7 +127,7 @@ def check_exchange(
         )
 
 
-def _precedes_exchange(state: Any, kind: type) -> bool:
+def _precedes_exchange(state: OptState, kind: type) -> bool:
     """Returns whether an optax wrapper with this state type encloses a gradient exchange or comes before the first."""
     is_after = False
     for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, kind) or is_communicating_state(x)):
@@ -136,7 +137,7 @@ def _precedes_exchange(state: Any, kind: type) -> bool:
     return False
 
 
-def _reduces_over(jaxpr: Any, axes: set[str]) -> bool:
+def _reduces_over(jaxpr: Jaxpr, axes: set[str]) -> bool:
     """Returns whether a jaxpr contains an all-reduce or an all-gather over one of the axes."""
     for eqn in jaxpr.eqns:
         is_collective = eqn.primitive.name.startswith(("psum", "all_gather"))

@@ -7,6 +7,7 @@ import jax
 import optax
 
 from _scape_common.mesh.user_mesh import is_bound
+from _scape_common.typing import Grads, OptState, Params
 from scape_jax._compat import running_chains
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -30,12 +31,12 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
             tx, workers[0] if len(workers) == 1 else workers or None, None, True, optimizer
         )
 
-    def init(params: Any) -> Any:
+    def init(params: Params) -> Any:
         if probing_axis.get():
             return None
         return dispatcher(axis_tuple(axis_name or _infer_axis_from_chain())).init(params)
 
-    def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+    def update(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         gradient = next(
             filter(is_per_worker_gradient, jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)), None
         )
@@ -66,7 +67,7 @@ def _infer_axis_from_chain() -> AxisName:
     return None
 
 
-def _check_workers(gradient: Any, state: Any, name: str) -> None:
+def _check_workers(gradient: Any, state: OptState, name: str) -> None:
     """Raises ValueError if the gradients and the state disagree on whether there are several workers."""
     rows = {
         x.shape[0] for x in jax.tree.leaves([getattr(state, f) for f in getattr(state, "per_worker", ())])

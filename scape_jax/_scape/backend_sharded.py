@@ -36,6 +36,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import Scalar
 from pallas_kernels.apply_pass import coefficients, direction
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
@@ -75,14 +76,14 @@ class OwnedEntries(NamedTuple):
         return shard.at[0, jnp.where(write, self.at, shard.size)].set(values, mode="drop")
 
 
-def sharded_backend(scale: Any = None) -> Backend:
+def sharded_backend(scale: Scalar = None) -> Backend:
     """Returns the backend with sharded moments. `scale` is the new weight decay factor s of `sharded.py`."""
     return Backend(
         gather_masks, make_selector(score), functools.partial(make_passes, 1.0 if scale is None else scale)
     )
 
 
-def make_passes(scale: Any, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
     """Gathers the error-corrected gradients on the masks, and returns the step's exchange and write passes."""
     columns: list[Any] = [None] * len(step.sparse)
     if index > 0:
@@ -130,7 +131,7 @@ def reduce_to_owners(
 
 
 def update_and_gather(
-    scale: Any,
+    scale: Scalar,
     step: Step,
     masks: list[LeafMask],
     owned: list[OwnedEntries],
@@ -207,7 +208,7 @@ def _corrected_gradient(leaf: Leaf, rest: Any, kept: LeafMask) -> jax.Array:
 
 def _update_shard(
     step: Step,
-    scale: Any,
+    scale: Scalar,
     i: int,
     entries: OwnedEntries,
     ghat: jax.Array,

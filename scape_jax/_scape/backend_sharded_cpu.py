@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.finite import any_nonfinite, nonfinite_flag
+from _scape_common.typing import Scalar
 from pallas_kernels import masked
 from pallas_kernels._rows import Rows
 from scape_jax._core.leaf_mask import LeafMask
@@ -19,7 +20,7 @@ from scape_jax._scape.selection import owned_rows
 from scape_jax._scape.types import Backend, Leaf, Passes, Step
 
 
-def sharded_cpu_backend(scale: Any = None) -> Backend:
+def sharded_cpu_backend(scale: Scalar = None) -> Backend:
     """Returns the backend with sharded moments and CPU kernels. `scale` is the factor s of `sharded.py`."""
     return Backend(
         backend_cpu.CPU_BACKEND.gather,
@@ -38,7 +39,7 @@ def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
     return [select_in_leaf(*pair)[None] for pair in zip(step.sparse, keeps, strict=True)]
 
 
-def make_passes(scale: Any, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
     """Gathers the error-corrected gradients on the masks, and returns the step's exchange and write passes."""
     checks = step.control.nonfinite is None and step.opts.checks_all
     if index == 0:

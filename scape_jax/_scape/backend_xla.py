@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import Scalar
 from pallas_kernels.apply_pass import MAX_AGE
 from pallas_kernels.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed
@@ -131,7 +132,7 @@ def increment_age(age: jax.Array, ok: jax.Array) -> jax.Array:
     return jnp.where(ok & (age < MAX_AGE), age + 1, age)
 
 
-def gather_kept(leaf: Leaf, b1: Any, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
+def gather_kept(leaf: Leaf, b1: Scalar, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
     """Returns m_{t-1} and the error-corrected gradient g^n + e^n / (1-b1) on a leaf's kept entries."""
     g, old = kept.take(leaf.g), kept.take(leaf.h)
     if not leaf.layout.sparse:

@@ -26,7 +26,9 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
+from _scape_common.typing import LeafMask
 from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
@@ -63,7 +65,7 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
     return _wrap_with_metadata(rule, opts, None)
 
 
-def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Optimizer:
+def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.ScalarOrSchedule) -> Optimizer:
     return auto_shard_map(
         tx,
         opts.axis_name,
@@ -76,7 +78,10 @@ def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: Any) -> Opti
 
 
 def _make_scape_optimizer(
-    opts: ScapeOptions, learning_rate: Any, weight_decay: Any, weight_decay_mask: Any
+    opts: ScapeOptions,
+    learning_rate: optax.ScalarOrSchedule,
+    weight_decay: optax.ScalarOrSchedule,
+    weight_decay_mask: LeafMask,
 ) -> Optimizer:
     """Builds SCAPE with the update theta <- theta - eta (u + lam theta), both as `update` and as a fused `apply`.
 
@@ -137,14 +142,14 @@ def scape(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: Any = None,
+    weight_decay_mask: LeafMask = None,
     clip_norm: float | None = 1.0,
     clip_order: ClipOrder = "before",
     bias_correction: BiasCorrection = "both",
     axis_name: AxisName = None,
     block_size: int | Literal["leaf"] | None = None,
     codec: Codec = "auto",
-    payload_dtype: Any = "float32",
+    payload_dtype: DTypeLike | None = "float32",
     dense: Callable[[str], bool] | None = None,
     density_warmup_steps: int | None = None,
     rule: Rule = "paper",
@@ -157,7 +162,7 @@ def scape(
     selection: Literal["block", "leaf"] = "block",
     mask_every: int | None = None,
     finite_check: Literal["all", "kept"] = "all",
-    working_dtype: Any = None,
+    working_dtype: DTypeLike | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Builds SCAPE, an AdamS with decoupled weight decay that exchanges only a fraction `density` of the entries.
 

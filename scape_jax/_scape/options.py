@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args, get_origin
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.typing import PyTree
 from pallas_kernels import MAX_KERNEL_BLOCK
 from scape_jax._core import checks as check
 from scape_jax._core import collectives
@@ -172,7 +173,7 @@ class ScapeOptions(Exchange):
             return f"block_size={self.block_size}, no power of two up to {MAX_KERNEL_BLOCK}"
         return None
 
-    def layouts(self, tree: Any, num_workers: int | None = None) -> tuple[list[LeafLayout], Any]:
+    def layouts(self, tree: PyTree, num_workers: int | None = None) -> tuple[list[LeafLayout], Any]:
         """Returns the row layouts of a pytree for `num_workers`, by default the size of the worker axis."""
         return leaf_layouts(
             tree,

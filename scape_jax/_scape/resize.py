@@ -11,11 +11,14 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.typing import OptState, PyTree
 from pallas_kernels.bits import unpack
 from scape_jax._core.resize import reshard_flat
 
 
-def resize_scape_state(state: Any, num_workers: int, block_size: int | None, *, owners_hold_m: bool) -> Any:
+def resize_scape_state(
+    state: OptState, num_workers: int, block_size: int | None, *, owners_hold_m: bool
+) -> Any:
     """Resizes a SCAPE state to `num_workers`. `block_size` is None if each worker owns one row per leaf."""
     leaves, treedef = jax.tree.flatten(state.h)
     masks = treedef.flatten_up_to(state.mask)
@@ -28,7 +31,7 @@ def resize_scape_state(state: Any, num_workers: int, block_size: int | None, *, 
         has_m = unpack(mask, h[0].size).reshape(h.shape[1:])
         return jnp.where(has_m, h[:1], resize_worker_axis(jnp.where(has_m, 0.0, h), num_workers))
 
-    def reshard_tree(tree: Any, unit: int = 1) -> Any:
+    def reshard_tree(tree: PyTree, unit: int = 1) -> Any:
         """Reshards the owners' arrays, which have one element per `unit` entries, for the new workers."""
         pairs = zip(treedef.flatten_up_to(tree), leaves, strict=True)
         return treedef.unflatten([None if x is None else reshard(x, h[0].size, unit) for x, h in pairs])

@@ -16,6 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.typing import Grads, Params, PyTreeDef
 from scape_jax._core import collectives
 from scape_jax._core.chain import MasterWeightFns, Optimizer
 from scape_jax._core.checks import has_weight_decay
@@ -34,28 +35,28 @@ def make_sharded_optimizer(
     """Builds SCAPE with sharded master weights. `rates` returns (eta, per-leaf decay), and `decay_fn` only the latter."""
 
     @functools.lru_cache(maxsize=8)
-    def sparse_leaves(treedef: Any, shapes: tuple[Any, ...]) -> list[bool]:
+    def sparse_leaves(treedef: PyTreeDef, shapes: tuple[Any, ...]) -> list[bool]:
         like = treedef.unflatten([jax.ShapeDtypeStruct(s, jnp.float32) for s in shapes])
         return [layout.sparse for layout in opts.layouts(like, num_workers=1)[0]]
 
-    def is_sparse(params: Any) -> list[bool]:
+    def is_sparse(params: Params) -> list[bool]:
         leaves, treedef = jax.tree.flatten(params)
         return sparse_leaves(treedef, tuple(x.shape for x in leaves))
 
-    def is_scaled(params: Any) -> list[bool]:
+    def is_scaled(params: Params) -> list[bool]:
         """Returns for each leaf whether it is stored as s phi, which holds for sparse leaves with weight decay."""
         sparse = is_sparse(params)
         lams = decay_fn(params) or [0.0] * len(sparse)
         return [s and has_weight_decay(lam) for s, lam in zip(sparse, lams, strict=True)]
 
-    def copy(params: Any) -> Any:
+    def copy(params: Params) -> Any:
         leaves, treedef = jax.tree.flatten(params)
         dtypes = [opts.copy_dtype if s else x.dtype for x, s in zip(leaves, is_sparse(params), strict=True)]
         return treedef.unflatten(
             [x if x.dtype == d else x.astype(d) for x, d in zip(leaves, dtypes, strict=True)]
         )
 
-    def weights(params: Any, state: ShardedScapeState) -> Any:
+    def weights(params: Params, state: ShardedScapeState) -> Any:
         def for_loss(x: jax.Array, scaled: bool) -> jax.Array:
             theta = state.scale * x.astype(jnp.float32) if scaled else x.astype(jnp.float32)
             # Gradients have their parameter's dtype. An embedding's row occurs many times in a batch, which bfloat16 cannot
@@ -65,7 +66,7 @@ def make_sharded_optimizer(
         leaves, treedef = jax.tree.flatten(params)
         return treedef.unflatten([for_loss(*x) for x in zip(leaves, is_scaled(params), strict=True)])
 
-    def gather(params: Any, state: ShardedScapeState) -> Any:
+    def gather(params: Params, state: ShardedScapeState) -> Any:
         def gather_leaf(x: jax.Array, master: jax.Array | None, scaled: bool) -> jax.Array:
             if master is None:
                 return x
@@ -78,7 +79,7 @@ def make_sharded_optimizer(
             [gather_leaf(*x) for x in zip(leaves, masters, is_scaled(params), strict=True)]
         )
 
-    def apply(updates: Any, state: ShardedScapeState, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+    def apply(updates: Grads, state: ShardedScapeState, params: Params, **extra_args: Any) -> tuple[Any, Any]:
         """Returns the new working copy and state, from the local gradients with respect to `weights(params, state)`."""
         eta, lam = rates(params, state)
         theta = jax.tree.structure(updates).flatten_up_to(params)

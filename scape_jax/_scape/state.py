@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
+from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.layout import LeafLayout
@@ -80,7 +82,7 @@ class ShardedScapeState(NamedTuple):
 ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]
 
 
-def init(opts: ScapeOptions, params: Any) -> Any:
+def init(opts: ScapeOptions, params: Params) -> Any:
     """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
     worker = collectives.worker_index(opts.axis_name)
@@ -91,7 +93,9 @@ def init(opts: ScapeOptions, params: Any) -> Any:
             [make(lay, x) if lay.sparse or not sparse_only else None for lay, x in leaves]
         )
 
-    def zeros(shape: Callable[[LeafLayout], tuple[int, ...]], dtype: Any, sparse_only: bool = True) -> Any:
+    def zeros(
+        shape: Callable[[LeafLayout], tuple[int, ...]], dtype: DTypeLike, sparse_only: bool = True
+    ) -> Any:
         return map_leaves(lambda lay, _: jnp.zeros(shape(lay), dtype), sparse_only)
 
     def shard_shape(lay: LeafLayout) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.typing import Grads, OptState, Scalar
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
@@ -34,10 +35,10 @@ from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSp
 def take_step(
     opts: ScapeOptions,
     emit: OutputSpec,
-    updates: Any,
-    state: Any,
+    updates: Grads,
+    state: OptState,
     extra_args: Mapping[str, Any],
-    scale: Any = None,
+    scale: Scalar = None,
 ) -> tuple[Any, Any]:
     """Takes one step on this worker's gradients, and returns the outputs that `emit` requests and the new state.
 
@@ -87,7 +88,7 @@ def take_step(
 
 
 def _select_backend(
-    opts: ScapeOptions, emit: OutputSpec, layouts: list[LeafLayout], grads: list[jax.Array], scale: Any
+    opts: ScapeOptions, emit: OutputSpec, layouts: list[LeafLayout], grads: list[jax.Array], scale: Scalar
 ) -> tuple[Backend, bool]:
     """Returns the backend for these settings and devices, and whether it uses kernels."""
     if not opts.shards_moments and use_gpu_kernels(opts):

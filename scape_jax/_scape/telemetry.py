@@ -7,6 +7,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.mesh.replica import Parts
+from _scape_common.typing import OptState
 from pallas_kernels.bits import popcount, unpack
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
@@ -14,7 +15,9 @@ from scape_jax._core.varying import AxisName
 from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
 
 
-def telemetry(opt_state: Any, axis_name: AxisName = None, parts: Parts | None = None) -> dict[str, jax.Array]:
+def telemetry(
+    opt_state: OptState, axis_name: AxisName = None, parts: Parts | None = None
+) -> dict[str, jax.Array]:
     """Returns the last step's metrics from an optax state that holds a SCAPE state. It runs inside `shard_map`.
 
     Communicates a few scalars. `parts`: as given to `update`, if a worker spans several devices.

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax.numpy as jnp
 
+from _scape_common.typing import Params
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     WireBytes,
@@ -19,13 +20,15 @@ from scape_jax._scape.options import ScapeOptions
 
 
 @register_wire_bytes("scape")
-def _wire_bytes(params: Any, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
     names = {field.name for field in dataclasses.fields(ScapeOptions)}
     opts = ScapeOptions(**{name: x for name, x in options.items() if name in names})
     return scape_bytes(opts, params, num_workers=num_workers, step=step)
 
 
-def scape_bytes(opts: ScapeOptions, params: Any, *, num_workers: int, step: int | None = None) -> WireBytes:
+def scape_bytes(
+    opts: ScapeOptions, params: Params, *, num_workers: int, step: int | None = None
+) -> WireBytes:
     """Returns the bytes of values and masks that a worker sends in SCAPE's step number `step`."""
     layouts, _ = opts.layouts(params, num_workers)
     densities = opts.densities

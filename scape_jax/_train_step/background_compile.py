@@ -11,6 +11,8 @@ from typing import Any
 
 import jax
 
+from _scape_common.typing import PyTree, Shaped
+
 
 class BackgroundCompilation:
     """Starts compiling `program` for the types of `arguments`, whose values are not read and may be donated."""
@@ -24,7 +26,7 @@ class BackgroundCompilation:
             target=self._compile, args=(program, like), name="compile-ahead", daemon=False
         ).start()
 
-    def _compile(self, program: Any, like: Any) -> None:
+    def _compile(self, program: Any, like: PyTree) -> None:
         try:
             program.lower(*like).compile()
             self._done.set_result(None)
@@ -38,7 +40,7 @@ class BackgroundCompilation:
         self._done.result()
 
 
-def _to_shape_dtype_struct(x: Any) -> Any:
+def _to_shape_dtype_struct(x: Shaped) -> Any:
     if not isinstance(x, jax.Array):
         return x  # numpy: the program decides where it goes, as in a call
     sharding = x.sharding if x.committed else None

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
 from scape_jax._core.wire import (
     WireBytes,
@@ -86,7 +86,7 @@ _KINDS = {
 }
 
 
-def _collective_axes(eqn: Any) -> set[str]:
+def _collective_axes(eqn: JaxprEqn) -> set[str]:
     axes = eqn.params.get("axes", eqn.params.get("axis_name", ()))
     return {axes} if isinstance(axes, str) else set(axes)
 
@@ -96,7 +96,7 @@ def _nbytes(atom: Any) -> int:
     return int(np.prod(aval.shape, dtype=np.int64)) * jnp.dtype(aval.dtype).itemsize
 
 
-def _count_jaxpr(jaxpr: Any, times: int, inner: set[str]) -> list[Counter[str]]:
+def _count_jaxpr(jaxpr: Jaxpr, times: int, inner: set[str]) -> list[Counter[str]]:
     """Counts the collectives of a jaxpr and their bytes for each density level. The last entry covers later levels."""
     total: list[Counter[str]] = [Counter()]
     for eqn in jaxpr.eqns:
@@ -106,7 +106,7 @@ def _count_jaxpr(jaxpr: Any, times: int, inner: set[str]) -> list[Counter[str]]:
     return total
 
 
-def _count_equation(eqn: Any, times: int, inner: set[str]) -> Iterator[list[Counter[str]]]:
+def _count_equation(eqn: JaxprEqn, times: int, inner: set[str]) -> Iterator[list[Counter[str]]]:
     """Yields the per-level counts of collectives in one jaxpr equation, including its sub-jaxprs."""
     name = eqn.primitive.name
     if kind := next((kind for start, kind in _KINDS.items() if name.startswith(start)), None):

@@ -6,8 +6,10 @@ from typing import Any
 import jax
 from jax.interpreters.partial_eval import dce_jaxpr
 
+from _scape_common.typing import OptState, Params
 
-def frozen_leaves(update: Callable[..., Any], params: Any, state: Any) -> tuple[bool, ...]:
+
+def frozen_leaves(update: Callable[..., Any], params: Params, state: OptState) -> tuple[bool, ...]:
     """Returns for each parameter whether `update` ignores its gradient, by dead code elimination on the jaxpr."""
     jaxpr = jax.make_jaxpr(update)(params, state, params).jaxpr
     _, used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))

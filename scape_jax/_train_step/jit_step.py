@@ -9,6 +9,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.mesh.replica import restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.typing import Batch, OptState, Params, PyTree
 from scape_jax._core.density import Level
 from scape_jax._core.varying import axis_tuple
 from scape_jax._scape.telemetry import telemetry
@@ -34,7 +35,9 @@ def jit_train_step(
     if not layout.offload:
         return jax.jit(step, donate_argnums=(0, 1))
 
-    def step_with_offload(params: Any, opt_state: Any, rest: Any, batch: Any) -> tuple[Any, Any, Any, Any]:
+    def step_with_offload(
+        params: Params, opt_state: OptState, rest: PyTree, batch: Batch
+    ) -> tuple[Any, Any, Any, Any]:
         # Leaf by leaf, so that XLA has one on its way to the device while another is updated and a third one leaves.
         params, opt_state, changes, metrics = step(params, opt_state, rest, batch)
         return params, layout.move_offloaded(opt_state, jax.memory.Space.Host), changes, metrics

@@ -16,6 +16,7 @@ from _scape_common.mesh import replica as replicas
 from _scape_common.mesh.replica import Parts, Replica, axes_in, is_spec, make_replica
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import Workers, device_mesh, result_sharding, tracing_mesh
+from _scape_common.typing import OptState, Params, Specs
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.state_layout import StateLayout, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -25,7 +26,7 @@ from scape_jax._train_step.frozen import frozen_leaves
 from scape_jax._train_step.optax_wrappers import recover_optimizer
 
 
-def state_specs(opt_state: Any, axis_name: AxisName = "data", replica: Replica | None = None) -> Any:
+def state_specs(opt_state: OptState, axis_name: AxisName = "data", replica: Replica | None = None) -> Any:
     """Returns PartitionSpecs that shard an optimizer state's per-worker fields over the workers and replicate the rest.
 
     Args:
@@ -57,7 +58,13 @@ class StepLayout:
     """
 
     def __init__(
-        self, params: Any, tx: Any, workers: Workers, axis_name: AxisName, param_specs: Any, offload: bool
+        self,
+        params: Params,
+        tx: Any,
+        workers: Workers,
+        axis_name: AxisName,
+        param_specs: Specs,
+        offload: bool,
     ):
         mesh = device_mesh(workers)
         self.workers, self.mesh, self.axis_name, self.offload = workers, mesh, axis_name, offload
@@ -79,15 +86,15 @@ class StepLayout:
             lambda spec: NamedSharding(mesh, spec), self.param_specs, is_leaf=is_spec
         )
 
-    def matches_params(self, params: Any) -> bool:
+    def matches_params(self, params: Params) -> bool:
         """Returns whether the layout was made for parameters of this structure and these shapes."""
         return tree_signature(params) == self._signature
 
-    def place(self, params: Any) -> Any:
+    def place(self, params: Params) -> Any:
         """Places the parameters on the mesh as global arrays."""
         return jax.tree.map(place_param, params, self._shardings)
 
-    def place_working_copy(self, params: Any) -> Any:
+    def place_working_copy(self, params: Params) -> Any:
         """Places the parameters on the mesh, cast to the working copy's dtype if the master weights are sharded."""
         params = self.place(params)
         return params if self._sharded is None else self._sharded.copy(params)
@@ -96,12 +103,12 @@ class StepLayout:
     def parts(self) -> Parts | None:
         return None if self.replica is None else self.replica.parts
 
-    def shard_map(self, fn: Callable, in_specs: Any, out_specs: Any) -> Callable:
+    def shard_map(self, fn: Callable, in_specs: Specs, out_specs: Specs) -> Callable:
         """Wraps `fn` in a `shard_map` over all devices of the workers."""
         # check_vma=False: gradients of replicated parameters stay local instead of being summed silently.
         return shard_map_any_mesh(fn, self.workers, in_specs, out_specs, check_vma=False)
 
-    def shard_map_for_tracing(self, fn: Callable, in_specs: Any, out_specs: Any) -> Callable:
+    def shard_map_for_tracing(self, fn: Callable, in_specs: Specs, out_specs: Specs) -> Callable:
         """Wraps `fn` in a `shard_map` with one device per worker, even if workers share devices. It can only be traced."""
         return shard_map_any_mesh(fn, tracing_mesh(self.workers), in_specs, out_specs, check_vma=False)
 
@@ -210,7 +217,7 @@ class StepLayout:
 
         return jax.tree.map(leaf_sharding, self.state.specs, self.on_host, is_leaf=is_spec)
 
-    def move_offloaded(self, opt_state: Any, space: Any) -> Any:
+    def move_offloaded(self, opt_state: OptState, space: Any) -> Any:
         """Moves the offloadable arrays of the optimizer state to the memory space `space`."""
         return jax.tree.map(
             lambda x, is_offloaded: jax.device_put(x, space) if is_offloaded else x, opt_state, self.on_host

@@ -7,6 +7,7 @@ import optax
 from jax.sharding import Mesh
 
 from _scape_common.mesh.shared_mesh import SharedMesh
+from _scape_common.typing import Filter, Specs
 from scape_jax._core.varying import AxisName
 from scape_jax._train_step.train_step import TrainStep
 
@@ -20,8 +21,8 @@ def make_train_step(
     accumulate: int = 1,
     telemetry: bool = False,
     offload: bool | Literal["auto"] = False,
-    param_specs: Any = None,
-    wrt: Any = None,
+    param_specs: Specs = None,
+    wrt: Filter = None,
     has_aux: bool = False,
 ) -> TrainStep:
     """Builds a jitted data-parallel training step for a transformation that exchanges gradients itself.

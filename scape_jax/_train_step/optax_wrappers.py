@@ -16,6 +16,7 @@ from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import Replica
+from _scape_common.typing import Grads, OptState, Params, PyTree, PyTreeDef
 from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, chain_with_metadata
 from scape_jax._core.density import WARM_UP, Level
@@ -50,9 +51,9 @@ class _StepContext:
         self,
         tx: Optimizer,
         workers: tuple[str, ...],
-        grads: Any,
-        state: Any,
-        params: Any,
+        grads: Grads,
+        state: OptState,
+        params: Params,
         extra: dict[str, Any],
     ) -> Any:
         """Calls `tx.update` with the step's extra arguments, and records the call."""
@@ -79,7 +80,7 @@ class _StepContext:
         return results
 
 
-def _select_by_path(full: Any, subset: Any) -> Any:
+def _select_by_path(full: PyTree, subset: PyTree) -> Any:
     """Returns a pytree shaped like `subset` with the leaves of `full` that have the same paths."""
     by_name = dict(named_leaves(full))
     if unknown := [name for name, _ in named_leaves(subset) if name not in by_name]:
@@ -116,7 +117,7 @@ def recover_optimizer(
 
     optimizer = Optimizer(tx.init, update)
 
-    def inspect_calls(grads: Any, state: Any, params: Any) -> None:
+    def inspect_calls(grads: Grads, state: OptState, params: Params) -> None:
         calls: list[_RecordedCall] = []
         results = update(grads, state, params, calls=calls)
         if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
@@ -163,7 +164,7 @@ def _have_identical_leaves(*pairs: tuple[Any, Any]) -> bool:
     return all(list(map(id, jax.tree.leaves(x))) == list(map(id, jax.tree.leaves(y))) for x, y in pairs)
 
 
-def _form_entire_chain(calls: list[_RecordedCall], grads: Any, updates: Any) -> bool:
+def _form_entire_chain(calls: list[_RecordedCall], grads: Grads, updates: Grads) -> bool:
     """Returns whether the recorded calls alone, in sequence, turn the gradients into the updates."""
     given, taken = [grads, *(call.results for call in calls)], [*(call.grads for call in calls), updates]
     return _have_identical_leaves(*zip(given, taken, strict=True))
@@ -191,7 +192,7 @@ def _find_fused_apply(
 
 
 def _apply_with_nested_state(
-    tx: Any, inner_treedef: Any, grads: Any, state: Any, params: Any, **extra: Any
+    tx: Any, inner_treedef: PyTreeDef, grads: Grads, state: OptState, params: Params, **extra: Any
 ) -> tuple[Any, Any]:
     """Calls the fused `apply` of `tx` on a state that a wrapper such as `optax.chain(tx)` has only nested."""
     leaves, treedef = jax.tree.flatten(state)
@@ -200,7 +201,7 @@ def _apply_with_nested_state(
 
 
 def _total_wire_bytes(
-    formulas: list[tuple[Any, Any]], params: Any, *, num_workers: int, step: int | None = None
+    formulas: list[tuple[Any, Any]], params: Params, *, num_workers: int, step: int | None = None
 ) -> WireBytes:
     """Sums the bytes of several optimizers, given each one's formula and its subtree of the parameters."""
     parts = [_select_by_path(params, like) for _, like in formulas]

@@ -6,6 +6,7 @@ from typing import Any
 from jax.sharding import PartitionSpec
 
 from _scape_common.mesh import replica as devices
+from _scape_common.typing import Grads, OptState, Params
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.wire import scale_to_worker
 
@@ -29,7 +30,7 @@ def on_parts(tx: Optimizer, replica: devices.Replica) -> Optimizer:
     """
 
     def map_over_shards(method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(grads: Any, state: Any, params: Any, **extra: Any) -> Any:
+        def call(grads: Grads, state: OptState, params: Params, **extra: Any) -> Any:
             specs = replica.specs
             state_specs = devices.state_specs(state, (), (None,), replica)
             on_each = replica.on_parts(
@@ -43,7 +44,7 @@ def on_parts(tx: Optimizer, replica: devices.Replica) -> Optimizer:
 
         return call
 
-    def wire(params: Any, *, num_workers: int, step: int | None = None) -> Any:
+    def wire(params: Params, *, num_workers: int, step: int | None = None) -> Any:
         per_device = tx.wire(replica.part(params), num_workers=num_workers, step=step)
         return scale_to_worker(per_device, replica.devices, params, num_workers)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 
+from _scape_common.typing import OptState, Params
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._train_step.background_compile import BackgroundCompilation
@@ -34,7 +35,7 @@ class ProgramCache:
         self._last_count: Any = None
         self._steady = False
 
-    def run(self, params: Any, opt_state: Any, *rest: Any) -> Any:
+    def run(self, params: Params, opt_state: OptState, *rest: Any) -> Any:
         """Takes one step with the program for this state's density level."""
         level = self.level(opt_state)
         if level not in self.made:
@@ -59,7 +60,7 @@ class ProgramCache:
         self._ahead[final] = BackgroundCompilation(self.made[final], arguments, on_wait)
         return True
 
-    def level(self, opt_state: Any) -> Level:
+    def level(self, opt_state: OptState) -> Level:
         """Returns the final density level once the state has reached it, and otherwise leaves the choice to the program.
 
         After that point the program has no conditional, and no step reads from the device: a state that this object returned
@@ -77,10 +78,10 @@ class ProgramCache:
         return WARM_UP if len(_step_counts(opt_state)) == 1 else None
 
 
-def _step_counts(opt_state: Any) -> list[Any]:
+def _step_counts(opt_state: OptState) -> list[Any]:
     """Returns the step count of each communicating optimizer in the state."""
     return [state.count for state in communicating_states(opt_state) if "count" in state._fields]
 
 
-def _first_step_count(opt_state: Any) -> Any:
+def _first_step_count(opt_state: OptState) -> Any:
     return next(iter(_step_counts(opt_state)), None)

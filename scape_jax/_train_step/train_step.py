@@ -17,6 +17,7 @@ from _scape_common.adapters.partition import Rest, apply_changes, partition_mode
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh, resolve_mesh
+from _scape_common.typing import Batch, Filter, OptState, Params, Shaped, Specs
 from scape_jax._core.checks import check_integer
 from scape_jax._core.density import Level
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -49,8 +50,8 @@ class TrainStep:
         accumulate: int,
         with_telemetry: bool,
         offload: bool | Literal["auto"],
-        param_specs: Any,
-        wrt: Any = None,
+        param_specs: Specs,
+        wrt: Filter = None,
         has_aux: bool = False,
     ):
         names, mesh = axis_tuple(axis_name), resolve_mesh(mesh, axis_name)
@@ -87,7 +88,7 @@ class TrainStep:
 
     # Public methods ------------------------------------------------------------------------------------------------
 
-    def init(self, params: Any) -> Any:
+    def init(self, params: Params) -> Any:
         """Checks the parameters and makes the optimizer state, with each worker's buffers on its own devices.
 
         Args:
@@ -114,7 +115,7 @@ class TrainStep:
         state = jax.jit(layout.shard_map(self.tx.init, (layout.param_specs,), specs))(params)
         return jax.device_put(state, layout.state_shardings()) if self._offload else state
 
-    def abstract_state(self, params: Any) -> Any:
+    def abstract_state(self, params: Params) -> Any:
         """Returns the sharded ShapeDtypeStructs of the optimizer state, for restoring a checkpoint without allocating.
 
         Args:
@@ -122,23 +123,23 @@ class TrainStep:
         """
         layout = self._layout_for(partition_model(params, self._wrt)[0])
 
-        def shard(leaf: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+        def shard(leaf: Shaped, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
             return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
         return jax.tree.map(shard, layout.state.like, layout.state_shardings())
 
-    def abstract_params(self, params: Any) -> Any:
+    def abstract_params(self, params: Params) -> Any:
         """Returns the sharded ShapeDtypeStructs of the model as the step takes it, without allocating."""
         params, rest = partition_model(params, self._wrt)
         layout = self._layout_for(params)
 
-        def to_struct(x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+        def to_struct(x: Shaped, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
             return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(self.mesh, spec))
 
         rest = jax.tree.map(lambda x: to_struct(x, PartitionSpec()), rest)
         return rest.join(jax.tree.map(to_struct, layout.params_like, layout.param_specs))
 
-    def place(self, params: Any) -> Any:
+    def place(self, params: Params) -> Any:
         """Places the model on all workers, in the working copy's dtype if the master weights are sharded.
 
         A model that is already in that form is returned unchanged.
@@ -146,7 +147,7 @@ class TrainStep:
         trained, rest = partition_model(params, self._wrt)
         return self._replicate(rest).write(params, self._layout_for(trained).place_working_copy(trained))
 
-    def weights(self, params: Any, opt_state: Any) -> Any:
+    def weights(self, params: Params, opt_state: OptState) -> Any:
         """Returns the model to evaluate or save, which is `params` itself or else the gathered float32 master weights.
 
         The latter communicates 4 bytes a parameter.
@@ -157,7 +158,9 @@ class TrainStep:
         layout = self._validate_against_layout(params, opt_state)
         return rest.join(layout.gather(params, opt_state))
 
-    def __call__(self, params: Any, opt_state: Any, batch: Any) -> tuple[Any, Any, dict[str, jax.Array]]:
+    def __call__(
+        self, params: Params, opt_state: OptState, batch: Batch
+    ) -> tuple[Any, Any, dict[str, jax.Array]]:
         """Takes one step. The trainable parameters and `opt_state` are donated, so use the returned ones.
 
         An nnx.Module is updated in place and returned, so all references to it and views of it stay valid.
@@ -188,9 +191,9 @@ class TrainStep:
 
     def compile_ahead(
         self,
-        params: Any,
-        opt_state: Any,
-        batch: Any,
+        params: Params,
+        opt_state: OptState,
+        batch: Batch,
         *,
         steps: int | None = None,
         on_wait: Callable[[], Any] | None = None,
@@ -216,9 +219,9 @@ class TrainStep:
 
     def lower(
         self,
-        params: Any,
-        opt_state: Any,
-        batch: Any,
+        params: Params,
+        opt_state: OptState,
+        batch: Batch,
         *,
         final: bool = False,
         platforms: tuple[str, ...] | None = None,
@@ -250,7 +253,7 @@ class TrainStep:
         traced = self._build_program(level or None).trace(params, opt_state, rest, batch)
         return traced.lower(lowering_platforms=platforms)
 
-    def telemetry(self, opt_state: Any) -> dict[str, jax.Array]:
+    def telemetry(self, opt_state: OptState) -> dict[str, jax.Array]:
         """Returns the statistics of masks and residuals from `scape_jax.telemetry`, or {} for dense methods."""
         layout = self._require_layout("telemetry")
         layout.state.check(opt_state)
@@ -283,7 +286,7 @@ class TrainStep:
 
     # Private methods -----------------------------------------------------------------------------------------------
 
-    def _layout_for(self, params: Any) -> StepLayout:
+    def _layout_for(self, params: Params) -> StepLayout:
         """Returns the layout for these parameters. The first one is kept until `init` gets another model."""
         if self._layout is not None and self._layout.matches_params(params):
             return self._layout
@@ -297,7 +300,7 @@ class TrainStep:
             raise ValueError(f"{user} needs the parameters' shapes: call init(params) first.")
         return self._layout
 
-    def _validate_against_layout(self, params: Any, opt_state: Any) -> StepLayout:
+    def _validate_against_layout(self, params: Params, opt_state: OptState) -> StepLayout:
         """Returns the step's layout, and raises ValueError if the parameters or the state do not match it."""
         layout = self._layout or self._layout_for(params)
         if not layout.matches_params(params):
@@ -308,7 +311,9 @@ class TrainStep:
         layout.state.check(opt_state)
         return layout
 
-    def _prepare_arguments(self, params: Any, opt_state: Any, batch: Any) -> tuple[Any, Any, Rest, Any]:
+    def _prepare_arguments(
+        self, params: Params, opt_state: OptState, batch: Batch
+    ) -> tuple[Any, Any, Rest, Any]:
         """Validates and places the step's inputs, and returns (trainable parameters, state, rest of the model, batch)."""
         check_batch(batch, self.num_workers, self.accumulate)
         # A loss function may check a batch whose values are on the host, since compiled code cannot raise an error.

@@ -14,6 +14,7 @@ from _scape_common.adapters.model_state import per_worker_keys, synchronize_stat
 from _scape_common.adapters.partition import EMPTY_REST, Changes, Rest
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
+from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
 from scape_jax._core import collectives
 from scape_jax._core.chain import apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
@@ -23,7 +24,7 @@ from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.masked_mean import MaskedMeanGuard, make_weighting, mean_batch_weight
 
 
-def check_batch(batch: Any, num_workers: int, accumulate: int) -> None:
+def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
     """Raises ValueError if the leading axes do not divide over workers and micro-batches, or differ."""
     parts = num_workers * accumulate
     rows: dict[str, int] = {}
@@ -47,8 +48,8 @@ def check_batch(batch: Any, num_workers: int, accumulate: int) -> None:
 
 def loss_and_grads(
     loss_fn: Callable[[Any, Any], jax.Array],
-    params: Any,
-    batch: Any,
+    params: Params,
+    batch: Batch,
     accumulate: int,
     axis_name: AxisName = None,
 ) -> tuple[jax.Array, Any]:
@@ -99,7 +100,7 @@ def _guard_masked_means(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulat
 
 
 def _weighting_for_loss(
-    loss_fn: Callable[..., Any], batch: Any, axis_name: AxisName
+    loss_fn: Callable[..., Any], batch: Batch, axis_name: AxisName
 ) -> Callable[[Any], jax.Array] | None:
     """Returns a function from a micro-batch to its relative weight, or None if the loss has no `batch_weight`."""
     weight_fn = getattr(loss_fn, "batch_weight", None)
@@ -108,9 +109,9 @@ def _weighting_for_loss(
 
 def optimizer_step(
     tx: optax.GradientTransformation,
-    params: Any,
-    opt_state: Any,
-    grads: Any,
+    params: Params,
+    opt_state: OptState,
+    grads: Grads,
     loss: jax.Array,
     *,
     level: Level,
@@ -143,11 +144,11 @@ def worker_step(
     tx: optax.GradientTransformation,
     update: Callable[..., tuple[Any, Any, dict[str, jax.Array]]],
     axis_name: AxisName,
-    offloaded: Any,
-    params: Any,
-    opt_state: Any,
-    rest: Any,
-    batch: Any,
+    offloaded: PyTree,
+    params: Params,
+    opt_state: OptState,
+    rest: PyTree,
+    batch: Batch,
     *,
     accumulate: int,
     has_aux: bool,
@@ -190,7 +191,7 @@ def worker_step(
     return params, new_state, changes, aux | metrics
 
 
-def _fetch_offloaded(opt_state: Any, offloaded: Any, grads: Any) -> Any:
+def _fetch_offloaded(opt_state: OptState, offloaded: PyTree, grads: Grads) -> Any:
     """Moves offloaded state to the device, behind a barrier that delays this until the gradients are computed."""
 
     def fetch(x: jax.Array, on_host: bool) -> jax.Array:

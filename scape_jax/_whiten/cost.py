@@ -1,7 +1,8 @@
 """Estimates the memory and FLOPs of whitening from the shapes of the parameters."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from _scape_common.typing import Params
 from scape_jax._core.matrices import leaf_matrices
 from scape_jax._whiten.inverse_root import newton_schulz_scales
 from scape_jax._whiten.transformation import EVERY
@@ -25,7 +26,7 @@ class Cost(NamedTuple):
     moved_bytes: int
 
 
-def whitening_cost(params: Any) -> Cost:
+def whitening_cost(params: Params) -> Cost:
     """Estimates the cost of whitening for the arrays or ShapeDtypeStructs that one device holds."""
     kinds = [kind for kind in leaf_matrices(params) if kind]
     state = sum(k.count * (6 * k.short**2 + (0 if k.is_embedding else 4 * k.long)) for k in kinds)

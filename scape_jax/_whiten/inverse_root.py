@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.custom_batching import sequential_vmap
 
+from _scape_common.typing import Scalar
 from scape_jax._core.varying import varying_like
 
 # This fraction of a factor's Frobenius norm is added to its eigenvalues. It bounds the condition number, and with it the
@@ -33,7 +34,7 @@ def newton_schulz_scales() -> tuple[float, ...]:
     return tuple(found)
 
 
-def inverse_root(factor: jax.Array, eps: Any) -> jax.Array:
+def inverse_root(factor: jax.Array, eps: Scalar) -> jax.Array:
     """Computes (F + (eps mean eigenvalue + FLOOR |F|) I)^(-1/2) for stacked F, up to a scalar. It is I where F is 0."""
     identity = jnp.broadcast_to(jnp.eye(factor.shape[-1], dtype=factor.dtype), factor.shape)
     norm = jnp.linalg.norm(factor, axis=(1, 2), keepdims=True)

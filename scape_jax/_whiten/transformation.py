@@ -26,6 +26,7 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import Params, Scalar
 from pallas_kernels import _whiten as kernel
 from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._gram import gram
@@ -146,7 +147,7 @@ def whiten(
     return make_preprocessor(optax.GradientTransformationExtraArgs(_init, update), axis_name, "whiten")
 
 
-def _init(params: Any) -> WhitenState:
+def _init(params: Params) -> WhitenState:
     pairs = zip(named_leaves(params), leaf_matrices(params), strict=True)
     if unclear := [name for (name, _), kind in pairs if kind and kind.is_unclear]:
         warn(
@@ -173,7 +174,7 @@ def _init(params: Any) -> WhitenState:
 
 @jax.jit  # layers that are not stacked are traced once
 def _whiten_stack(
-    grads: jax.Array, refresh: jax.Array, decay: Any, eps: Any, *state: jax.Array
+    grads: jax.Array, refresh: jax.Array, decay: Scalar, eps: Scalar, *state: jax.Array
 ) -> tuple[jax.Array, ...]:
     """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics."""
     arguments = grads.astype(jnp.float32), refresh, decay, eps, *state
@@ -186,7 +187,7 @@ def _whiten_stack(
 
 
 def _whiten_by_kernel(
-    g: jax.Array, refresh: jax.Array, decay: Any, eps: Any, *state: jax.Array
+    g: jax.Array, refresh: jax.Array, decay: Scalar, eps: Scalar, *state: jax.Array
 ) -> tuple[jax.Array, ...]:
     settings = kernel.Settings(
         refresh, decay, eps, COLUMN_DECAY, COLUMN_EPS, FLOOR, MARGIN, newton_schulz_scales()
@@ -199,8 +200,8 @@ def _whiten_by_kernel(
 def _whiten_by_xla(
     g: jax.Array,
     refresh: jax.Array,
-    decay: Any,
-    eps: Any,
+    decay: Scalar,
+    eps: Scalar,
     factor: jax.Array,
     root: jax.Array,
     columns: jax.Array | None = None,
