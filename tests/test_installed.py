@@ -27,24 +27,35 @@ MINE = {
 }
 
 
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
+
+
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., str]:
-    """Runs a program of the new environment in a folder; returns its output."""
-    source, wheels, new = (tmp_path_factory.mktemp(name) for name in ("source", "wheels", "new"))
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Builds both distributions, and returns their wheels by name."""
+    source, built = (tmp_path_factory.mktemp(name) for name in ("source", "wheels"))
     for path in tracked_files():
         (source / path.parent).mkdir(parents=True, exist_ok=True)
         shutil.copyfile(ROOT / path, source / path)
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-    subprocess.run(
-        [*pip, "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", wheels, source], check=True
-    )
+    build = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", built]
+    subprocess.run([*build, source, source / "libraries"], check=True)
+    return {path.name.partition("-")[0]: path for path in built.iterdir()}
+
+
+@pytest.fixture(scope="module")
+def installed(wheels, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., str]:
+    return install(tmp_path_factory.mktemp("new"), wheels["scape_gasloc"])
+
+
+def install(new: Path, *wheels: Path) -> Callable[..., str]:
+    """Makes an environment, and returns a function that runs one of its programs in a folder and returns the output."""
     venv.create(new)
     python = new / "bin" / "python"
     packages = next(new.glob("lib/python*/site-packages"))
     # Dependencies come from here. Editable packages do not, since Python reads no .pth files of such a folder.
     (packages / "dependencies.pth").write_text(site.getsitepackages()[0])
     subprocess.run(
-        [*pip, "--python", python, "install", "-q", "--no-deps", "--no-index", *wheels.iterdir()], check=True
+        [*PIP, "--python", python, "install", "--no-deps", "--no-index", "--no-compile", *wheels], check=True
     )
 
     def run(folder: Path, program: str, *arguments: str, code: int = 0) -> str:
@@ -136,3 +147,25 @@ def test_types_find_a_wrong_argument(installed: Callable[..., str], tmp_path: Pa
     told = installed(tmp_path, "python", "-m", "mypy", "mine.py", code=1)
     assert 'Unexpected keyword argument "densty" for "scape"' in told
     assert 'Argument "accumulate" to "make_train_step" has incompatible type "str"' in told
+
+
+@long
+@pytest.mark.parametrize("removed", ["scape_gasloc", "scape_gasloc_libraries"])
+def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed, tmp_path):
+    run = install(tmp_path / "new", *wheels.values())
+    locate = "import gasloc_jax, pallas_kernels.workers.digest, scape_jax; print(scape_jax.__file__)"
+    assert "site-packages/scape_jax/" in run(tmp_path, "python", "-c", locate)
+    subprocess.run([*PIP, "--python", tmp_path / "new", "uninstall", "-y", removed], check=True)
+    assert run(tmp_path, "python", "-c", locate).startswith(str(tmp_path))
+    run(tmp_path, "python", str(ROOT / "tests" / "alone.py"))
+
+
+@long
+def test_libraries_import_from_a_target_folder(wheels, tmp_path):
+    """Python reads no .pth file there."""
+    wheel = wheels["scape_gasloc_libraries"]
+    subprocess.run([*PIP, "install", "--no-deps", "--no-index", "--target", tmp_path, wheel], check=True)
+    locate = "from scape_jax import compress; print(compress.__code__.co_filename)"
+    assert install(tmp_path / "new", wheels["scape_gasloc"])(tmp_path, "python", "-c", locate).startswith(
+        str(tmp_path / "scape_gasloc_libraries")
+    )
