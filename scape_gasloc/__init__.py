@@ -1,6 +1,7 @@
-"""Trains language models with little communication between workers: models, trainer and commands.
+"""Provides the models, trainer and commands for training language models over slow networks.
 
-docs/architecture.md says what each folder holds. `scape_jax` and `gasloc_jax` are the optimizers, for a program of your own.
+The trainer uses `compress` (`--optimizer.bits 2`) and SCAPE from `scape_jax`, and GASLoC from `gasloc_jax`. Those two
+libraries also work in your own program. docs/architecture.md says what each folder holds.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
