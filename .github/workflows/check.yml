@@ -20,5 +20,6 @@ jobs:
           python-version: |
             3.13
             3.11
-      - run: .ci/run
+      # The runner sets CONDA to a folder, and the Makefile expects the program.
+      - run: CONDA="$CONDA/bin/conda" .ci/run
       - run: make docs
