@@ -49,7 +49,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	example-tunix example-maxtext clean
 
 help:
-	@echo "make demo    train a small language model on 8 virtual workers (a few minutes, no GPU)"
+	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (five minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
@@ -61,14 +61,21 @@ help:
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
 	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
-	@echo "make example-tunix  train with Tunix's trainer and SCAPE, in an environment of its own (1.5 GB, Python >= 3.12)"
+	@echo "make example-tunix  train with Tunix's trainer and compress, in an environment of its own (1.5 GB, Python >= 3.12)"
 	@echo "make example-maxtext  the same with MaxText, after examples/maxtext.patch"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
+# All four runs have the same model, text, batch and steps. compress takes the settings of the dense run.
+DEMO_FOLDER := runs/comparison-$(shell date +%Y%m%d-%H%M%S)
+DEMO_RUN = --run.steps 300 --eval.every 50 --log.every 50 --run.folder $(DEMO_FOLDER)
+DEMO_ADAMW = --config demo --mesh.data 4 --optimizer.name adamw --schedule.learning_rate 0.003 --schedule.warmup_fraction 0.2
 demo: $(VENV)/.installed-test
-	$(VENV)/bin/scape-gasloc train --config demo
-	@echo "What the model writes after \"def \":"
-	@$(VENV)/bin/scape-gasloc generate --prompt "def " --tokens 200
+	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) $(DEMO_RUN)/dense
+	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) --optimizer.bits 2 $(DEMO_RUN)/compress
+	$(VENV)/bin/scape-gasloc train --config scape-demo --mesh.data 4 $(DEMO_RUN)/scape
+	$(VENV)/bin/scape-gasloc train --config gasloc-demo --mesh.worker 4 --outer.evaluate_workers False $(DEMO_RUN)/gasloc
+	@echo "SCAPE and GASLoC also whiten their gradients here, so only compress has the optimizer of the dense run."
+	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png
 
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)

@@ -1,4 +1,4 @@
-"""Tunix's PeftTrainer trains its Llama on 4 CPU devices, with AdamW and then SCAPE: `make example-tunix`."""
+"""Tunix's PeftTrainer trains its Llama on 4 CPU devices, with AdamW and then with `compress`: `make example-tunix`."""
 
 from pydoc_data.topics import topics  # the text: Python's language reference
 
@@ -13,7 +13,7 @@ import scape_jax
 
 
 class ScapeTrainer(PeftTrainer):
-    def _train_step(self, model, optimizer, inputs):  # Tunix's own, but for scape_jax in place of nnx
+    def _train_step(self, model, optimizer, inputs):  # Tunix's step, with scape_jax in place of nnx
         grad_fn = scape_jax.value_and_grad(self.loss_fn, axis_name="data")
         loss, grads = grad_fn(model, **self.gen_model_input_fn(inputs))
         optimizer.update(model, grads)
@@ -30,8 +30,9 @@ rest = {"positions": positions, "attention_mask": causal, "input_mask": position
 starts = rng.integers(len(text) - 64, size=(100, 16, 1))
 batches = jax.device_put([{"input_tokens": text[s + positions], **rest} for s in starts], jax.P("data"))
 
-adamw, scape = optax.adamw(2e-3), optax.chain(scape_jax.scape(2e-3, density=0.1, axis_name="data"))
-for name, trainer_class, tx in [("adamw", PeftTrainer, adamw), ("scape", ScapeTrainer, scape)]:
+adamw = optax.adamw(2e-3)
+compressed = optax.chain(scape_jax.compress(axis_name="data"), adamw)
+for name, trainer_class, tx in [("adamw", PeftTrainer, adamw), ("compress", ScapeTrainer, compressed)]:
     trainer = trainer_class(nnx.clone(model), tx, TrainingConfig(eval_every_n_steps=100))
     trainer.train(batches, cache_nnx_graph=False)  # with the cache, Tunix's step cannot be lowered below
     losses = trainer.metrics_logger.get_metric_history("", "loss", "train")

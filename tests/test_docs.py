@@ -15,9 +15,8 @@ from scape_gasloc.config import Config, dotted
 from tests.helpers import long
 from tests.test_project import ROOT, commands_of
 
-pytestmark = long
 
-
+@long
 def test_the_site_is_complete(tmp_path):
     if not (ROOT / ".venv-docs" / ".installed-docs").exists():
         pytest.skip("Sphinx is not installed: make sphinx")

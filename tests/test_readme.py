@@ -62,8 +62,10 @@ def is_quoted(code: str) -> bool:
     return {line.strip() for line in code.splitlines()} <= source | {"..."}
 
 
-@long
-@pytest.mark.parametrize("name", [name for name in SCRIPTS if name != FIRST])
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=() if "quickstart" in name else long) for name in SCRIPTS if name != FIRST],
+)
 def test_script_runs(name, tmp_path, monkeypatch, capsys):
     if not name.startswith(GUIDES) and is_quoted(SCRIPTS[name]):
         return

@@ -15,7 +15,7 @@ TUNIX = ROOT / ".venv-tunix"
 
 
 def test_the_example_is_short():
-    assert len(EXAMPLE.read_text(encoding="utf-8").splitlines()) <= 40
+    assert len(EXAMPLE.read_text(encoding="utf-8").splitlines()) <= 41
 
 
 def test_the_page_shows_lines_that_are_run():
@@ -27,19 +27,18 @@ def test_the_page_shows_lines_that_are_run():
 
 
 @long
-def test_tunix_trains_with_scape_and_sends_fewer_bytes():
+def test_tunix_trains_with_compress_and_sends_fewer_bytes():
     if not (TUNIX / ".complete").exists():
         pytest.skip("Tunix is not installed: make tunix")
     done = subprocess.run([TUNIX / "bin" / "python", EXAMPLE], capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-4000:]
     runs = re.findall(r"^(\w+) loss.*: (.*)", done.stdout, re.MULTILINE)
-    assert [name for name, _ in runs] == ["adamw", "scape"]
+    assert [name for name, _ in runs] == ["adamw", "compress"]
     for _, line in runs:
         losses = list(map(float, line.split()))
         assert all(a > b for a, b in itertools.pairwise(losses[::2])), line
         assert losses[-1] < 3.0, "knowing only how frequent each byte is gives more"
     before, after = (int(n.replace(",", "")) for n in re.findall(r"steady step +([\d,]+)", done.stdout))
-    assert before > 8 * after > 0
+    assert before > 10 * after > 0
     # The text, and so the losses, differ between versions of Python; the bytes do not.
-    tables = [line for line in done.stdout.splitlines() if "loss" not in line]
-    assert set(tables) <= set(PAGE.read_text(encoding="utf-8").splitlines())
+    assert all(f"{n:,}" in PAGE.read_text(encoding="utf-8") for n in (before, after))

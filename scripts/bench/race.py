@@ -127,6 +127,8 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
             write_table(settings.out, name, rows)
     if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
+        headline = report.headline_picture(next(iter(fields.values())), study, timings)
+        headline.savefig(settings.out / "headline.png", dpi=110)
 
 
 def main(settings: Settings) -> None:

@@ -23,7 +23,8 @@ from scape_gasloc._broken_pipe import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Row, markdown
-from scripts.bench._race.plan import CONTESTANTS
+from scripts.bench._race.plan import CONTESTANTS, EVEN, LINKS
+from scripts.bench._race.report import PLOTTED
 from scripts.bench._whitening.plan import FIXED_ROUNDS
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -74,10 +75,23 @@ def best(method: str) -> Row:
     return convergence.best([run for run in runs if run["method"] == method])
 
 
-def _race(in_readme: bool) -> Iterator[Row]:
-    """The README has the main contestants, and the page of benchmarks has the others."""
-    others = tuple(CONTESTANTS[x].label for x in ("DDP, PowerSGD", "bfloat16", "onebit", "SCAPE"))
-    return (row for row in read("race/tables.json")["race"] if row["method"].startswith(others) != in_readme)
+def _race() -> Iterator[Row]:
+    units = {"loss": "loss gap (nats)"} | {link: f"{link} (s)" for link in LINKS}
+    for row in read("race/tables.json")["race"]:
+        yield {units.get(column, column): cell for column, cell in row.items()}
+
+
+def _race_summary() -> Iterator[Row]:
+    """Yields the README's rows: the plotted methods and the fastest one, with AdamW on even links."""
+    labels = tuple(CONTESTANTS[name].label for name in (*PLOTTED, "DiLoCo"))
+    for row in read("race/tables.json")["race"]:
+        if row["optimizer"] == "AdamW" and row["method"].startswith(labels):
+            yield {
+                "method": row["method"].partition(",")[0],
+                "bytes (share of float32)": row["bytes"],
+                "loss gap at equal steps (nats)": row["loss"].split()[0],
+                "time to the dense loss (s)": row[EVEN].split()[0],
+            }
 
 
 def _whitening_rows(table: str) -> Iterator[Row]:
@@ -146,12 +160,13 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "compress_limits": _of("compress/tables.json", "limits"),
     "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
-    "headline": lambda: _race(in_readme=True),
-    "race": lambda: _race(in_readme=False),
+    "headline": _race_summary,
+    "race": _race,
     "whitening": lambda: _whitening_rows("methods"),
     "whitening_settings": lambda: _whitening_rows("settings"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
-    "rounds": _of("whitening/tables.json", "rounds"),
+    # `low4` exists only in the bench.
+    "rounds": lambda: (row for row in read("whitening/tables.json")["rounds"] if "low4" not in row["rounds"]),
     "outer_step": _of("whitening/tables.json", "outer_step"),
     "finetune": _of("finetune/tables.json", "methods"),
     "whitening_cost": _of("whitening/cost.json", "cost"),

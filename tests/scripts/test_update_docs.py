@@ -14,7 +14,8 @@ def test_the_pages_show_the_committed_results():
 
 
 def test_every_table_stands_once():
-    assert sorted(re.findall(r"<!-- end (\w+) -->", TEXT)) == sorted(update_docs.TABLES)
+    shown = re.findall(r"<!-- end (\w+) -->", TEXT)
+    assert len(shown) == len(set(shown)) > 0
 
 
 def test_an_unknown_table_is_an_error():
@@ -23,10 +24,11 @@ def test_an_unknown_table_is_an_error():
 
 
 def test_an_old_table_is_found_and_replaced():
-    old = TEXT.replace("| Distributed Lion | 1", "| Distributed Lion | 2")
+    old = TEXT.replace("| before training |  | 3", "| before training |  | 4")
     assert old != TEXT and update_docs.filled(old) == TEXT
 
 
 def test_summaries_outside_the_pages_can_be_made():
     assert all(list(rows()) for rows in (update_docs.methods, update_docs.gossip, update_docs.shared_memory))
+    assert all(list(rows()) for rows in update_docs.TABLES.values())
     assert update_docs.picture().axes

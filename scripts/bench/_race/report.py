@@ -31,6 +31,7 @@ from scripts.bench._race.task import WORKERS, Run
 from scripts.bench._race.timings import Field, Timings, secs_at
 
 Fields = Mapping[str, Field]  # by optimizer
+PLOTTED = (BFLOAT16, "torchft's DiLoCo", COMPRESS, "SCAPE", "GASLoC")  # in the README
 
 
 def _variant(run: Run) -> str:
@@ -115,6 +116,29 @@ def _on_h100s(share: float, step_secs: float) -> tuple[str, str, str]:
     return f"{share:.1f}", f"{gbit:.1f}", f"{secs / step_secs:.0f}"
 
 
+def _curve(study: Study[Run], timings: Timings, run: Run, link: str) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the median seconds at which a run reached each evaluation, and the validation losses."""
+    steps, losses = np.array(study.result(run)["curve"]).T
+    return np.median([secs_at(steps, run, x) for x in timings.clocks(run, link)], 0), losses
+
+
+def headline_picture(field: Field, study: Study[Run], timings: Timings) -> Figure:
+    """Plots the validation loss over time for our three methods and two rivals, on even links."""
+    figure = Figure(figsize=(8, 3.6), layout="constrained")
+    axes, goal = figure.subplots(), study.result(field[BASELINE][0].tuned)["loss"]
+    for name, (_, run) in timings.fastest(field, EVEN).items():
+        if name in PLOTTED and timings.clocks(run, EVEN):
+            label, style = CONTESTANTS[name].label.replace("`", ""), "--" if name in PEERS else "-"
+            marker = "o" if timings.endings(run, EVEN) else "*"
+            axes.plot(*_curve(study, timings, run, EVEN), style + marker, markevery=[-1], label=label)
+    axes.axhline(goal, color="grey", linewidth=0.8)
+    axes.text(1, goal - 0.08, "final loss of the dense run", color="grey")
+    axes.set(xlabel="training time (s)", ylabel="validation loss (nats per token)")
+    axes.set(xlim=0, ylim=(goal - 0.1, goal + 1))
+    axes.legend(*axes.get_legend_handles_labels(), frameon=False)
+    return figure
+
+
 def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
     """The validation loss over the time of training, for each optimizer and link, up to four times the best time."""
     drawing, legend = Figure(figsize=(11, 0.9 + 3 * len(fields)), layout="constrained"), {}
@@ -124,10 +148,10 @@ def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
         for axes, link in zip(panels, (EVEN, UNEVEN), strict=True):
             ends = []
             for name, (_, run) in timings.fastest(field, link).items():
-                if not (clocks := timings.clocks(run, link)):
+                if not timings.clocks(run, link):
                     continue
-                steps, losses = np.array(study.result(run)["curve"]).T
-                ends.append((secs := np.median([secs_at(steps, run, x) for x in clocks], 0))[-1])
+                secs, losses = _curve(study, timings, run, link)
+                ends.append(secs[-1])
                 colour, label = f"C{list(CONTESTANTS).index(name)}", CONTESTANTS[name].label.replace("`", "")
                 (legend[label],) = axes.plot(secs, losses, colour + ("--" if name in PEERS else "-"))
                 axes.plot(secs[-1], losses[-1], colour + ("o" if timings.endings(run, link) else "*"))
