@@ -34,14 +34,14 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 # the private names that hosts and the checks of a user's step need.
 NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
-	tests/scape_jax/test_shared_devices.py::test_other_ways_to_share \
-	tests/pallas_kernels/test_decoder_kernels.py::test_transformations \
-	tests/scape_jax/test_slips.py::test_what_cannot_work_says_what_to_write \
-	tests/scape_jax/test_slips.py::test_out_shardings_that_replicate_the_state \
+	tests/scape_jax/test_shared_devices.py::test_sharing_options_match_separate_devices \
+	tests/pallas_kernels/test_decoder_kernels.py::test_kernels_work_under_jax_transformations \
+	tests/scape_jax/test_diagnostics.py::test_unsupported_use_is_refused_with_advice \
+	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_warn \
 	$(if $(CHOICE),,$(NEXT_LONG_TESTS))
-NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_the_kernels_themselves \
-	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_counts.py \
-	tests/scape_jax/test_compat.py tests/scape_jax/test_slips.py::test_a_state_that_pmap_does_not_map \
+NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_interpreted_kernels_equal_xla \
+	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py \
+	tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_warns \
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
@@ -105,7 +105,7 @@ OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-ve
 	-c .venv-oldest/constraints.txt
 OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
 	tests/scape_jax/test_whiten.py tests/scape_jax/test_whiten_workers.py \
-	tests/scape_jax/test_slips.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
+	tests/scape_jax/test_diagnostics.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
 	tests/scape_gasloc/train/test_embedding_factor.py tests/scape_gasloc/train/test_outer.py tests/scape_gasloc/train/test_schedules.py \
 	tests/scape_gasloc/models/test_hf.py
 test-oldest:

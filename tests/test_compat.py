@@ -116,7 +116,7 @@ def our_names() -> set[str]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_only_one_module_borrows(package):
+def test_only_compat_uses_private_names(package):
     others = {path: tree for path, tree in sources(package).items() if path != f"{package}/_compat.py"}
     found = [f"{path}, {place}" for path, tree in others.items() for place in borrowed(tree, our_names())]
     assert len(others) > 20 and not found, "\n".join(found)
@@ -156,7 +156,7 @@ def test_only_optax_chains_have_their_variables_read(package):
         "from unittest import mock",
     ],
 )
-def test_what_is_forbidden(source):
+def test_private_access_is_detected(source):
     assert list(borrowed(ast.parse(source), {"_ours"}))
 
 
@@ -172,10 +172,10 @@ def test_what_is_forbidden(source):
         "import numpy as np\nx.stack = np.stack([])",
     ],
 )
-def test_what_is_allowed(source):
+def test_public_access_is_allowed(source):
     assert not list(borrowed(ast.parse(source), {"_ours"}))
 
 
-def test_a_look_at_variables_is_seen():
+def test_frame_variable_access_is_detected():
     found = [reads_locals(ast.parse(x)) for x in ("f.f_locals", "getattr(f, 'f_locals')", "f.f_back")]
     assert found == [True, True, False]

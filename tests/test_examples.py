@@ -27,7 +27,7 @@ def examples_of(name: str) -> list[doctest.DocTest]:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in MODULES if examples_of(name)])
-def test_examples(name):
+def test_docstring_examples_pass(name):
     runner = doctest.DocTestRunner()
     for test in examples_of(name):
         runner.run(test)

@@ -30,7 +30,7 @@ def test_assert_close_accepts_what_is_inside_the_tolerance():
         (np.float32(np.nan), np.float32(1.0), "nan location mismatch"),
     ],
 )
-def test_assert_close_rejects(actual, desired, what):
+def test_assert_close_rejects_mismatches(actual, desired, what):
     with pytest.raises(AssertionError, match=what):
         assert_close(actual, desired)
 

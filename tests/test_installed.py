@@ -87,7 +87,7 @@ def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_pat
 
 
 @long
-def test_earlier_names_are_found_where_nobody_else_has_them(installed: Callable[..., str], tmp_path: Path):
+def test_legacy_names_import_unless_shadowed(installed: Callable[..., str], tmp_path: Path):
     code = (
         "import models, scripts.generate, training.tokenizer; from training import presets;"
         "import scape_gasloc.data.tokenizer as new; assert new is training.tokenizer; print(models.loss_fn.__name__)"
@@ -103,7 +103,7 @@ TINY = (
 
 
 @long
-def test_the_command_trains_and_names_one_that_goes_on(installed: Callable[..., str], tmp_path: Path):
+def test_the_command_trains_and_names_one_that_continues(installed: Callable[..., str], tmp_path: Path):
     (tmp_path / "models").mkdir()
     source = ("--data.source", str(write_corpus(tmp_path / "text")))
     folder = re.search(r"report: (\S+)/report\.html", installed(tmp_path, "scape-gasloc", *TINY, *source))[1]
@@ -128,7 +128,7 @@ def test_a_second_start_compiles_no_step(
 
 
 @long
-def test_commands_that_there_are(installed: Callable[..., str], tmp_path: Path):
+def test_help_lists_the_commands(installed: Callable[..., str], tmp_path: Path):
     assert re.search(r"^  prepare +makes token files", installed(tmp_path, "scape-gasloc"), re.MULTILINE)
     told = installed(tmp_path, "python", "-m", "scape_gasloc", "trian", code=2)
     assert "no command 'trian'. Did you mean train?" in told

@@ -90,7 +90,7 @@ def layer_violations(package: str, imports: list[tuple[int, str]]) -> list[str]:
     ]
 
 
-def test_layers_hold():
+def test_imports_respect_the_layers():
     found = {str(path): layer_violations(path.parts[0], imports_of(path)) for path in modules()}
     assert not {path: lines for path, lines in found.items() if lines}
 
@@ -107,11 +107,11 @@ def test_layers_hold():
         ("scape_jax", "from tests.helpers import make_mesh"),
     ],
 )
-def test_layers_can_break(package, source):
+def test_layer_violations_are_detected(package, source):
     assert layer_violations(package.split(".")[0], list(imported_names(source, package)))
 
 
-def test_rooms_are_the_folders_and_described():
+def test_trainer_folders_are_listed_and_documented():
     text = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     assert sorted(ROOMS) == sorted(path.parent.name for path in (ROOT / "scape_gasloc").glob("*/__init__.py"))
     assert list(ROOMS) == re.findall(r"^\| `scape_gasloc/(\w+)/` \| \w", text, re.MULTILINE)
@@ -139,7 +139,7 @@ def test_kernels_say_what_each_folder_serves():
         assert f"\n    {path.parent.name} " in text
 
 
-def test_a_room_imports_only_those_below_it():
+def test_trainer_folder_imports_only_those_below_it():
     found = []
     for path in modules():
         if path.match("scape_gasloc/*/*.py"):

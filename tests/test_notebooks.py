@@ -97,7 +97,7 @@ def folder(tmp_path_factory):
     return path
 
 
-def test_all_are_tested():
+def test_all_notebooks_are_tested():
     assert sorted(NAMES) == sorted(path.stem for path in NOTEBOOKS.iterdir() if path.suffix == ".ipynb")
 
 
@@ -110,7 +110,7 @@ def test_a_notebook_runs(name, folder):
 
 @long
 @pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
-def test_the_one_with_workers_runs_on_several_hosts(tmp_path):
+def test_multi_host_notebook_runs_on_several_hosts(tmp_path):
     """Each worker has mounts of its own, and takes a boot id in them."""
     (tmp_path / "sitecustomize.py").write_text(
         "import os, pathlib, subprocess, uuid\n"
@@ -126,7 +126,7 @@ def test_the_one_with_workers_runs_on_several_hosts(tmp_path):
 
 
 @long
-def test_the_one_with_workers_runs_on_plain_loopback_too(folder):
+def test_multi_host_notebook_runs_on_loopback(folder):
     with Cluster(1) as cluster:
         if not cluster.shaped:
             pytest.skip("it has just done so: " + cluster.note)
@@ -147,7 +147,7 @@ def test_an_error_names_notebook_cell_and_line(tmp_path):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_is_committed_as_it_ran(name):
+def test_notebook_is_committed_with_its_outputs(name):
     assert (NOTEBOOKS / f"{name}.ipynb").stat().st_size < 300_000
     first = "".join(cells(name, "markdown")[0]["source"])
     assert "Needs: " in first and "Takes about" in " ".join(first.split())

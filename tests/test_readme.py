@@ -82,7 +82,7 @@ def test_first_script_trains(tmp_path, monkeypatch, capsys):
 
 
 @long
-def test_a_script_goes_on_from_its_checkpoint(tmp_path, monkeypatch, capsys):
+def test_a_script_continues_from_its_checkpoint(tmp_path, monkeypatch, capsys):
     """Twice 40 steps print what 80 do."""
     printed = []
     for folder, scripts in (

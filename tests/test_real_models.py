@@ -52,7 +52,7 @@ def compare(transformers, name, text):
 
 
 @pytest.mark.parametrize("name", [CHAT_MODEL, GPT2])
-def test_logits_and_greedy_text_are_those_of_transformers(transformers, name):
+def test_logits_and_greedy_text_match_transformers(transformers, name):
     tokenizer, theirs = compare(transformers, name, TEXT)
     chat, prompt = (
         name == CHAT_MODEL,

@@ -31,7 +31,7 @@ def problems(name: str, thing: Any, before: list[str] | None) -> list[str]:
 
 
 @pytest.mark.parametrize("module", [key for key, value in RELEASED.items() if isinstance(value, dict)])
-def test_names_and_parameters(module: str):
+def test_released_names_and_parameters_exist(module: str):
     try:
         loaded = importlib.import_module(module)
     except ImportError as error:
@@ -59,7 +59,7 @@ def test_a_lost_parameter_is_found():
 
 
 @pytest.mark.parametrize("kind", list(LISTS))
-def test_settings_presets_and_commands(kind: str):
+def test_released_settings_presets_and_commands_exist(kind: str):
     assert set(RELEASED[kind]) <= LISTS[kind]
 
 
@@ -91,7 +91,7 @@ def test_a_pickled_state_finds_its_class(names: str):
         assert pickle.loads(f"c{package}.{module}\n{name}\n.".encode()).__name__ == name
 
 
-def test_scripts():
+def test_released_scripts_exist():
     assert not [path for path in RELEASED["scripts"] if not (ROOT / path).is_file()]
 
 

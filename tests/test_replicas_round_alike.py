@@ -62,7 +62,7 @@ def no_kernels_in_c(monkeypatch):
 
 
 @pytest.mark.parametrize("name", [x if x in QUICK else pytest.param(x, marks=long) for x in COMMUNICATING])
-def test_optimizers(name):
+def test_optimizers_use_no_inexact_ops(name):
     found = inexact(update_of_four_workers(COMMUNICATING[name]("w"), make_params()))
     # Whitening's factor and its product with a root in bfloat16 are each worker's own, and need no more bits.
     own = ("[1,8,8]", "[8,24]", "[1,5,5]", "[5,13]") if name.startswith("whitened") else ()
@@ -70,11 +70,11 @@ def test_optimizers(name):
 
 
 @pytest.mark.parametrize("name", OUTER)
-def test_outer_optimizers(name):
+def test_outer_optimizers_use_no_inexact_ops(name):
     assert not inexact(update_of_four_workers(OUTER[name](), jnp.ones((64, 64))), one_message=64 * 64 // 4)
 
 
-def test_the_plain_round():
+def test_plain_round_uses_no_inexact_ops():
     theta, inner = jnp.ones((2, 3, 4)), optax.sgd(0.1)
     rest = jax.vmap(inner.init)(theta), jnp.ones((2, 5, 3, 4)), jnp.array([5, 3]), jnp.full((2, 2), 0.5)
     one_round = lambda x: plain.gasloc_round(x, x, *rest, lambda x, y: jnp.sum(x * y), inner)  # noqa: E731

@@ -64,7 +64,7 @@ def upright(x, name):
 
 @long
 @pytest.mark.parametrize("bits", [1, 2])
-def test_it_takes_the_steps_of_the_reference(tmp_path, bits):
+def test_hook_matches_reference(tmp_path, bits):
     pytest.importorskip("torch", reason="torch is not installed: make ecosystem")
     given = {}
     for name, shape in SHAPES.items():
@@ -100,7 +100,7 @@ def test_it_takes_the_steps_of_the_reference(tmp_path, bits):
                 assert_nearly_all_close(mean, grads.mean(0))
 
 
-def test_it_needs_only_torch():
+def test_hook_imports_only_torch():
     nodes = list(ast.walk(ast.parse((ROOT / "examples" / "torch_hook.py").read_text(encoding="utf-8"))))
     names = [x.module for x in nodes if isinstance(x, ast.ImportFrom)]
     names += [alias.name for x in nodes if isinstance(x, ast.Import) for alias in x.names]

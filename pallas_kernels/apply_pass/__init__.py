@@ -3,7 +3,7 @@
 Source: arXiv 2607.01678, Algorithm 1, from ghat on. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp

@@ -27,7 +27,7 @@ def test_given_target_needs_no_other_worker():
     assert adapt.choose(4, [0.1], [0.0], 3.0) == 30
 
 
-def test_bounds():
+def test_local_steps_stay_within_bounds():
     adapt = AdaptiveLocalSteps(nominal=10, minimum=5, maximum=20)
     assert adapt.choose(10, [10.0], [0.5], 2.0) == 5
     assert adapt.choose(10, [0.001], [0.5], 2.0) == 20
@@ -36,7 +36,7 @@ def test_bounds():
     assert adapt.choose(50, [0.1], [0.0], 2.0) == 20
 
 
-def test_rounds_down():
+def test_local_steps_are_rounded_down():
     """A step more than fits would keep all the others waiting."""
     adapt = AdaptiveLocalSteps(nominal=10, hysteresis=0.0)
     assert adapt.choose(3, [0.3], [0.0], 2.9) == 9
@@ -83,7 +83,7 @@ def test_waiting_for_a_peer_does_not_make_a_worker_do_less():
         ({"nominal": 4, "hysteresis": 1.0}, "hysteresis must be in [0, 1), got 1.0"),
     ],
 )
-def test_bad_settings(options, message):
+def test_bad_settings_are_refused(options, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         AdaptiveLocalSteps(**options)
 
@@ -97,7 +97,7 @@ def test_bad_settings(options, message):
         (([0.1], [0.1], float("inf")), "target_secs must be a finite number > 0, got inf"),
     ],
 )
-def test_bad_measurements(arguments, message):
+def test_bad_measurements_are_refused(arguments, message):
     adapt = AdaptiveLocalSteps(nominal=4)
     with pytest.raises(ValueError, match=re.escape(message)):
         adapt.choose(4, *arguments)

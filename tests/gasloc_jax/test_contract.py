@@ -102,7 +102,7 @@ def test_runs_in_a_conditional_and_under_vmap(name):
 
 
 @every_optimizer
-def test_optax_tree_utilities(name):
+def test_optax_tree_utilities_work_on_the_state(name):
     tx, state = TABLE[name](None), run(name).states[-1]
     # map_params finds what is like the parameters; an identity must give the state back.
     assert_bit_equal(optax.tree.map_params(tx, lambda x: x, state), state)
@@ -112,7 +112,7 @@ def test_optax_tree_utilities(name):
 
 
 @every_optimizer
-def test_composes(name):
+def test_composes_with_optax_wrappers(name):
     """chain, masked, partition, MultiSteps and apply_if_finite hand over params and keep a state of arrays."""
     tx, params = TABLE[name](None), make_params()
     nested = optax.chain(
@@ -146,7 +146,7 @@ def test_a_non_finite_pseudo_gradient_counts_as_zero(name):
 
 
 @pytest.mark.parametrize("name", TABLE)
-def test_state_under_shard_map_with_types_followed(name):
+def test_state_type_checks_under_check_vma(name):
     """check_vma=True: collectives, switch and tables type-check in a user's own shard_map."""
     tx, params, own = TABLE[name]("worker"), make_params(), P("worker")
 
@@ -168,7 +168,7 @@ def test_defaults_are_not_taken_for_hyperparameters(factory):
 
 
 @pytest.mark.parametrize("factory", [gj.diloco, gj.noloco, gj.nesterov_gossip])
-def test_inject_hyperparams(factory):
+def test_injected_learning_rate_follows_its_schedule(factory):
     """The rate is in the state, a schedule of it counts rounds, and the update is that of the plain factory."""
     params, grads = make_params(), make_grads(make_params(), 0)
     injected = optax.inject_hyperparams(factory, static_args=gj.STATIC_ARGS)

@@ -104,7 +104,7 @@ def test_diloco_is_gasloc_on_the_complete_graph():
     assert_bit_equal(rounds_of(gj.diloco(axis_name="worker"), 3), diloco_by_hand(3, "nesterov"))
 
 
-def test_unequal_numbers_of_steps():
+def test_unequal_local_steps_are_averaged():
     """Workers that took 2, 3 and 1 steps: the mean of what they got to, and not the same as with 3 steps on each."""
     got = rounds_of(gj.diloco(axis_name="worker"), 3, UNEQUAL)
     assert_bit_equal(got, diloco_by_hand(3, "nesterov", UNEQUAL))

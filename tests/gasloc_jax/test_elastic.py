@@ -81,7 +81,7 @@ def test_the_mean_model_stays(before, after, payload):
 
 
 @pytest.mark.parametrize("payload", ["float32", "int8"])
-def test_the_drift_of_leaving_workers_can_be_dropped(payload):
+def test_the_pseudo_gradient_of_leaving_workers_can_be_dropped(payload):
     """A worker whose data or machine was bad should leave nothing behind."""
     state, _ = trained(make(4, payload))
     held = jax.device_get(state)
@@ -107,7 +107,7 @@ def test_residuals_of_a_compressed_mean_are_kept():
 
 
 @pytest.mark.parametrize("options", [{"delay": 1}, {"fragments": 2, "stacked": lambda path: path == "w"}])
-def test_fragments_and_delays(options):
+def test_resizing_works_with_fragments_and_delays(options):
     old, new = make(4, **options), make(2, **options)
     held = jax.device_get(trained(old)[0])
     got = jax.device_get(new.resize(held))

@@ -96,7 +96,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "drift_weight must be 'uniform' with fragments or a delay .. fragments=1 and delay=0":
         lambda: round_of(drift_weight="steps", reference_steps=3, delay=1),
 })  # fmt: skip
-def test_settings(text, call):
+def test_invalid_settings_are_refused(text, call):
     with raises(ValueError, text):
         call()
 
@@ -110,7 +110,7 @@ def test_settings(text, call):
     "got array([[1., 0.], .. Write topology=gasloc_jax.mixing_matrix(your matrix)": np.eye(2),
     "got Pool( .. Write topology=gasloc_jax.random_pairs()": gj.ring().build(3),
 })  # fmt: skip
-def test_topology_of_another_type(text, call):
+def test_topology_of_another_type_is_refused(text, call):
     with raises(TypeError, "topology must be a gasloc_jax.Topology, " + text):
         gj.gasloc(topology=call)
 
@@ -120,14 +120,14 @@ def test_topology_of_another_type(text, call):
     "got 'sgd'.": "sgd",
     "got sgd, uncalled.": optax.sgd,
 })  # fmt: skip
-def test_outer_of_another_type(text, call):
+def test_outer_of_another_type_is_refused(text, call):
     with raises(TypeError, f"outer must be an optax transformation, {text} Write outer=optax.sgd(0.7"):
         gj.gasloc(call)
     with raises(TypeError, f"outer must be an optax transformation, {text} Write outer=gasloc_jax.gasloc("):
         round_of(call)
 
 
-def test_mixing_matrix_of_another_size():
+def test_mixing_matrix_of_another_size_is_refused():
     """An error where W is first known; behind a wrapper of optax, which hides the topology, before the first round."""
     outer = gj.gasloc(topology=gj.mixing_matrix(np.full((3, 3), 1 / 3)), axis_name="worker")
     text = "must have a row for each worker, got 3 rows for 4 workers. Give a matrix"
@@ -159,18 +159,18 @@ def with_one(bad: float) -> dict[str, np.ndarray]:
         lambda: round_of().init(with_one(NAN)),
     "parameters must be finite at the start, got NaN or infinity": lambda: round_of().init(with_one(-INF)),
 })  # fmt: skip
-def test_parameters(text, call):
+def test_invalid_parameters_are_refused(text, call):
     with raises(ValueError, text):
         call()
 
 
 @pytest.mark.parametrize("make", [gj.gasloc, gj.nesterov_gossip, gj.noloco, round_of])
-def test_parameters_that_are_not_floats(make):
+def test_parameters_that_are_not_floats_are_refused(make):
     with raises(TypeError, "must be floating-point, got int32 in 'step'. Leave it out"):
         make().init({"w": jnp.ones(2), "step": jnp.zeros((), jnp.int32)})
 
 
-def test_workers_that_start_from_different_weights():
+def test_workers_that_start_from_different_weights_are_refused():
     """Copies on the devices that call themselves one array, as a user's own broken initialisation leaves them."""
     round = round_of()
     whole = NamedSharding(round.mesh, PartitionSpec())
@@ -204,7 +204,7 @@ def test_workers_that_start_from_different_weights():
     "must have an axis of its workers .. got shape (7, 3) in 'embedding' for 4 workers":
         lambda: round_of().abstract_state(make_params())._replace(params=make_params()),
 })  # fmt: skip
-def test_state_of_another_round(text, call):
+def test_state_of_another_round_is_refused(text, call):
     round, other, batches = round_of(), call(), make_batches(WORKERS, HELD)
     round.abstract_state(make_params())
     for use in (
@@ -224,14 +224,14 @@ def test_state_of_another_round(text, call):
 
 
 @pytest.mark.parametrize("worker", [4, -1, 1.5, True, None])
-def test_no_such_worker(worker):
+def test_worker_index_out_of_range_is_refused(worker):
     round, state = started()
     with raises(ValueError, f"worker must be in 0..3, got {worker!r}. Count from 0"):
         round.worker_params(state, worker)
 
 
 @pytest.mark.parametrize(("delay", "first", "second"), [(0, "local", "exchange"), (1, "exchange", "local")])
-def test_halves_out_of_turn(delay, first, second):
+def test_halves_out_of_turn_are_refused(delay, first, second):
     """Twice the first half would silently drop what the first time did."""
     step = gj.LocalStep(lambda params: (), lambda params, state, batch: (params, state, {}))
     round = gj.make_round(step, gj.gasloc(axis_name="worker"), make_mesh(2), delay=delay)
@@ -266,7 +266,7 @@ def test_halves_out_of_turn(delay, first, second):
     "all leaves of batches must hold equally many steps, got .. 'scale': 2} .. Cut or pad":
         lambda: run(change=lambda b: b | {"scale": b["scale"][:, :2]}),
 })  # fmt: skip
-def test_steps_and_batches(text, call):
+def test_invalid_steps_and_batches_are_refused(text, call):
     """A worker with fewer batches than steps is an error, not a wait."""
     with raises(ValueError, text):
         call()
@@ -293,7 +293,7 @@ def test_steps_and_batches(text, call):
         ),
     ],
 )
-def test_local_steps_that_change_their_trees(kind, text, step):
+def test_local_steps_that_change_their_trees_are_refused(kind, text, step):
     local_step = gj.LocalStep(lambda params: jnp.zeros(2), step)
     round = gj.make_round(local_step, gj.gasloc(axis_name="worker"), make_mesh(2))
     with raises(kind, text):

@@ -106,7 +106,7 @@ STREAMS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", STREAMS)
-def test_ten_rounds_of_streaming(name):
+def test_streaming_matches_reference(name):
     count, delay, steps, make_outer, make_reference = STREAMS[name]
     outer = make_outer()
     round = make_round(outer, 4, optax.sgd(0.05, momentum=0.5), fragments=count, delay=delay)
@@ -176,7 +176,7 @@ def test_delayed_exchange_keeps_what_was_learned_meanwhile():
 
 
 @pytest.mark.long
-def test_non_finite_worker_with_fragments_and_delay():
+def test_non_finite_worker_is_reset_with_fragments_and_delay():
     """All of the worker's fragments come back, not only the one that is exchanged next."""
     round = make_round(gj.gasloc(axis_name="worker"), 4, optax.adamw(0.02), fragments=2, delay=1)
     state = round.init(make_params())

@@ -45,7 +45,7 @@ def run(round: gj.Round, num_workers: int, rounds: int = 4, steps: Any = 3) -> g
     return state
 
 
-def test_scape_inside_islands():
+def test_scape_inside_islands_matches_train_steps():
     """Worker axis 2, data axis 4, 5 rounds. By hand: each island is a TrainStep of its own on the same rows, and the
     exchange is done in NumPy."""
     outer = gj.gasloc(optax.sgd(1.0), axis_name="worker", island_axis="data")
@@ -86,7 +86,7 @@ def test_scape_inside_islands():
 
 @pytest.mark.parametrize("payload_dtype", [None, jnp.bfloat16, jnp.int8])
 @pytest.mark.parametrize("make_outer", [gj.gasloc, gj.diloco], ids=["pairs", "diloco"])
-def test_devices_share_the_sending(make_outer, payload_dtype):
+def test_island_devices_each_send_a_shard(make_outer, payload_dtype):
     """With island_axis each device sends its part; without it every device sends all: the same parameters."""
     options = {"axis_name": "worker", "payload_dtype": payload_dtype, "payload_block_size": 8}
     results = []
@@ -149,7 +149,7 @@ def test_order_of_the_mesh_axes_does_not_matter():
     assert_bit_equal(*results)
 
 
-def test_fragments_with_residuals_on_islands():
+def test_island_residuals_have_a_fragment_axis():
     """Each device's residual has an axis for fragments before its own: a resumed state must fit the same specs."""
     outer = gj.gasloc(axis_name="worker", payload_dtype=jnp.int8, payload_block_size=8, island_axis="data")
     mesh = mesh_of((2, 2), ("worker", "data"))

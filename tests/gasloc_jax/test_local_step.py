@@ -23,7 +23,7 @@ def linear(params, batch):
     return jnp.mean(batch @ params["w"])
 
 
-def test_two_micro_batches_are_the_whole_batch():
+def test_two_micro_batches_are_the_global_batch():
     params, batch = {"w": jnp.array([1.0, -2.0, 0.5])}, jax.random.normal(jax.random.key(0), (6, 3))
     ends = []
     for count in (1, 2):

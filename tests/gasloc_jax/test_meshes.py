@@ -25,7 +25,7 @@ def mean_after_a_round(mesh: Mesh, place: Any) -> Any:
 
 @pytest.mark.parametrize("placed", [False, True])
 @pytest.mark.long
-def test_default_mesh_of_jax(placed):
+def test_explicit_mesh_matches_auto_mesh(placed):
     mesh = jax.make_mesh((WORKERS,), ("worker",), devices=jax.devices()[:WORKERS])
     assert mesh.axis_types == (AxisType.Explicit,)
     whole = NamedSharding(mesh, PartitionSpec())

@@ -14,9 +14,9 @@ from _scape_common.collectives import low_latency
 from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis
+from tests.common.test_low_latency import collectives
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close
-from tests.pallas_kernels.test_few_trips import collectives
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 ASYMMETRIC = np.array([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]])
@@ -263,7 +263,7 @@ def sent_bytes(fn: Any, *args: Any, branch: int = 0) -> dict[str, int]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("payload", PAYLOADS)
 @pytest.mark.parametrize("name", ["random_pairs", "random_ring", "ring"])
-def test_bytes_are_those_of_the_closed_form(name, payload):
+def test_bytes_match_the_closed_form(name, payload):
     """Operands in the traced program; bfloat16 travels as uint16, so that no backend widens it."""
     sizes = [x.size for x in pieces({k: x[0] for k, x in make_tree(1).items()})]
     for island in (1, 1 if name == "ring" else 2):
@@ -354,7 +354,7 @@ MAKERS = {
     ("name", "payload"),
     [*((name, payload) for name in MAKERS for payload in PAYLOADS), ("gasloc", "int4"), ("gasloc", "int1")],
 )
-def test_bytes_of_the_complete_graph(name, payload):
+def test_bytes_of_the_complete_graph_match_the_closed_form(name, payload):
     """Forms that mix parameters send compressed ones to each worker. The closed form says so, too."""
     options = {"payload_dtype": OF_MEANS[payload], "payload_block_size": 32}
     outer = MAKERS[name](topology=gj.complete(), axis_name="worker", **options)

@@ -29,7 +29,7 @@ def kinds(state):
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_same_bits_and_memories(fragments):
+def test_offloading_is_bit_exact_and_uses_host_memory(fragments):
     plain, away = (make_round(fragments=fragments, offload=offload) for offload in (False, True))
     states = [plain.init(make_params()), away.init(make_params())]
     wanted = {"params": {"device"}, "inner": {"device"}, "outer": {"pinned_host"}}

@@ -48,7 +48,7 @@ def alone(worker: int) -> Any:
 
 
 @pytest.mark.long
-def test_round_of_a_module_is_that_of_its_workers_alone():
+def test_round_of_a_module_matches_its_workers_alone():
     run_round = make_round(gasloc_jax.make_local_step(loss_fn, optax.sgd(0.1)), 2)
     state, _ = run_round(run_round.init(Net(nnx.Rngs(0))), batches_of(2), STEPS)
     first, second = alone(0), alone(1)
@@ -95,7 +95,7 @@ def test_frozen_parts_are_not_exchanged_and_keep_their_bits():
 
 
 @pytest.mark.long
-def test_workers_that_join_draw_numbers_of_their_own():
+def test_joining_workers_get_distinct_random_keys():
     local_step = gasloc_jax.make_local_step(loss_fn, optax.sgd(0.1))
     state = make_round(local_step, 1).init(Net(nnx.Rngs(0)))
     larger = make_round(local_step, 3)
@@ -115,7 +115,7 @@ masked.batch_weight = lambda batch: jnp.sum(batch["mask"])  # type: ignore[attr-
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_dict_with_state_and_auxiliary_values(accumulate):
+def test_auxiliary_values_are_averaged_over_targets(accumulate):
     """Averaged over the targets of all steps, of which a micro-batch may have none."""
     batches = {"x": np.arange(8, dtype=np.float32), "mask": np.array([1, 0, 0, 0, 1, 1, 0.5, 3], np.float32)}
     options = {"wrt": "params", "has_aux": True, "accumulate": accumulate}
@@ -128,7 +128,7 @@ def test_a_dict_with_state_and_auxiliary_values(accumulate):
     assert run_round.mean_params(state)["calls"] == 2 * accumulate
 
 
-def test_gradients_of_ones_own_for_a_model_with_state():
+def test_custom_gradients_work_with_model_state():
     local_step = gasloc_jax.make_local_step(
         loss_fn, optax.sgd(0.1), value_and_grad=lambda f: jax.value_and_grad(f)
     )

@@ -55,7 +55,7 @@ RIGHT = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_chain_that_climbs_is_told_what_to_write(name):
+def test_chain_of_inner_and_outer_optimizer_warns(name):
     with pytest.warns(UserWarning, match=CLIMBS):
         jax.jit(one_update, static_argnums=0).trace(WRONG[name](gj.gasloc()), W)
 
@@ -84,7 +84,7 @@ PLACES = {"pmap": in_pmap, "shard_map": in_shard_map, "make_round": in_round}
 
 @pytest.mark.parametrize("axis", [None, "data"])
 @pytest.mark.parametrize("place", marked_long(PLACES, "pmap", "make_round"))
-def test_wherever_it_runs(place, axis):
+def test_chain_warning_appears_in_every_kind_of_step(place, axis):
     tx = WRONG["adamw"](gj.gasloc(axis_name=axis))
     with pytest.warns(UserWarning, match=CLIMBS):
         if (place, axis) == ("make_round", "data"):
@@ -99,7 +99,7 @@ def test_wherever_it_runs(place, axis):
 @long
 @pytest.mark.parametrize("axis", [None, "data"])
 @pytest.mark.parametrize("inner", ["adamw", "scape"])
-def test_in_make_train_step(inner, axis):
+def test_chain_warning_appears_in_make_train_step(inner, axis):
     """It takes only chains that begin with an exchange of gradients."""
     links = [scape_jax.all_reduce_gradients("data"), optax.adamw(0.1)]
     if inner == "scape":
@@ -116,7 +116,7 @@ def test_an_unbound_axis_does_not_advise_to_drop_it():
 
 
 @long
-def test_the_advice_trains():
+def test_advice_of_the_chain_warning_trains():
     """To the letter: without a mesh, so that every device is a worker."""
     step = gj.with_gossip(plain_step, gj.gasloc(axis_name="data"), local_steps=10)
     params, opt_state = step.init(plain_params(), TX.init(plain_params()))
@@ -141,13 +141,13 @@ def test_static_args_fit_every_factory(name):
     jax.eval_shape(lambda: one_update(injected(getattr(gj, name))(payload_dtype=jnp.int8), W))
 
 
-def test_an_injected_density():
+def test_injected_density_is_refused():
     with raises(ValueError, 'static_args=(*gasloc_jax.STATIC_ARGS, "payload_density")'):
         injected(gj.gasloc)(payload_density=0.1).init(W)
     jax.eval_shape(lambda: one_update(injected(gj.gasloc, "payload_density")(payload_density=0.1), W))
 
 
-def test_a_momentum_that_is_rounded_to_one():
+def test_a_momentum_that_is_rounded_to_one_is_refused():
     with raises(ValueError, "gamma must be below 1, got 1 in bfloat16: .. Add 'gamma' to its static_args"):
         injected(gj.nesterov_gossip)(gamma=0.999).init(NARROW)
     injected(gj.nesterov_gossip)(gamma=0.9).init(NARROW)
@@ -155,7 +155,7 @@ def test_a_momentum_that_is_rounded_to_one():
 
 @long
 @pytest.mark.parametrize("name", ["momentum", "b2"])
-def test_a_decay_that_is_rounded_to_one_in_a_round(name):
+def test_a_decay_that_is_rounded_to_one_in_a_round_is_refused(name):
     def made(*static):
         if name == "b2":
             return round_of(inner=optax.inject_hyperparams(optax.adam, static_args=static)(0.1, b2=0.999))
@@ -174,7 +174,7 @@ def test_a_decay_that_is_rounded_to_one_in_a_round(name):
 
 
 @long
-def test_narrow_parameters():
+def test_low_precision_parameters_train_when_kept_in_float32():
     """At this rate they would never move; in float32, and cast for the loss, they do."""
     with pytest.warns(UserWarning, match="'w' is bfloat16, .* Keep the parameters in float32 and cast"):
         gj.with_gossip(plain_step, gj.diloco(axis_name="data"), 2).init(NARROW)
@@ -184,7 +184,7 @@ def test_narrow_parameters():
 
 
 @long
-def test_an_integer_leaf():
+def test_integer_leaf_is_left_unchanged():
     order = np.arange(4)[::-1]
     with raises(TypeError, "got int32 in 'order'. .. with wrt=\"params\" for make_local_step"):
         round_of().init(W | {"order": order})
@@ -193,7 +193,7 @@ def test_an_integer_leaf():
     assert model["fixed"].tolist() == order.tolist() and (model["params"]["w"] < 1).all()
 
 
-def test_a_leaf_that_spice_cannot_number():
+def test_a_leaf_that_spice_cannot_number_is_refused():
     half = jax.ShapeDtypeStruct((1 << 15, 1 << 15), jnp.float32)
     spice = round_of(gj.gasloc(axis_name="data", payload_density=0.1))
     with raises(
@@ -204,7 +204,7 @@ def test_a_leaf_that_spice_cannot_number():
 
 
 @long
-def test_arrays_that_stand_twice():
+def test_aliased_arrays_train_like_copies():
     """In the model, and in a state that the user has put together; a buffer that is donated twice ends the process."""
     w, results = jnp.ones(4), []
     run = round_of(loss_fn=lambda params, x: loss_fn(params, x * params["v"]))
@@ -217,7 +217,7 @@ def test_arrays_that_stand_twice():
 
 
 @long
-def test_resize_inside_a_round():
+def test_resizing_mid_round_keeps_the_round_count():
     two, four = round_of(), round_of(mesh=mesh_of(data=4))
     state, _ = two.local(two.init(W), BATCHES, 2)
     with raises(ValueError, "must be between two rounds, .. Finish the round with the workers that began it"):
@@ -227,7 +227,7 @@ def test_resize_inside_a_round():
 
 
 @long
-def test_reduce_on_plateau():
+def test_reduce_on_plateau_sees_the_island_mean_loss():
     """It belongs to the inner optimizer, where the devices of an island must give it the same loss."""
     plateau, mesh = optax.contrib.reduce_on_plateau(), mesh_of(data=2, island=2)
     with raises(ValueError, "must not need the loss, .. Chain that to the inner optimizer"):

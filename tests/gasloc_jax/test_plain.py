@@ -18,7 +18,7 @@ def loss_fn(theta, target):
     return 0.5 * jnp.sum((theta - target) ** 2)
 
 
-def test_gasloc_round_is_a_round_of_gasloc():
+def test_plain_round_matches_fast_round():
     rng = np.random.default_rng(0)
     start = rng.standard_normal(SHAPE).astype(np.float32)
     targets = rng.standard_normal((6, W, max(STEPS), *SHAPE)).astype(np.float32)

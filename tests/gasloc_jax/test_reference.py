@@ -82,7 +82,7 @@ FORMS = {
 )  # fmt: skip
 @pytest.mark.parametrize("topology", [gj.random_pairs(), gj.complete()], ids=["pairs", "complete"])
 @compiled_quickly()
-def test_rates_that_change(make_outer, make_reference, topology):
+def test_scheduled_rates_match_reference(make_outer, make_reference, topology):
     """A schedule is called with the rounds done: 0 in the first."""
     outer = make_outer(lambda t: 0.8 / (1.0 + t), topology)
     round, expected = make_round(outer, 3, optax.sgd(0.05)), make_reference()
@@ -102,7 +102,7 @@ FULLY_OPTIMIZED = ("gasloc pairs", "gasloc ring adam", "mixed", "local", "diloco
 
 
 @pytest.mark.parametrize("name", FORMS)
-def test_ten_rounds(name):
+def test_ten_rounds_match_reference(name):
     """Parameters of every worker, their mean and their distance from it. Inner AdamW with decay and a schedule."""
     with contextlib.nullcontext() if name in FULLY_OPTIMIZED else compiled_quickly():
         compare_ten_rounds(name)

@@ -112,7 +112,7 @@ def test_nothing_moves_between_host_and_devices_once_steady():
             state, _ = r.round(state, batch, steps)
 
 
-def test_resume_goes_on_with_the_same_bits():
+def test_resume_continues_with_the_same_bits():
     """A state that went through host memory, in another Round: graph, residual and counts are all in it."""
     r = long_run()
     host = on_host(r.state)
@@ -128,7 +128,7 @@ def test_resume_goes_on_with_the_same_bits():
     assert_bit_equal(on_host(restored), on_host(going_on))
 
 
-def test_counts():
+def test_state_counts_rounds_and_steps():
     r = long_run()
     assert np.asarray(r.state.round).tolist() == [50] * WORKERS
     assert np.asarray(r.state.outer.round).tolist() == [50] * WORKERS
@@ -199,7 +199,7 @@ def test_a_step_s_own_metrics_are_averaged():
     assert np.asarray(metrics["position"]).tolist() == [1.5, 0.5]
 
 
-def test_mean_worker_and_distance():
+def test_mean_worker_and_consensus_distance_are_correct():
     r = long_run()
     params = on_host(r.state.params)
     mean = {k: x.mean(0) for k, x in params.items()}
@@ -217,7 +217,7 @@ def test_mean_worker_and_distance():
 # Users' trees -------------------------------------------------------------------------------------------------
 
 
-def test_nnx_state_none_and_empty_leaves():
+def test_round_accepts_nnx_state_none_and_empty_leaves():
     params = nnx.State({"w": nnx.Param(jnp.ones((2, 3))), "none": None, "empty": nnx.Param(jnp.ones((0, 3)))})
     loss = lambda params, batch: jnp.sum(params["w"][...] * batch)  # noqa: E731
     step = gj.make_local_step(loss, optax.adamw(0.1))
@@ -229,7 +229,7 @@ def test_nnx_state_none_and_empty_leaves():
     assert (np.asarray(mean["w"][...]) < 1).all()
 
 
-def test_bfloat16_parameters():
+def test_bfloat16_parameters_keep_their_dtype():
     params = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), make_params())
     round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02))
     with pytest.warns(UserWarning, match="'embedding' is bfloat16, .* rounded away.* in float32"):
@@ -239,7 +239,7 @@ def test_bfloat16_parameters():
     assert all(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(state.params))
 
 
-def test_wrapped_by_optax():
+def test_round_finds_the_exchange_inside_optax_wrappers():
     """inject_hyperparams, chain, masked: the round finds the exchange inside and sees the rate change."""
 
     def one(outer):
@@ -262,7 +262,7 @@ def test_wrapped_by_optax():
     assert params["scale"][0] != params["scale"][1], "a masked leaf is never exchanged"
 
 
-def test_batches_may_lie_on_the_devices_already():
+def test_round_accepts_sharded_batches():
     round, state = fresh()
     batches = make_batches(WORKERS, MOST)
     sharding = round.batch_sharding

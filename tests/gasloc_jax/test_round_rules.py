@@ -118,7 +118,7 @@ def test_identity_settings_average_parameters_in_every_step():
 # Weights and non-finite workers -------------------------------------------------------------------------------
 
 
-def test_drift_weighted_by_steps():
+def test_pseudo_gradient_can_be_weighted_by_steps():
     """Worker n drifts by H_n; uniform it proposes that, by steps H_n * H_n / 2."""
     step = gj.LocalStep(
         lambda params: (), lambda params, state, batch: ({"w": params["w"] + batch}, state, {})

@@ -58,20 +58,20 @@ def records(name: str, mesh: Any) -> Any:
 
 @long
 @pytest.mark.parametrize("name", marked_long(CASES, *list(CASES)[4:]))
-def test_same_state_metrics_and_models(name):
+def test_shared_devices_match_separate_devices(name):
     shape = CASES[name][0]
     assert_close(records(name, shared(*shape)), records(name, make_mesh(*shape)), "params")
 
 
 @pytest.mark.parametrize("options", [{"devices": 2}, pytest.param({"together": True}, marks=long)], ids=str)
 @pytest.mark.parametrize("name", marked_long(list(CASES)[1:4], "diloco in int8", "late fragments"))
-def test_other_ways_to_share(name, options):
+def test_sharing_options_match_separate_devices(name, options):
     shape = CASES[name][0]
     assert_close(records(name, shared(*shape, **options)), records(name, make_mesh(*shape)), "params")
 
 
 @long
-def test_dropout_and_statistics_are_each_workers_own():
+def test_dropout_and_statistics_are_per_worker():
     def trained(mesh):
         round = gj.make_round(gj.make_local_step(own_models.loss_fn, optax.sgd(0.1)), GASLOC(), mesh)
         batches = jax.tree.map(lambda x: x.reshape(2, 2, 4, -1), own_models.make_batch(0))

@@ -62,7 +62,7 @@ def after_rounds(round, state, count=3):
     ],
     ids=["four peers", "an idle worker", "unequal weights, no kernels", "complete"],
 )
-def test_rounds_are_the_reference(topology, mesh, native, monkeypatch):
+def test_rounds_match_reference(topology, mesh, native, monkeypatch):
     if not native:
         monkeypatch.setattr(type(masked.LIBRARY), "takes", lambda *_: False)
     round = gj.make_round(MOVE, spice(topology), mesh())
@@ -80,7 +80,7 @@ def test_rounds_are_the_reference(topology, mesh, native, monkeypatch):
     assert_close(np.asarray(state.outer.residual[0])[:, 0, :9000], wanted, "f32", terms=30, dtype=jnp.float32)
 
 
-def test_the_readable_form_is_the_reference():
+def test_plain_version_matches_reference():
     theta, y, e = np.random.default_rng(0).standard_normal((3, 3, 2, 16))
     rule = reference.Spice(lambda: reference.Sgd(1.0), 3, keep=5, chunk=16)
     rule.residuals = [{"w": x} for x in e]
@@ -90,7 +90,7 @@ def test_the_readable_form_is_the_reference():
 
 
 @pytest.mark.long
-def test_whole_chunks_are_gasloc():
+def test_full_density_equals_gasloc():
     rounds = [gj.make_round(MOVE, spice(gj.ring(), payload_density=d), shared(4)) for d in (1 - 1e-9, 1.0)]
     sparse, dense = (after_rounds(round, round.init(tree(0))) for round in rounds)
     assert dense.outer.residual is None and not np.any(sparse.outer.residual[0])
@@ -98,7 +98,7 @@ def test_whole_chunks_are_gasloc():
 
 
 @pytest.mark.parametrize(("dtype", "value_bytes"), [("float32", 4), ("bfloat16", 2), ("int8", 1 + 4 / 5)])
-def test_bytes_are_those_of_the_program_and_of_the_paper(dtype, value_bytes):
+def test_bytes_match_the_program_and_of_the_paper(dtype, value_bytes):
     tx = spice(gj.random_ring(pool=1, peers=4), payload_dtype=dtype, payload_block_size=5)
 
     def update(params):
@@ -115,7 +115,7 @@ def test_bytes_are_those_of_the_program_and_of_the_paper(dtype, value_bytes):
     assert tx.bytes_per_round(tree(0), 8) == pytest.approx(4 * (4 * KEEP * (value_bytes + 1.5) + 1))
 
 
-def test_rounded_values_are_near_and_leave_frozen_parameters_alone():
+def test_quantized_values_are_close_and_leave_frozen_parameters_alone():
     def params(dtype):
         round = gj.make_round(MOVE, spice(gj.ring(), payload_dtype=dtype), shared(3))
         drifts = tree(1, 3, 1, 1) | {"small": np.zeros((3, 1, 1, 20), np.float32)}
@@ -127,7 +127,7 @@ def test_rounded_values_are_near_and_leave_frozen_parameters_alone():
 
 
 @pytest.mark.long
-def test_workers_join_and_leave_with_what_waits():
+def test_resizing_keeps_the_residual():
     three, five = (gj.make_round(MOVE, spice(gj.random_ring(pool=2, peers=4)), shared(n)) for n in (3, 5))
     state = after_rounds(three, three.init(tree(0)))
     means = lambda state: jax.tree.map(lambda x: x.mean(0), on_host((state.params, state.outer.residual)))  # noqa: E731
@@ -149,6 +149,6 @@ def test_workers_join_and_leave_with_what_waits():
         (lambda: gj.random_ring(peers=0), "random_pairs has one"),
     ],
 )
-def test_wrong_settings(make, message):
+def test_wrong_settings_are_refused(make, message):
     with pytest.raises(ValueError, match=message):
         make()

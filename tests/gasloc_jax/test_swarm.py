@@ -52,7 +52,7 @@ def take_over(joiner, donor):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", marked_long(CASES, *list(CASES)[3:]))
-def test_with_nobody_missing_it_is_make_round(member, case):
+def test_complete_swarm_matches_make_round(member, case):
     count, arguments, options = CASES[case]
     ordinary = gj.make_round(STEP, gj.gasloc(axis_name="worker", **arguments), count, **options)
     state = ordinary.init(make_params())
@@ -71,7 +71,7 @@ def test_with_nobody_missing_it_is_make_round(member, case):
     assert_close(members[0].params, members[-1].params, "exact")
 
 
-def test_bytes_are_those_of_the_closed_form(member):
+def test_bytes_match_the_closed_form(member):
     outer = functools.partial(gj.gasloc, payload_dtype="int8")
     a, b = pair(member, outer, **SYNCHRONOUS)
     at_once(lambda: a.train(3), lambda: b.train(3))
@@ -109,7 +109,7 @@ def test_a_silent_peer_is_given_up_and_then_left_out(member):
     assert missed == [(), ("b",), ("b",), ("b",), (), ()]
 
 
-def test_the_mean_is_over_who_came(member):
+def test_mean_is_over_the_peers_that_answered(member):
     a, b, c = (member(MEAN(gj.ring()), name=name, **SYNCHRONOUS).start() for name in "abc")
     a.sees(b, c), b.sees(a, c)
     a.step(), b.step()
@@ -231,7 +231,7 @@ def test_a_fast_member_that_was_cut_off_does_not_replace_the_swarms_model(member
 
 
 @long
-def test_a_restored_state_goes_on_alone_or_leads(member):
+def test_a_restored_state_continues_alone_or_leads(member):
     ordinary = gj.make_round(STEP, gj.gasloc(), 1)
     state = ordinary.init(make_params())
     for _ in range(5):

@@ -47,7 +47,7 @@ PASSWORD = "correct horse battery"
         ({"wait_for": 0}, "wait_for must be"),
     ],
 )
-def test_settings(settings, message):
+def test_invalid_settings_are_refused(settings, message):
     """A Swarm opens nothing, so no address here is ever tried."""
     with pytest.raises(ValueError, match=message):
         gj.Swarm(**settings)
@@ -64,12 +64,12 @@ def test_settings(settings, message):
         (gj.gasloc(), {"delay": 1}, "delay must be 0 in a swarm"),
     ],
 )
-def test_rounds_that_need_everybody(outer, options, message):
+def test_rounds_that_need_everybody_are_refused(outer, options, message):
     with pytest.raises(ValueError, match=message):
         gj.make_round(STEP, outer, gj.Swarm(), **options)
 
 
-def test_a_round_that_has_left(member):
+def test_round_after_leaving_the_swarm_is_refused(member):
     a = member().start()
     assert a.swarm.status.addresses[0].startswith("tcp/127.0.0.1:")
     a.swarm.close()
@@ -77,13 +77,13 @@ def test_a_round_that_has_left(member):
         a.round(a.state, make_batches(1, H), H)
 
 
-def test_an_address_in_use(member, address):
+def test_an_address_in_use_is_refused(member, address):
     member().start()
     with pytest.raises(OSError, match=f"cannot listen on {address}: Address already in use"):
         member(join=(), listen=address).start()
 
 
-def test_a_member_that_trains_something_else(member):
+def test_a_member_that_trains_something_else_is_refused(member):
     member(name="a", terms={"tokenizer": "byte"}).start()
     wider = make_params() | {"embedding": np.zeros((8, 3), np.float32)}
     with pytest.raises(
@@ -93,7 +93,7 @@ def test_a_member_that_trains_something_else(member):
     assert "payload is int8 in blocks of 256 here and float32 there" in str(e.value)
 
 
-def test_swarms_of_other_terms_that_meet_ignore_each_other(member):
+def test_incompatible_swarms_ignore_each_other(member):
     seat = str(free_address())
     a = member(join=[seat], listen=seat, name="a").start()
     b = member(join=(), listen=str(free_address()), name="b", terms={"text": "prose"}).start()
@@ -123,7 +123,7 @@ def spoiled(name):
     }[name]
 
 
-def test_proposals_that_do_not_fit(member):
+def test_proposals_that_do_not_fit_are_refused(member):
     problems = ("not finite", "whose squares", "length is 264 bytes in place of 268", "length is 536 bytes")
     problems += ("header is malformed", "longer than the 268 bytes", "of round 7 in place of 0")
     a, b = (member(name=name, wait_secs=LONG_SECS, max_age=8).start() for name in "ab")
@@ -146,7 +146,7 @@ def test_bfloat16_is_checked_as_numbers():
         MessageSpec.of([bits], bfloat16=True).read(bits.view(np.uint8))
 
 
-def test_questions_are_limited(member):
+def test_requests_are_limited(member):
     a, b = (member().start() for _ in range(2))
     b.sees(a)
     ask = lambda round: b.swarm._presence.ask(a.swarm.status, "proposal", a.round._codec.form, round)  # noqa: E731
@@ -162,14 +162,14 @@ def test_questions_are_limited(member):
     "change",
     [{"round": -1}, {"round": 1.5}, {"name": "\x1b[2J"}, {"terms": {"a": 1}}, {"full_secs": float("nan")}],
 )
-def test_malformed_statuses(change):
+def test_malformed_statuses_are_refused(change):
     fields = json.loads(Status("0" * 16, "a", 0.0).encode())
     assert Status.decode(json.dumps(fields | {"of a later version": 1}).encode()).name == "a"
     with pytest.raises(ValueError, match=f"its {next(iter(change))} is missing or malformed"):
         Status.decode(json.dumps(fields | change).encode())
 
 
-def test_a_member_of_another_version(member, address, monkeypatch):
+def test_a_member_of_another_version_is_refused(member, address, monkeypatch):
     monkeypatch.setattr(Status, "encode", lambda self: b"{}")
     monkeypatch.setattr(_network, "_HEARTBEAT_SECS", 0.2)
     member().start()
@@ -177,7 +177,7 @@ def test_a_member_of_another_version(member, address, monkeypatch):
         gj.Onlooker(address)
 
 
-def test_passwords(member, address):
+def test_wrong_password_is_refused(member, address):
     a = member(password=PASSWORD).start()
     for wrong in ("another long password", None):
         with pytest.raises(ConnectionError, match=f"answered at {address} .* is open, .* same password"):
@@ -188,7 +188,7 @@ def test_passwords(member, address):
     a.sees(b)
 
 
-def test_a_closed_port_and_an_unknown_name(address, monkeypatch):
+def test_errors_distinguish_closed_port_from_unknown_name(address, monkeypatch):
     with pytest.raises(ConnectionError, match=r"Port \d+ of 127.0.0.1 is closed. Start the first member"):
         gj.Onlooker(address, join_secs=0.1)
 
@@ -209,7 +209,7 @@ def has_ipv6():
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificates")
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
-def test_certificates_made_as_the_page_says(member, address, tmp_path, pytestconfig, host):
+def test_documented_certificates_work(member, address, tmp_path, pytestconfig, host):
     if ":" in host and not has_ipv6():
         pytest.skip("loopback has no IPv6")
     page = (pytestconfig.rootpath / "docs" / "swarm.md").read_text(encoding="utf-8")

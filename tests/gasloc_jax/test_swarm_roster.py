@@ -59,7 +59,7 @@ def test_disputed_slots_settle(slots):
         ({"round": 10, "origin": "x"}, [{"round": 10, "since": 99.0}], []),
     ],
 )
-def test_who_gives_way(me, others, names):
+def test_conflict_decides_which_member_yields(me, others, names):
     fellows = [dataclasses.replace(status(i), **fields) for i, fields in enumerate(others)]
     assert [x.name for x in _roster.donors(status(9, **me), fellows, lead=3)] == names
 
@@ -76,7 +76,7 @@ def test_who_gives_way(me, others, names):
     ],
     ids=["level", "first", "half as fast", "late", "a round behind", "far behind"],
 )
-def test_steps_in_time(round, began_secs_ago, step_secs, steps):
+def test_local_steps_fit_the_time_left(round, began_secs_ago, step_secs, steps):
     other = status(0, round=round, full_secs=1.0, began_at=100.0 - began_secs_ago)
     assert _roster.steps_in_time(status(1, round=5), [other], 10, step_secs, 100.0) == steps
 

@@ -152,7 +152,7 @@ FORMULAS = {
      # All rings are in the pool up to 6 workers.
      *(("random_ring", s) for s in (3, 4, 5, 6))],
 )  # fmt: skip
-def test_gap_of_the_pool_is_that_of_the_formula(name, size):
+def test_gap_of_the_pool_matches_the_formula(name, size):
     assert TOPOLOGIES[name].build(size).expected_gap() == pytest.approx(FORMULAS[name](size), abs=1e-12)
 
 
@@ -181,7 +181,7 @@ def test_rounds_to_halve_is_what_mixing_does():
     assert gj.mixing_matrix(np.eye(3)).build(3).rounds_to_halve() == math.inf
 
 
-def test_gap_of_graphs_in_turn_is_that_of_their_product():
+def test_gap_of_graphs_in_turn_matches_their_product():
     """What is left after 12 cycles of mixing, not the mean over the graphs: 8 workers agree after three rounds."""
     for size in (3, 5, 6, 7):
         pool, left = gj.exponential().build(size), np.eye(size) - 1 / size
@@ -196,7 +196,7 @@ def test_gap_of_graphs_in_turn_is_that_of_their_product():
         assert pool.rounds_to_agree() == math.log2(size)
 
 
-def test_rounds_to_agree():
+def test_rounds_to_consensus_are_counted():
     bits = np.zeros((8, 8))  # worker i hears of what 2i and 2i + 1 have: all of it after three rounds
     for i in range(8):
         bits[i, [2 * i % 8, (2 * i + 1) % 8]] = 0.5
@@ -211,14 +211,14 @@ def test_rounds_to_agree():
 @pytest.mark.parametrize(
     ("name", "messages"), [("random_pairs", 1), ("random_ring", 2), ("ring", 2), ("exponential", 1)]
 )
-def test_bytes_per_round(name, messages):
+def test_bytes_per_round_match_the_topology(name, messages):
     pool = TOPOLOGIES[name].build(8)
     for dtype, nbytes in ((None, 4000), (jnp.bfloat16, 2000), (jnp.int8, 1024 + 16)):
         assert pool.bytes_per_round(1000, gj.make_payload(dtype)) == messages * nbytes
     assert TOPOLOGIES[name].build(1).bytes_per_round(1000, gj.make_payload(None)) == 0
 
 
-def test_bytes_of_the_complete_graph_are_those_of_a_ring_all_reduce():
+def test_bytes_of_the_complete_graph_match_a_ring_all_reduce():
     pool = gj.complete().build(8)
     assert pool.bytes_per_round(1000, gj.make_payload(None)) == 2 * 7 * 4000 // 8
     assert pool.bytes_per_round(8 * 256, gj.make_payload(jnp.int8)) == 2 * 7 * (256 + 4)
@@ -257,12 +257,12 @@ def test_a_user_s_matrix_sends_only_where_it_has_a_weight():
         (np.eye(2) * (1 + 0j), "real numbers in rows of equal length, got array([[1.+0.j"),
     ],
 )
-def test_bad_matrices(matrix, message):
+def test_bad_matrices_are_refused(matrix, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         gj.mixing_matrix(matrix)
 
 
-def test_bad_settings():
+def test_bad_settings_are_refused():
     with pytest.raises(ValueError, match=re.escape("a row for each worker, got 2 rows for 3 workers")):
         gj.mixing_matrix(np.eye(2)).build(3)
     for bad in (-1, 0.5, None, True):
@@ -274,7 +274,7 @@ def test_bad_settings():
         gj.complete().build(0)
 
 
-def test_line_for_the_start_of_a_run():
+def test_describe_names_graph_and_bytes():
     params = {"w": jax.ShapeDtypeStruct((1000, 1000), jnp.float32)}
     assert gj.gasloc(axis_name="worker").describe(params, 8) == (
         "random_pairs, 8 workers: expected spectral gap 0.571, disagreement halves in 1.6 rounds, "

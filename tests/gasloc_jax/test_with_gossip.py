@@ -104,7 +104,7 @@ def test_nnx_objects_change_in_place_as_in_rounds(explicit):
 @long
 @pytest.mark.parametrize("explicit", [False, True])
 @pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])
-def test_a_train_state_with_statistics_and_a_key(make_key, explicit):
+def test_train_state_with_batch_stats_and_key_matches_unwrapped_step(make_key, explicit):
     """Before the first exchange worker 0 is the unwrapped step on its rows; the other has equal rows but its own dropout."""
     half = jax.tree.map(lambda x: x[: own.ROWS // 2], batch_of(0))
     alone = own.linen_state(make_key(1))
@@ -167,7 +167,7 @@ def nnx_loop():
 @long
 @pytest.mark.parametrize("explicit", [False, True])
 @pytest.mark.parametrize("loop", [plain_loop, linen_loop, nnx_loop])
-def test_a_checkpoint_in_the_middle_of_a_round_goes_on_bit_for_bit(loop, explicit, tmp_path):
+def test_a_checkpoint_in_the_middle_of_a_round_continues_bit_for_bit(loop, explicit, tmp_path):
     with jax.set_mesh(mesh_of(explicit, data=4)), ocp.StandardCheckpointer() as checkpoints:
         take, state, _ = loop()
         for i in range(3 * H):
@@ -183,7 +183,7 @@ def test_a_checkpoint_in_the_middle_of_a_round_goes_on_bit_for_bit(loop, explici
         assert_bit_equal(on_host(jax.tree.leaves(state())), wanted)
 
 
-def test_an_earlier_state_goes_on_at_its_own_place_in_the_round():
+def test_an_earlier_state_continues_at_its_own_place_in_the_round():
     """From NumPy arrays, and with an array that stands twice, which could not be donated."""
     with jax.set_mesh(mesh_of(data=2)):
         step = gj.with_gossip(plain_step, OUTERS["diloco"](), H)
@@ -232,7 +232,7 @@ def test_an_island_splits_its_rows_and_its_messages(explicit):
 
 
 @long
-def test_a_jit_with_shardings_and_no_set_mesh():
+def test_jit_shardings_work_without_a_context_mesh():
     """The usual data-parallel jit. Its sharding of the batch says which axis has the rows, here the second."""
     mesh = mesh_of(data=2)
     whole, rows = NamedSharding(mesh, P()), NamedSharding(mesh, P(None, "data"))
@@ -270,7 +270,7 @@ def test_a_worker_that_is_not_finite_is_dropped_as_in_rounds(explicit):
     assert_close(params, state.params, "params")
 
 
-def test_other_arguments_and_results():
+def test_scalars_are_averaged_and_rows_concatenated():
     """Numbers, flags and keys go in; scalars come out as means, rows joined; an integer beside the parameters stays."""
 
     def train_step(model, rows, key, rate, *, double):
@@ -291,7 +291,7 @@ def test_other_arguments_and_results():
 
 
 @long
-def test_nnx_metrics_adapters_and_a_cloned_layer():
+def test_untrained_nnx_variables_are_not_exchanged():
     """What the optimizer does not train is not exchanged, and a metric that the loop resets goes to all workers again."""
 
     @nnx.jit(donate_argnums=(0, 1))
@@ -319,7 +319,7 @@ def test_nnx_metrics_adapters_and_a_cloned_layer():
 @long
 @pytest.mark.parametrize("explicit", [False, True])
 @pytest.mark.parametrize("sizes", [{"data": 2}, {"data": 2, "model": 2}], ids=["whole", "sharded"])
-def test_a_step_that_is_written_for_the_whole_mesh(sizes, explicit):
+def test_step_written_for_the_global_mesh_works(sizes, explicit):
     """It names the workers' axis in a sharding, and closes over an array of the mesh; shard_map refuses both."""
     _, state, _ = by_rounds(OUTERS["gasloc"](), 2)
     with jax.set_mesh(mesh_of(explicit, **sizes)):

@@ -69,7 +69,7 @@ def started():
     "inner one alone, got one with an outer optimizer of gasloc_jax in it. Take that out":
         lambda: wrapped().init(W, optax.chain(optax.sgd(0.1), gj.gasloc()).init(W)),
 })  # fmt: skip
-def test_values(text, call):
+def test_invalid_values_are_refused(text, call):
     with raises(ValueError, text):
         call()
 
@@ -81,7 +81,7 @@ def test_values(text, call):
     "must consist of arrays, got 'relu' in argument '0/kind'": lambda: wrapped().init({"w": W, "kind": "relu"}),
     "got a Rngs among its other arguments. Put it before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
 })  # fmt: skip
-def test_types(text, call):
+def test_invalid_types_are_refused(text, call):
     with raises(TypeError, text):
         call()
 
@@ -91,7 +91,7 @@ def test_types(text, call):
     "must return each argument .. argument 0, a dict": lambda: call(lambda w, x: x.mean(), X, state={"w": W}),
     "'0' went from float32[2] to bfloat16[2]. Cast it back": lambda: call(lambda w, x: w.astype(jnp.bfloat16), X),
 })  # fmt: skip
-def test_steps_that_lose_their_state(text, call):
+def test_steps_that_lose_their_state_are_refused(text, call):
     with raises(TypeError, text):
         call()
 
@@ -102,13 +102,13 @@ def test_the_state_of_all_says_where_the_model_is():
 
 
 @pytest.mark.parametrize("wrap", [lambda step: step, pytest.param(jax.jit, marks=long)])
-def test_a_step_that_averages_by_itself(wrap):
+def test_a_step_that_averages_by_itself_is_refused(wrap):
     with raises(ValueError, "must not communicate over the workers' axis 'data', .. Remove its pmean"):
         call(wrap(lambda w, x: w + jax.lax.pmean(x.mean(), "data")), X)
 
 
 @long
-def test_an_array_without_rows():
+def test_array_without_batch_axis_works_through_partial():
     weighted = lambda w, x, weights: w + x.mean() * weights.sum()  # noqa: E731
     with raises(ValueError, "equally many rows, got {'1': 4, '2': 2} .. functools.partial"):
         call(weighted, X, np.ones(2))
@@ -126,7 +126,7 @@ def test_a_state_whose_parameters_have_another_name():
 
 
 @long
-def test_parameters_that_are_split_over_the_workers():
+def test_parameters_sharded_over_workers_are_resharded():
     with jax.set_mesh(mesh_of(data=2, model=2)):
         with raises(ValueError, "its own copy of the state, got argument '0/w' split .. over another axis"):
             wrapped().init({"w": jax.device_put(W, P("data"))})
@@ -142,7 +142,7 @@ def test_parameters_that_are_split_over_the_workers():
 
 
 @long
-def test_a_state_of_other_workers():
+def test_a_state_of_other_workers_is_refused():
     old = wrapped()
     state = old(old.init(W), X)
     saved, mean = jax.device_get((state, old.mean(state)))
@@ -154,7 +154,7 @@ def test_a_state_of_other_workers():
         assert step(step.init(mean), X).inner.tolist() == [[3.0, 3.0]] * 4
 
 
-def test_results_that_look_like_the_state():
+def test_results_that_resemble_the_state_are_disambiguated():
     with raises(TypeError, "which part is its argument 0 .. into a dict"):
         call(lambda w, x: (w * 0 + 7, add(w, x)), X)
     state, _ = call(lambda w, x: (add(w, x), {"grads": w * 0 + 7}), X)

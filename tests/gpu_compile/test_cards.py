@@ -12,7 +12,7 @@ IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_
 
 
 @pytest.mark.parametrize("capability", compile_cards.CARDS)
-def test_every_kernel(compiler, capability):
+def test_every_kernel_compiles_or_falls_back(compiler, capability):
     names = list(OPS if deviceless.has_own_plugin() else IN_MOSAIC)
     lines = deviceless.run("tests.gpu_compile.compile_cards", capability, *names)
     assert [line["op"] for line in lines if line["implementation"] is None] == names

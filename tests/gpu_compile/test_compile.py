@@ -26,7 +26,7 @@ def reports(compiler):
         for spec in specs
     ],
 )
-def test_one_kernel_and_nothing_else(reports, op, kernel, spec):
+def test_each_op_compiles_to_one_kernel_without_spills(reports, op, kernel, spec):
     """Compiled at all, without spills, by that name, in place where it should; no copy, no temporary buffer beside it."""
     report = reports[op, spec]
     assert "error" not in report
@@ -54,7 +54,7 @@ def test_no_warp_overwrites_what_another_has_yet_to_read(language):
 
 
 @pytest.mark.parametrize("op", compile_kernels.SHARDED)
-def test_kernels_between_collectives(reports, op):
+def test_kernels_compile_between_collectives(reports, op):
     """Under shard_map, with and without check_vma, where masks that all share meet a worker's own entries."""
     report = reports[op, "8 workers"]
     assert "error" not in report
@@ -73,7 +73,7 @@ def test_the_exchange_reads_and_writes_each_state_buffer_once(compiler):
     assert report["temp_bytes"] == pytest.approx(report["params_bytes"], rel=2e-3)
 
 
-def test_what_is_compiled_where_pallas_kernels_are_not(compiler):
+def test_fallback_compiles_where_pallas_is_unsupported(compiler):
     """Plain JAX for an older GPU, which XLA refuses a kernel for; the twin where JAX does not lower Pallas to Triton."""
     found = {line.pop("case"): line for line in deviceless.run("tests.gpu_compile.compile_elsewhere")}
     assert "Ampere" in found["T4, kernel"]["error"]

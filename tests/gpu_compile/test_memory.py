@@ -28,7 +28,7 @@ def test_all_ways_are_tested():
 
 
 @pytest.mark.parametrize("way", KEPT)
-def test_kept_between_steps(compiler, way):
+def test_persistent_memory_matches_the_closed_form(compiler, way):
     report = compile_memory.report(way, "llama134m")
     assert report["kept_bytes"] / report["parameters"] == pytest.approx(KEPT[way], rel=5e-3)
 
@@ -36,7 +36,7 @@ def test_kept_between_steps(compiler, way):
 @pytest.mark.parametrize(
     "mesh", [{"mesh.data": 2}, {"outer.name": "gasloc", "mesh.data": 1, "mesh.worker": 2}], ids=str
 )
-def test_divided_workers_with_flash_attention(compiler, mesh):
+def test_sharded_workers_compile_with_flash_attention(compiler, mesh):
     """XLA cannot divide cuDNN's attention over a worker's devices by itself, and such a run never began."""
     small = {"model.dtype": "bfloat16", "model.n_layers": 2, "data.global_batch": 8, "mesh.platform": "auto"}
     divided = {"mesh.fsdp": 2, "mesh.tensor": 2}

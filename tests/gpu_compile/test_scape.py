@@ -42,7 +42,7 @@ def test_three_kernels_a_leaf_and_nothing_large_beside_them(reports, name):
 
 
 @pytest.mark.parametrize("name", [*BY_KERNELS, "train step"])
-def test_no_spills(reports, name):
+def test_kernels_spill_no_registers(reports, name):
     kernels = {k: n for k, n in reports[name]["kernels"].items() if k.startswith((*KERNELS, *CODEC))}
     assert {k.partition("__")[0] for k in kernels} >= set(KERNELS)
     for kernel, numbers in kernels.items():
@@ -72,7 +72,7 @@ def test_one_worker_selects_without_a_pass_of_its_own(reports, name):
 
 
 @pytest.mark.parametrize("name", compile_scape.UPDATES)
-def test_the_ledger_is_what_travels(reports, name):
+def test_compiled_collectives_match_wire_bytes(reports, name):
     """Bytes and number of collectives: one all-gather, one all-reduce; a bfloat16 payload stays that."""
     found = reports[name]["collectives"]
     total = {kind: sum(n for k, _, n in found if k == kind) for kind in ("all-gather", "all-reduce")}
@@ -87,7 +87,7 @@ def test_the_ledger_is_what_travels(reports, name):
         assert dtypes == [gathered, ("all-reduce", ["f32"])]
 
 
-def test_the_masks_travel_beside_the_backward_pass(reports):
+def test_mask_all_gather_overlaps_the_backward_pass(reports):
     """Started before a matrix product of the backward pass, needed only after the last one."""
     order = reports["train step"]["order"]
     names = [name for name, _ in order]

@@ -123,7 +123,7 @@ def check(form, rows, static, had_m, mask, seed=0, words=None):
 @pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("name", SETTINGS)
-def test_a_step(form, name):
+def test_step_matches_reference(form, name):
     """Several rows with a short last one."""
     check(form, CUTS[4], SETTINGS[name], *some_masks(CUTS[4]))
 
@@ -131,14 +131,14 @@ def test_a_step(form, name):
 @pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("rows", CUTS, ids=str)
-def test_a_step_of_any_length(form, rows):
+def test_step_matches_reference_at_any_length(form, rows):
     check(form, rows, {}, *some_masks(rows))
 
 
 @every_form
 @settings(max_examples=12)
 @given(data=st.data(), rows=st.sampled_from(CUTS[3:5]))
-def test_any_masks(form, data, rows):
+def test_irregular_masks_match_reference(form, data, rows):
     """Rows with too many or too few bits, garbage in the pad bits: the first k take part, what is missing does not."""
     had_m, _ = data.draw(masks(rows))
     mask, words = data.draw(masks(rows))
@@ -175,7 +175,7 @@ def test_a_skipped_step_changes_no_bit(form, name, data):
 
 @pytest.mark.sampled
 @every_form
-def test_the_default_block(form):
+def test_default_block_matches_reference(form):
     """k odd, whole rows of 4096 and a short one."""
     rows = Rows(2 * 4096 + 100, 4096, 705, 17)
     had_m, mask = some_masks(rows)
@@ -185,7 +185,7 @@ def test_the_default_block(form):
 
 @every_form
 @pytest.mark.parametrize("ok", [1, 0])
-def test_the_next_mask_in_the_same_pass(form, ok):
+def test_fused_selection_matches_reference(form, ok):
     """The largest |mt| of each row, whether sent or not; a skipped step goes on with the mask that it had."""
     rows, next_k = CUTS[4], (5, 2)
     (had_m, mask), arrays = some_masks(rows), arrays_of(rows, 0)
@@ -231,13 +231,13 @@ def test_the_kernel_stays_inside_its_buffers(kernel):
         assert_bit_equal(np.asarray(one), wide(np.asarray(other), rest))
 
 
-def test_nothing_kept():
+def test_empty_mask_updates_only_residual_and_decay():
     """No kernel for it, and no error: only the residual and the decay go on."""
     rows = Rows(70, B, 0)
     check("xla", rows, {}, np.arange(70) % 3 == 0, np.zeros(70, bool))
 
 
-def test_no_entries():
+def test_empty_input_gives_empty_output():
     leaf, mask, rule = (
         np.zeros((0, 10), np.float32),
         np.zeros(0, np.uint32),

@@ -67,7 +67,7 @@ def test_ones_mask_has_no_pad_bits(size):
     np.testing.assert_array_equal(words, numpy_pack(np.ones(size, bool)))
 
 
-def test_known_words():
+def test_packing_gives_a_known_word():
     mask = np.zeros(13, bool)
     mask[[0, 12]] = True
     assert np.asarray(pack(mask)).tolist() == [0x1001]

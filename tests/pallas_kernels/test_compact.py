@@ -56,13 +56,13 @@ def test_row_indices_are_numpys_nonzero(seed, length, share):
 @pytest.mark.sampled
 @pytest.mark.parametrize("length", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("k", [0, 1, 705, BLOCK - 1])
-def test_row_indices_of_whole_blocks(length, k):
+def test_row_indices_of_whole_blocks_against_numpy(length, k):
     """k = 705 is odd and no power of two; the lengths stand on both sides of a block."""
     mask = rows_with_k_bits(k, 5, length, k)
     np.testing.assert_array_equal(jit_row_indices(numpy_pack(mask), k), mask.nonzero()[1].reshape(5, k))
 
 
-def test_row_indices_of_a_full_row():
+def test_row_indices_of_a_full_row_against_numpy():
     np.testing.assert_array_equal(
         jit_row_indices(numpy_pack(np.ones((2, BLOCK), bool)), BLOCK), np.tile(np.arange(BLOCK), (2, 1))
     )
@@ -76,7 +76,7 @@ def test_bits_at_the_ends_of_words():
 
 
 @given(hnp.arrays(bool, st.tuples(st.just(2), st.sampled_from((32, 1056)))), st.sampled_from((1, 32)))
-def test_rows_with_more_or_fewer_bits(mask, k):
+def test_rows_with_more_or_fewer_bits_against_numpy(mask, k):
     """The first k where there are more; where there are fewer, those, then columns inside the row."""
     index = np.asarray(jit_row_indices(numpy_pack(mask), k))
     assert ((index >= 0) & (index < mask.shape[1])).all()
@@ -85,7 +85,7 @@ def test_rows_with_more_or_fewer_bits(mask, k):
         np.testing.assert_array_equal(columns[: len(want)], want)
 
 
-def test_no_rows():
+def test_empty_input_gives_empty_output():
     assert row_indices(jnp.zeros((0, 4), jnp.uint32), 3).shape == (0, 3)
 
 
@@ -128,7 +128,7 @@ def test_cumsum_rows_is_exact_up_to_its_limit():
 
 @pytest.mark.long
 @given(st.integers(0, 2**32 - 1), st.sampled_from((1, 2, 20, 64)), st.booleans())
-def test_put_kept_by_either_way(seed, k, add):
+def test_both_put_kept_strategies_agree(seed, k, add):
     """3 rows of 64 in an array of (17, 10), the last row short with fewer kept; k = 1, 2 scatter, more go by rank."""
     rng = np.random.default_rng(seed)
     mask = rows_with_k_bits(seed, 3, 64, k)
@@ -161,7 +161,7 @@ def test_order_of_writes_depends_on_no_value(first):
     assert bool(is_computed(np.array([7], np.uint32)))
 
 
-def test_in_turn_is_the_function_itself():
+def test_sequencing_does_not_change_the_result():
     """Trees in, trees out; the branch that is never taken must not show, and must have the same types."""
     x = np.array([np.nan, 2.0], np.float32)
 

@@ -49,7 +49,7 @@ def leaves(rows):
 
 @pytest.mark.sampled
 @SIZES
-def test_passes_over_the_kept_entries(rows, both_ways):
+def test_masked_passes_match_xla(rows, both_ways):
     def passes(h, g, last, words, ok):
         m, sent, squares = masked.take(h, g, last, words, rows, b1=0.75, checks=True)
         columns = masked.index_rows(words, rows.size, rows.k, block=rows.block)
@@ -72,7 +72,7 @@ def test_passes_over_the_kept_entries(rows, both_ways):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("rows", "finite"), [(Rows(75, 32), False), (Rows(2 * 8192 + 1001, 8192), True)])
-def test_selection_with_ties_and_what_is_not_finite(rows, finite, both_ways):
+def test_selection_with_ties_and_a_non_finite_value(rows, finite, both_ways):
     h, g, last, _ = leaves(rows)
     g[:, 3::11], g[:, 5::13], h[2] = np.nan, -np.inf, np.sin(np.arange(rows.size))
     k = np.int32([[0, 1, rows.block], [rows.block // 3, 4, 9], [rows.block // 10, rows.block - 1, 2]])
@@ -96,7 +96,7 @@ def test_selection_from_any_distribution():
 
 
 @pytest.mark.parametrize(("moments", "change"), [(1, True), (2, False)])
-def test_dense_pass(moments, change, both_ways):
+def test_dense_pass_matches_xla(moments, change, both_ways):
     def adam(ok, *arrays):
         return dense_pass.adam(
             dense_pass.reference.Numbers(ok, 0.5, 0.01, 0.1, 0.9, 0.1, 0.8, 0.2, 1e-3, 2, 3, change), *arrays

@@ -74,7 +74,7 @@ def with_gradients(fn):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
-def test_values_and_gradients(name):
+def test_values_and_gradients_match_float64(name):
     ours, plain, args = CASES[name]
     compiled = with_gradients(ours).lower(*args).compile()
     assert 'custom_call_target="decoder_' in compiled.as_text()
@@ -86,7 +86,7 @@ def test_values_and_gradients(name):
 
 @pytest.mark.parametrize("name", ["attention", "loss", "gelu", "swiglu", "LayerNorm"])
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
-def test_what_is_not_finite_reaches_the_gradient_of_its_worker_alone(name, bad):
+def test_a_non_finite_value_reaches_the_gradient_of_its_worker_alone(name, bad):
     ours, _, (x, *others) = CASES[name]
     x = x.copy()
     x.flat[-1] = bad
@@ -116,7 +116,7 @@ TRANSFORMATIONS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", TRANSFORMATIONS)
-def test_transformations(name):
+def test_kernels_work_under_jax_transformations(name):
     x = CASES["rotate, own positions"][2][0][0]
     assert_close(
         *[TRANSFORMATIONS[name](functools.partial(small_loss, form))(x) for form in (decoder, reference)],
@@ -124,7 +124,7 @@ def test_transformations(name):
     )
 
 
-def test_a_batch_that_xla_divides_is_not_gathered():
+def test_a_batch_that_xla_shards_is_not_gathered():
     split = NamedSharding(Mesh(np.array(jax.devices()[:WORKERS]), ("data",)), PartitionSpec("data"))
     gradient = jax.jit(jax.grad(functools.partial(small_loss, decoder)), in_shardings=split)
     assert "all-gather" not in gradient.lower(normal(5, 2, 4)).compile().as_text()

@@ -82,7 +82,7 @@ def test_plain_jax_for_gpus_that_triton_is_not_for(op, monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("has_triton", [True, False])
-def test_the_twins_take_over_where_pallas_cannot_be_lowered(has_triton, monkeypatch, caplog):
+def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatch, caplog):
     """And plain JAX, with a word, where these are not installed either."""
     _dispatch._log_fallback.cache_clear()
     monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
@@ -114,7 +114,7 @@ def test_the_package_does_without_pallas_triton():
 
 
 @pytest.mark.parametrize("kind", [jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit])
-def test_no_kernel_where_xla_divides_the_arrays(kind, caplog):
+def test_no_kernel_where_xla_shards_the_arrays(kind, caplog):
     """It would gather them whole on every device, silently. Where that is seen the reference runs, and a line says so."""
     _dispatch._log_fallback.cache_clear()
     mesh = jax.sharding.AbstractMesh((8,), ("data",), axis_types=(kind,), abstract_device=H100)
@@ -126,7 +126,7 @@ def test_no_kernel_where_xla_divides_the_arrays(kind, caplog):
 
 
 @pytest.mark.parametrize("implementation", [None, "pallas"])
-def test_a_kernel_over_divided_arrays_is_an_error(implementation):
+def test_a_kernel_over_sharded_arrays_is_an_error(implementation):
     """Only the lowering knows that they are, where they come from a device mesh that no context names."""
     fn, (x,) = example("select_rows")
     divided = jax.sharding.NamedSharding(make_mesh(8), P("data"))
@@ -138,7 +138,7 @@ def test_a_kernel_over_divided_arrays_is_an_error(implementation):
         jitted.trace(x).lower(lowering_platforms=("cuda",))
 
 
-def test_vmap_goes_on_where_no_kernel_does():
+def test_vmap_continues_where_no_kernel_does():
     masks = np.arange(120).reshape(3, 40).astype(np.uint16) % 3
     got = jax.vmap(bits.pack_rows)(masks)
     assert got.tolist() == [bits.pack_rows(row).tolist() for row in masks]
@@ -291,7 +291,7 @@ def test_wrong_arguments_are_named():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("check_vma", [False, True])
-def test_under_shard_map(check_vma):
+def test_dispatch_type_checks_under_shard_map(check_vma):
     """The two forms must have one type there, also where a worker's own array meets a mask that all share."""
     mesh = make_mesh(8)
     own, shared = P("data"), P()

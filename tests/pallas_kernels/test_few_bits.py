@@ -15,7 +15,7 @@ def told(x: np.ndarray, bits: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("bits", STEPS)
-def test_a_first_entry_that_is_nearly_all_is_a_number(bits):
+def test_dominant_first_entry_is_sent_as_a_float(bits):
     """The others are told as if it were not there. In the last row it is one of them."""
     x = np.random.default_rng(0).standard_normal((3, 64)).astype(np.float32)
     x[:2, 0] = [1e4, -50]
@@ -27,7 +27,7 @@ def test_a_first_entry_that_is_nearly_all_is_a_number(bits):
 
 
 @pytest.mark.parametrize(("bits", "lost"), [(1, 0.363), (2, 0.119), (4, 0.0117)])
-def test_what_arrives(bits, lost):
+def test_quantization_matches_numpy(bits, lost):
     x = (
         np.random.default_rng(0).standard_normal((64, 1024)).astype(np.float32)
         * np.logspace(-9, 9, 64)[:, None]
@@ -41,7 +41,7 @@ def test_what_arrives(bits, lost):
 
 
 @pytest.mark.parametrize("bits", STEPS)
-def test_nothing_stays_nothing(bits):
+def test_zero_quantizes_to_zero(bits):
     """Also a message of zeros, which is what a missing one is."""
     zeros = jnp.zeros((2, 64))
     assert not from_bits(to_bits(zeros, bits)[0], bits).any()
@@ -49,7 +49,7 @@ def test_nothing_stays_nothing(bits):
 
 
 @pytest.mark.parametrize("size", [32, 64, 2048])
-def test_rotated_is_the_product_and_its_own_inverse(size):
+def test_rotation_is_the_hadamard_product_and_self_inverse(size):
     x = np.random.default_rng(1).standard_normal((3, size)).astype(np.float32)
     there = rotated(jnp.asarray(x))
     np.testing.assert_allclose(there, x.astype(np.float64) @ hadamard(size) / size**0.5, atol=2e-5)

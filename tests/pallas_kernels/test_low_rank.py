@@ -42,7 +42,7 @@ def assert_close(got, want):
 
 @every_form
 @small_shapes
-def test_split(name, form):
+def test_split_matches_reference(name, form):
     x, left, right, sizes = random_arrays(arg_specs.SPLIT[name])
     x[0, 3], x[1, :, 5], x[1, -1] = 0, 0, 0
     x[1, -1, -1] = 1  # alone in its row, and in the last tile
@@ -56,7 +56,7 @@ def test_split(name, form):
 @every_form
 @small_shapes
 @pytest.mark.parametrize("bits", [1, 2, 4])
-def test_join(name, form, bits):
+def test_join_matches_reference(name, form, bits):
     left, right, sizes, rows, columns, _, steps, *plus = random_arrays(arg_specs.JOIN[name])
     short = sizes.shape[2]
     levels = np.random.default_rng(1).integers(0, 2**bits, (*rows.shape, 8 // bits, -(-short // 8) * bits))
@@ -73,7 +73,7 @@ def test_join(name, form, bits):
 
 
 @needs_triton
-def test_the_triton_kernel_under_vmap():
+def test_triton_kernel_works_under_vmap():
     x, *others = random_arrays(arg_specs.SPLIT["narrow"])
     got, want = (
         jax.vmap(lambda x, f=f: split_tiles(x, *others, **f))(np.stack([x, -x])) for f in FORMS.values()

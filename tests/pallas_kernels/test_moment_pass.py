@@ -45,7 +45,7 @@ def ordinary(x):
 @every_form
 @few
 @given(data=st.data(), rows=st.sampled_from(CUTS), dtype=st.sampled_from((jnp.float32, jnp.bfloat16)))
-def test_payload(form, data, rows, dtype):
+def test_payload_against_numpy(form, data, rows, dtype):
     """Any bits in h and g, masks with any counts; NaN and infinities where they belong."""
     h, g = ordinary(data.draw(leaves(rows.size))), ordinary(data.draw(leaves(rows.size, dtype)))
     had_m, last = data.draw(masks(rows))
@@ -86,7 +86,7 @@ def test_squares_of_whole_rows_and_a_bfloat16_payload(form, rows):
 
 @every_form
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_squares_show_what_is_not_finite(form, value):
+def test_squares_show_a_non_finite_value(form, value):
     """Also in the last entry of a short row, and where nothing is kept."""
     rows = CUTS[4]
     g = np.zeros(rows.size, np.float32)
@@ -146,7 +146,7 @@ def test_the_kernel_reads_inside_its_buffers(kernel):
     size=st.sampled_from((B - 1, B + 1, 3 * B + 13)),
     dtype=st.sampled_from((jnp.float32, jnp.bfloat16)),
 )
-def test_next_mask(form, data, size, dtype):
+def test_next_mask_against_numpy(form, data, size, dtype):
     """b1 and 1 - b1 are 1/2 here, so that the score is exact and the mask can be compared bit for bit."""
     rows = Rows(size, B)
     h, g = ordinary(data.draw(leaves(size))), ordinary(data.draw(leaves(size, dtype)))
@@ -171,7 +171,7 @@ def next_mask(h, g, last, k, first, num_rows, **options):
 
 @long
 @every_form
-def test_next_mask_at_the_default_block(form):
+def test_next_mask_at_the_default_block_against_numpy(form):
     rng = np.random.default_rng(3)
     size = 2 * 4096 + 100
     h, g = rng.standard_normal((2, size)).astype(np.float32)
@@ -184,7 +184,7 @@ def test_next_mask_at_the_default_block(form):
 
 
 @long
-def test_no_entries():
+def test_empty_input_gives_empty_output():
     """No kernel for nothing, and no error: an empty leaf, and rows that keep nothing."""
     none, no_words = np.zeros(0, np.float32), np.zeros(0, np.uint32)
     kept, squares = op.moment_pass(none, none, no_words, no_words, 3, b1=0.9)

@@ -54,7 +54,7 @@ def test_the_interpreter_finds_a_race():
     ("shape", "dtype"),
     [((1,), bool), ((4096,), np.int8), ((2, 4096 + 37), bool), ((3, 37), np.uint32), ((130, 32), np.int32)],
 )
-def test_pack_and_unpack(shape, dtype):
+def test_pack_and_unpack_against_numpy(shape, dtype):
     rng = np.random.default_rng(0)
     # Of the integers some are negative, and some have no set bit in their lowest byte.
     mask = (rng.integers(-1, 2, shape) * (256 if np.dtype(dtype).itemsize > 1 else 2)).astype(dtype)
@@ -67,7 +67,7 @@ def test_pack_and_unpack(shape, dtype):
 
 @pytest.mark.parametrize("rows", CUTS, ids=str)
 @pytest.mark.parametrize(("density", "dtype"), [(0.1, jnp.float32), (0.6, jnp.bfloat16), (1.0, jnp.uint8)])
-def test_the_four_operations(rows, density, dtype):
+def test_compaction_ops_match_numpy(rows, density, dtype):
     """Rows have fewer set bits than they keep, or more; values are any bits, also NaNs."""
     rng = np.random.default_rng(1)
     numbers = lambda n: np.frombuffer(rng.bytes(n * np.dtype(dtype).itemsize), dtype)  # noqa: E731
@@ -124,7 +124,7 @@ def test_other_cards_than_hopper_get_plain_jax(kind, capability, is_kernel, monk
     assert ("compute capability 9.0 only" in caplog.text) != is_kernel
 
 
-def test_under_check_vma():
+def test_kernels_type_check_under_check_vma():
     """A kernel and its plain form must have one type, on a CPU too. The one that writes in place gives way."""
 
     def body(x, shared):

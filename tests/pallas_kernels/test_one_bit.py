@@ -47,7 +47,7 @@ def scalars(ok=(True, True, True)):
 
 @pytest.mark.sampled
 @SIZES
-def test_encode(row, k):
+def test_encode_matches_reference(row, k):
     g = numbers(WORKERS, ROWS, row, seed=1).reshape(WORKERS, -1)[:, :-5]
     args = numbers(WORKERS, ROWS, row), g, *scalars()
     residual, message = by_kernel(functools.partial(one_bit.encode, k=k), *args)
@@ -58,7 +58,7 @@ def test_encode(row, k):
 
 @pytest.mark.sampled
 @SIZES
-def test_combine(row, k):
+def test_combine_matches_reference(row, k):
     messages = jax.jit(to_bits)(numbers(WORKERS, 4, ROWS, k).reshape(-1, k))[0].reshape(WORKERS, 4, ROWS, -1)
     args = numbers(WORKERS, ROWS, row, seed=1), messages, *scalars()
     assert_close(by_kernel(one_bit.combine, *args), plain(reference.combine, *args), "exact")
@@ -66,7 +66,7 @@ def test_combine(row, k):
 
 @pytest.mark.sampled
 @SIZES
-def test_decode(row, k):
+def test_decode_matches_reference(row, k):
     rows = numbers(WORKERS, ROWS, k)
     rows[:, 4, 1:] = 0  # a first entry without a scale
     message = jax.jit(jax.vmap(to_bits))(rows)[0]
@@ -87,7 +87,7 @@ def test_a_skipped_step_leaves_the_buffers_of_that_worker():
 
 
 @pytest.mark.parametrize("share", [0.0, 0.01, 0.5])
-def test_flags(share):
+def test_flags_match_reference(share):
     g = np.float32(np.random.default_rng(0).random((WORKERS, 2, 40, 33)) < share)
     assert_bit_equal(by_kernel(one_bit.flags_of, g), jax.vmap(touched.flags_of)(g))
 

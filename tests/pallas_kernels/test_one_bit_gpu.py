@@ -27,7 +27,7 @@ def both(language, fn, *args, **options):
 
 
 @SIZES
-def test_encode(language, row, k):
+def test_encode_matches_reference(language, row, k):
     """The second worker skips the step: a NaN must not reach its residual, and -0.0 has to stay."""
     old, g = -numbers(WORKERS, ROWS, row), numbers(WORKERS, ROWS, row, seed=1).reshape(WORKERS, -1)[:, :-5]
     g[1, 7] = np.nan
@@ -37,7 +37,7 @@ def test_encode(language, row, k):
 
 
 @SIZES
-def test_combine(language, row, k):
+def test_combine_matches_reference(language, row, k):
     messages = jax.jit(to_bits)(numbers(WORKERS, 4, ROWS, k).reshape(-1, k))[0].reshape(WORKERS, 4, ROWS, -1)
     old = -numbers(WORKERS, ROWS, row, seed=1)
     found, wanted = both(language, gpu.combine, old, messages, *scalars(TAKEN))
@@ -46,7 +46,7 @@ def test_combine(language, row, k):
 
 
 @SIZES
-def test_decode(language, row, k):
+def test_decode_matches_reference(language, row, k):
     rows = numbers(WORKERS, ROWS, k)
     rows[:, 4, 1:] = 0  # a first entry without a scale
     rows[:, 5, 0] = -20 * k**0.5  # one that travels as a number, and is not far above the sums of the others
@@ -57,7 +57,7 @@ def test_decode(language, row, k):
     "shape",
     [(2, 70, 133), *(pytest.param(x, marks=long) for x in [(8193,), (2, 5000), (9001, 1), (3, 40, 5, 9)])],
 )
-def test_survey(language, shape):
+def test_survey_matches_reference(language, shape):
     shares = np.reshape([0.0, 0.005, 0.5], (WORKERS, *[1] * len(shape)))
     g = -3 * np.float32(np.random.default_rng(0).random((WORKERS, *shape)) < shares)
     assert_bit_equal(*both(language, gpu.survey, g))
@@ -65,7 +65,7 @@ def test_survey(language, shape):
 
 @long
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.float16])
-def test_what_is_not_finite_shows_in_the_norm_alone(language, dtype):
+def test_a_non_finite_value_shows_in_the_norm_alone(language, dtype):
     g = numbers(WORKERS, ROWS, 256).astype(dtype)
     g[0, 1, 5], g[1, 1, 6] = np.nan, -np.inf
     (norm, flags), wanted = both(language, gpu.survey, g, finite=True)
@@ -85,7 +85,7 @@ def test_the_rotation_has_the_precision_of_float32(language):
 
 
 @long
-def test_derivatives_are_those_of_plain_jax(language):
+def test_derivatives_match_plain_jax(language):
     def slope(g, **choice):
         return jax.grad(lambda g: gpu.encode(g, g, 1.0, 0.5, 0, True, k=64, **choice)[0].sum())(g)
 

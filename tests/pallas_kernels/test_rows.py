@@ -132,7 +132,7 @@ def wide(x: np.ndarray, fill) -> np.ndarray:
 @long
 @few
 @given(st.data(), st.sampled_from([(0,), (1,), (31,), (33,), (B - 1,), (B,), (B + 1,), (3, 37), (2, 2, B)]))
-def test_pack_and_unpack(data, shape):
+def test_pack_and_unpack_against_numpy(data, shape):
     mask = data.draw(hnp.arrays(bool, shape))
     if mask.size == 0:  # no kernel for nothing
         assert bits.pack_rows(mask, block=B).shape == (0,)
@@ -151,7 +151,7 @@ def test_pack_takes_masks_of_any_integer_dtype(dtype):
     assert_bit_equal(in_every_form(bits.pack_rows, mask, block=32), numpy_pack(mask != 0))
 
 
-def test_known_word():
+def test_packing_gives_a_known_word():
     """Case 7: entries 0 and 12 of 13 are 0x1001, and garbage behind them is no entry."""
     mask = np.isin(np.arange(13), [0, 12])
     assert in_every_form(bits.pack_rows, mask, block=B).tolist() == [0x1001]
@@ -166,7 +166,7 @@ def test_known_word():
 @every_form
 @few
 @given(data=st.data(), size=st.sampled_from((1, B + 1, 2 * B + 33)))
-def test_select(form, data, size):
+def test_select_against_numpy(form, data, size):
     rows = Rows(size, B)
     x = data.draw(leaves(size))
     k = data.draw(hnp.arrays(np.int32, rows.count, elements=st.integers(0, B)))
@@ -184,14 +184,14 @@ def selected(x, k, block):
 @every_form
 @few
 @given(x=leaves(2 * B + 33, jnp.bfloat16), k=st.sampled_from((5, 21)))
-def test_select_of_bfloat16_with_a_static_k(form, x, k):
+def test_select_of_bfloat16_with_a_static_k_against_numpy(form, x, k):
     got = jitted(select.select_rows, form, k=k, k_last=3, block=B)(x)
     assert_bit_equal(np.asarray(got), numpy_pack(selected(x, [k, k, 3], B)))
 
 
 @every_form
 @long
-def test_select_of_float16(form):
+def test_select_of_float16_against_numpy(form):
     """Infinity and NaN have other bits there."""
     x = np.random.default_rng(3).standard_normal(2 * B + 33).astype(np.float16)
     x[::5], x[1::7] = np.nan, -np.inf
@@ -207,7 +207,7 @@ def window(x, first, **options):
 @few
 @given(x=leaves(2 * B + 33), first=st.integers(0, 5))
 @long
-def test_select_of_a_window(form, x, first):
+def test_select_of_a_window_against_numpy(form, x, first):
     """One worker's rows, which may end behind the last one: no bits there, and nothing of other rows here."""
     got = jitted(window, form, block=B)(x, np.int32(first))
     whole = np.zeros(8 * B, bool)
@@ -217,7 +217,7 @@ def test_select_of_a_window(form, x, first):
 
 @long
 @every_form
-def test_select_at_the_default_block(form):
+def test_select_at_the_default_block_against_numpy(form):
     """k odd; equal rows, normal ones, a short last row."""
     x = np.random.default_rng(0).standard_normal(2 * 4096 + 100).astype(np.float32)
     x[:4096] = -0.25
@@ -235,7 +235,7 @@ def cut_of(rows):
 @long
 @few
 @given(st.data(), many_rows)
-def test_compact_and_scatter(data, rows):
+def test_compact_and_scatter_against_numpy(data, rows):
     """Rows with too many or too few set bits too: what is read and written stays inside the row's own part."""
     x = data.draw(leaves(rows.size))
     mask, words = data.draw(masks(rows))
@@ -249,7 +249,7 @@ def test_compact_and_scatter(data, rows):
 @long
 @few
 @given(st.data(), many_rows)
-def test_columns_and_back(data, rows):
+def test_columns_and_back_against_numpy(data, rows):
     mask, words = data.draw(masks(rows))
     columns = in_every_form(compact.index_rows, words, size=rows.size, k=rows.k, block=rows.block)
     assert_bit_equal(columns, numpy_columns(mask, rows.block, rows.k))
@@ -264,7 +264,7 @@ def numpy_first(mask, rows):
 
 
 @long
-def test_bfloat16_and_the_default_block():
+def test_bfloat16_round_trips_at_the_default_block():
     """The whole way at once: select, compact, scatter into another buffer, columns and back."""
     x = as_dtype(np.random.default_rng(1).standard_normal(4096 + 100).astype(np.float32), jnp.bfloat16)
     cut = {"k": 705, "k_last": 17, "block": 4096}

@@ -71,7 +71,7 @@ def test_exactly_k_of_the_candidates(problem):
 @pytest.mark.sampled
 @pytest.mark.parametrize("width", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("kind", ["normal", "bfloat16 steps", "equal"])
-def test_wide_rows(width, kind):
+def test_wide_rows_against_numpy(width, kind):
     x = np.random.default_rng(width).standard_normal((4, width)).astype(np.float32)
     if kind == "bfloat16 steps":
         x = np.asarray(jnp.asarray(x, jnp.bfloat16).astype(jnp.float32))
@@ -121,7 +121,7 @@ def test_k_may_be_traced_and_rows_are_independent():
         np.testing.assert_array_equal(together[row : row + 1], jit_select(x[row : row + 1], k[row : row + 1]))
 
 
-def test_no_rows():
+def test_empty_input_gives_empty_output():
     assert select(np.zeros((0, 32), np.float32), 3).shape == (0, 32)
 
 

@@ -32,7 +32,7 @@ def assert_near(found, wanted, tolerance):
         assert np.linalg.norm(np.float64(x) - np.float64(y)) <= tolerance * np.linalg.norm(np.float64(y))
 
 
-def test_only_small_matrices_on_a_cpu_take_it():
+def test_kernel_is_used_only_for_small_matrices_on_cpu():
     def takes(*shape, platform="cpu"):
         traced = _whiten_stack.trace(*arguments(1, *shape))
         return "@_whiten_step" in traced.lower(lowering_platforms=(platform,)).as_text()
@@ -43,14 +43,14 @@ def test_only_small_matrices_on_a_cpu_take_it():
 
 # Less than a vector, parts of a panel, and several matrices on several threads.
 @pytest.mark.parametrize("shape", [(1, 2, 3), (2, 17, 17), (2, 301, 41), (5, 128, 530)])
-def test_a_step_is_that_of_the_plain_form(shape):
+def test_a_step_matches_the_plain_version(shape):
     for renews, tolerance in ((False, 1e-6), (True, 1e-3)):  # a few entries of a new root round the other way
         given = arguments(*shape, renews=renews)
         assert_near(_whiten_stack(*given), jax.jit(_whiten_by_xla)(*given), tolerance)
 
 
 @pytest.mark.parametrize("rank", [1, 30, 128])
-def test_roots_without_damping_are_those_of_the_reference(rank):
+def test_roots_without_damping_match_the_reference(rank):
     half = np.random.default_rng(0).standard_normal((128, rank)) * np.geomspace(1, 1e-3, rank)
     factor, (g, *_, root, columns) = half @ half.T, arguments(1, 128, 128)
     found = np.float64(_whiten_stack(0 * g, True, 0.9, 0.0, np.float32(factor[None]), root, columns)[2][0])

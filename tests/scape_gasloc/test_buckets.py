@@ -82,7 +82,7 @@ def save(checkpoints, step):
 
 
 @long
-def test_from_tokens_to_an_exported_model(bucket, corpus, tmp_path, capsys):
+def test_bucket_works_from_tokens_to_export(bucket, corpus, tmp_path, capsys):
     run, model = bucket / "run", bucket / "model"
     copy(corpus, bucket / "tokens")
     assert run_in(run, bucket / "tokens", **{"log.tensorboard": True})[0].exit_code == 0
@@ -115,7 +115,7 @@ def test_from_tokens_to_an_exported_model(bucket, corpus, tmp_path, capsys):
 
 
 @long
-def test_a_run_that_was_copied_there_goes_on(bucket, corpus, tmp_path):
+def test_a_run_that_was_copied_there_continues(bucket, corpus, tmp_path):
     run_in(tmp_path / "run", corpus)
     expected = losses(tmp_path / "run")
     shutil.rmtree(tmp_path / "run" / "checkpoints" / "6")
@@ -201,7 +201,7 @@ def test_a_bucket_that_stays_away_is_no_damage_and_one_clear_error(server, bucke
 
 
 @long
-def test_one_run_at_a_time(bucket, monkeypatch):
+def test_second_run_in_a_bucket_is_refused(bucket, monkeypatch):
     monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 0.2)
     monkeypatch.setattr(_run_lock, "_STALE_SECS", 2.0)
     (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")

@@ -43,14 +43,14 @@ def output_of(code, folder):
     return done.stdout.strip()
 
 
-def test_it_imports_no_library(tmp_path):
+def test_compat_imports_neither_jax_nor_numpy(tmp_path):
     assert (
         output_of("import sys, scape_gasloc._compat; print({'jax', 'numpy'} & {*sys.modules})", tmp_path)
         == "set()"
     )
 
 
-def test_without_the_service_one_process_goes_on_and_several_are_told(monkeypatch):
+def test_without_the_service_one_process_continues_and_several_are_told(monkeypatch):
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
     assert _compat.coordination() == (None, 0, 1)
     monkeypatch.delattr(distributed, "global_state")

@@ -16,14 +16,14 @@ def written(folder, **files):
 @pytest.mark.parametrize(
     "path", ["/", "/kubepods/pod1/of-the-host"]
 )  # as a container sees itself, or as its host does
-def test_files_kept_in_memory_count_as_free(tmp_path, path):
+def test_page_cache_counts_as_free(tmp_path, path):
     stat = f"anon {2 * GB}\ninactive_file {9 * GB}\nactive_file {4 * GB}"
     written(tmp_path, memory__max=16 * GB, memory__current=15 * GB, memory__stat=stat)
     (tmp_path / "own").write_text(f"0::{path}\n")
     assert room_in_groups(tmp_path, tmp_path / "own") == [14 * GB]
 
 
-def test_the_groups_around_count_too(tmp_path):
+def test_parent_cgroup_limits_apply(tmp_path):
     """As under Slurm or systemd, where the process is in a group without a limit inside one that has one."""
     written(
         tmp_path / "slurm" / "job_7", memory__max=8 * GB, memory__current=GB, memory__stat="inactive_file 0"
@@ -33,7 +33,7 @@ def test_the_groups_around_count_too(tmp_path):
     assert room_in_groups(tmp_path, tmp_path / "own") == [7 * GB]
 
 
-def test_the_first_version(tmp_path):
+def test_cgroup_v1_limit_is_read(tmp_path):
     group = tmp_path / "memory" / "slurm" / "job_7"
     files = {"memory__limit_in_bytes": 8 * GB, "memory__usage_in_bytes": 7 * GB}
     written(group, **files, memory__stat=f"cache {9 * GB}\ntotal_inactive_file {5 * GB}\ntotal_active_file 0")
@@ -41,5 +41,5 @@ def test_the_first_version(tmp_path):
     assert room_in_groups(tmp_path, tmp_path / "own") == [6 * GB]
 
 
-def test_elsewhere_there_are_none(tmp_path):
+def test_no_limit_is_found_without_cgroups(tmp_path):
     assert room_in_groups(tmp_path, tmp_path / "none") == []

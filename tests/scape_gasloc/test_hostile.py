@@ -88,7 +88,7 @@ def test_nothing_can_execute_what_is_in_a_file():
         "def f():\n    from tarfile import open", "shutil.unpack_archive(file)",
     ],
 )  # fmt: skip
-def test_what_could_would_be_found(source):
+def test_code_executing_calls_are_detected(source):
     assert executing(source)
 
 
@@ -156,7 +156,7 @@ KINDS = {
 
 
 @pytest.mark.long
-def test_these_are_all_kinds_of_files(checkpoint):
+def test_all_file_kinds_are_covered(checkpoint):
     for path in (path for path in checkpoint.rglob("*") if path.is_file()):
         name = path.relative_to(checkpoint).as_posix().replace("opt_state/", "params/")
         known = path.name == FILE or any(PurePosixPath(name).match(pattern) for pattern in KINDS)
@@ -165,7 +165,7 @@ def test_these_are_all_kinds_of_files(checkpoint):
 
 @pytest.mark.parametrize("pattern", KINDS)
 @pytest.mark.long
-def test_a_pickle_in_a_checkpoint(pattern, finished, checkpoint, hostile):
+def test_pickle_in_a_checkpoint_is_not_loaded(pattern, finished, checkpoint, hostile):
     """Nothing is loaded, or the whole state."""
     replace(checkpoint, pattern, pickle.dumps(hostile))
     if KINDS[pattern]:
@@ -210,7 +210,7 @@ FORMS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("form", FORMS)
-def test_metadata_of_another_form(form, finished, checkpoint):
+def test_metadata_of_another_form_is_refused(form, finished, checkpoint):
     (path, value), whole = FORMS[form], {"": json.loads((checkpoint / "meta" / "metadata").read_text())}
     *outer, last = ["", *path.split(".")] if path else [""]
     part = whole
@@ -226,14 +226,14 @@ DEEP = b"[" * 20_000
 
 
 @pytest.mark.parametrize("content", [None, DEEP], ids=["pickle", "deep"])
-def test_checksums(content, finished, checkpoint, hostile):
+def test_malformed_checksums_are_refused(content, finished, checkpoint, hostile):
     (checkpoint / FILE).write_bytes(content or pickle.dumps(hostile))
     with pytest.raises(ValueError, match=f"{checkpoint / FILE} cannot be read"):
         loaded(finished[0], checkpoint)
 
 
 @pytest.mark.parametrize("name", ["../secret", "{}/secret"])
-def test_checksums_of_a_file_elsewhere(name, tmp_path):
+def test_checksummed_path_outside_the_checkpoint_counts_as_missing(name, tmp_path):
     """It counts as missing, though it is there and has this size and checksum."""
     (tmp_path / "secret").write_text("1234")
     (tmp_path / "7").mkdir()
@@ -242,7 +242,7 @@ def test_checksums_of_a_file_elsewhere(name, tmp_path):
     assert "secret is missing" in damaged(tmp_path / "7")
 
 
-def test_what_is_written_leads_nowhere_else(checkpoint, tmp_path):
+def test_writes_do_not_follow_symlinks(checkpoint, tmp_path):
     """A link in the place of a file that a run writes is replaced, not followed."""
     outside = tmp_path / "outside"
     outside.write_text("kept")
@@ -252,7 +252,7 @@ def test_what_is_written_leads_nowhere_else(checkpoint, tmp_path):
     assert outside.read_text() == "kept" and not (checkpoint / FILE).is_symlink()
 
 
-def test_the_lock_leads_nowhere_else(checkpoint, tmp_path):
+def test_lock_does_not_follow_symlinks(checkpoint, tmp_path):
     outside, folder = tmp_path / "outside", checkpoint.parents[1]
     outside.write_text("kept")
     (folder / runs.LOCK_FILE).unlink(missing_ok=True)
@@ -266,7 +266,7 @@ TAGS = ("!!python/object/apply:os.system [{}]", "!!python/object/new:os.system [
 
 
 @pytest.mark.parametrize("tag", TAGS)
-def test_code_in_yaml(tag, tmp_path, hostile):
+def test_code_in_yaml_is_refused(tag, tmp_path, hostile):
     target, path = tmp_path / "executed", tmp_path / "settings.yaml"
     path.write_text("run: " + tag.format(f'"touch {target}"'))
     with contextlib.suppress(yaml.YAMLError):
@@ -281,7 +281,7 @@ def test_code_in_yaml(tag, tmp_path, hostile):
     ("name", "content"),
     [("config.json", DEEP), ("settings.yaml", 0), ("settings.json", pickle.HIGHEST_PROTOCOL)],
 )
-def test_settings_of_another_kind(name, content, tmp_path, hostile, capsys):
+def test_settings_of_another_kind_are_refused(name, content, tmp_path, hostile, capsys):
     """A pickle as text and in binary, and brackets without an end."""
     path = tmp_path / name
     path.write_bytes(content if isinstance(content, bytes) else pickle.dumps(hostile, content))
@@ -294,7 +294,7 @@ def test_settings_of_another_kind(name, content, tmp_path, hostile, capsys):
     ("key", "number"),
     [("run.steps", "1e999"), ("run.steps", '"1e999"'), ("optimizer.density", f"1{'0' * 400}")],
 )
-def test_numbers_that_are_none(key, number, tmp_path):
+def test_non_numeric_values_are_refused(key, number, tmp_path):
     (tmp_path / "settings.json").write_text(f'{{"{key}": {number}}}')
     with pytest.raises(ValueError, match=key):
         settings.Config.load(tmp_path / "settings.json")
@@ -313,7 +313,7 @@ def test_a_tokenizers_file_is_data(hostile, tmp_path):
         get_tokenizer(path)
 
 
-def test_a_tokenizers_name_leads_nowhere_else(tmp_path):
+def test_tokenizer_name_cannot_escape_the_cache(tmp_path):
     class Elsewhere(ByteTokenizer):
         name = "../../../elsewhere/"
 
@@ -331,7 +331,7 @@ def test_a_tokenizers_name_leads_nowhere_else(tmp_path):
         assert {path.name for path in folder.iterdir()} == inside
 
 
-def test_a_pickle_as_a_model(tmp_path, hostile):
+def test_a_pickle_as_a_model_is_refused(tmp_path, hostile):
     config = {
         "model_type": "gpt2",
         **dict.fromkeys(("vocab_size", "n_positions", "n_embd", "n_layer", "n_head"), 8),

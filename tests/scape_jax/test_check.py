@@ -67,7 +67,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("mistake", marked_long(MISTAKES, "mean of pairs"))
 @pytest.mark.parametrize("harmless", marked_long(HARMLESS, "nothing", *list(HARMLESS)[2:]))
-def test_mistakes_show_behind_what_is_harmless(harmless, mistake):
+def test_harmless_differences_do_not_hide_mistakes(harmless, mistake):
     of_activations, words = MISTAKES[mistake]
     grad_fn = ours(lambda w, x, key: of_activations(HARMLESS[harmless](key, x @ w)))
     if mistake == "time first" and harmless not in (
@@ -92,7 +92,7 @@ def test_mistakes_show_behind_what_is_harmless(harmless, mistake):
     [lambda h: jnp.sqrt(jnp.mean(h[:, 0, 0] ** 4)), lambda h: jnp.mean((h - jnp.roll(h, 1, (0, 1))) ** 2)],
     ids=["root", "neighbours"],
 )
-def test_any_other_difference(loss):
+def test_unexplained_difference_is_refused(loss):
     with (
         jax.set_mesh(mesh_of()),
         pytest.raises(ValueError, match="must be a mean of terms that each depend on one row"),
@@ -100,7 +100,7 @@ def test_any_other_difference(loss):
         ours(lambda w, x: (loss(x @ w), jnp.std(x @ w)), has_aux=True).check(W, X)
 
 
-def test_the_rows_on_another_axis():
+def test_batch_axis_may_be_another_axis():
     def loss_fn(w, batch, first):
         out = recurrent(batch["x"] @ w + first[None])
         return jnp.mean(out**2 * batch["weight"][None, :, None]), out
@@ -119,7 +119,7 @@ def test_the_rows_on_another_axis():
 @pytest.mark.parametrize(
     "made", ["inside", pytest.param("by Keras", marks=long), pytest.param("of the rows", marks=long)]
 )
-def test_the_same_random_numbers(made):
+def test_identical_random_numbers_on_all_workers_are_refused(made):
     def loss_fn(w, x, step, seed):
         key = {"inside": jax.random.fold_in(jax.random.key(0), step), "by Keras": seed * 1}.get(made)
         key = jax.random.key(x.sum().astype(int)) if key is None else key
@@ -153,7 +153,7 @@ def test_without_a_mesh_all_devices_are_workers():
 
 
 @long
-def test_a_loss_with_collectives_of_its_own():
+def test_loss_with_collectives_is_checked():
     def loss_fn(w, x):
         h = x @ w
         return jnp.mean(jnp.cos(h - jax.lax.pmean(h.mean(), "data")))
@@ -164,7 +164,7 @@ def test_a_loss_with_collectives_of_its_own():
 
 
 @long
-def test_a_sum_that_is_taken_for_a_mean():
+def test_sum_mistaken_for_a_mean_is_refused():
     def loss_fn(w, x):
         return jnp.mean((x @ w) ** 2), {"total": jnp.cumsum(x**2)[-1], "perplexity": jnp.exp(jnp.mean(x))}
 
@@ -175,7 +175,7 @@ def test_a_sum_that_is_taken_for_a_mean():
         ours(loss_fn, has_aux=True).check(W, X)
 
 
-def test_what_cannot_be_checked():
+def test_check_refuses_calls_it_cannot_compare():
     grad_fn = ours(lambda w, x: optax.l2_loss(x @ w).mean())
     with jax.set_mesh(mesh_of()):
         with pytest.raises(ValueError, match="before the loop"):

@@ -64,7 +64,7 @@ def test_types_prove_that_parameters_stay_equal(name):
 
 
 @pytest.mark.parametrize("name", ["scape", "scape leaf index stale", "topk adams"])
-def test_both_settings_do_the_same(name):
+def test_check_vma_does_not_change_the_result(name):
     """Bit for bit over 3 steps: the promise to the type system changes no operation."""
     results, start = [], {"layer": make_params()["layer"]}
     for check_vma in (True, False):
@@ -79,7 +79,7 @@ def test_both_settings_do_the_same(name):
     assert all(jax.tree.leaves(moved))
 
 
-def test_init_inside_the_same_shard_map():
+def test_init_works_inside_the_same_shard_map():
     """A state made and used in one program starts from zeros that are typed alike on all workers."""
     tx, params = SCAPE(axis_name="data"), make_params()
 

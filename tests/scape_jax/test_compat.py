@@ -49,7 +49,7 @@ def with_a_skipped_step(tx):
 
 
 @pytest.mark.parametrize("module", ["optax.later", pytest.param("mine", marks=long)])
-def test_any_chain_gives_the_same(module):
+def test_result_is_independent_of_the_kind_of_chain(module):
     dense = scape_jax.all_reduce_gradients("data")
     wanted = with_a_skipped_step(optax.chain(scape_jax.whiten(), dense))
     assert_bit_equal(with_a_skipped_step(chain_in(module)(scape_jax.whiten(axis_name="data"), dense)), wanted)
@@ -62,7 +62,7 @@ def test_whiten_asks_for_an_axis_that_it_does_not_find(module):
 
 
 @long
-def test_training_without_frames_and_internals(monkeypatch):
+def test_training_is_the_same_without_frames_and_internals(monkeypatch):
     make = lambda: optax.chain(scape_jax.whiten(axis_name="data"), scape())  # noqa: E731
     wanted = with_a_skipped_step(make())
     monkeypatch.setattr(inspect, "currentframe", lambda: None)
@@ -75,7 +75,7 @@ def test_training_without_frames_and_internals(monkeypatch):
         with_a_skipped_step(optax.MultiSteps(scape(), 2))
 
 
-def test_what_is_gone_is_not_found():
+def test_missing_internals_give_empty_results():
     class Context:
         module_context = object()
 

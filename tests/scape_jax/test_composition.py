@@ -118,7 +118,7 @@ def test_injecting_a_static_number_says_what_to_do(make):
     ],
     ids=["tree", "prefix", "function"],
 )
-def test_weight_decay_mask(make, mask):
+def test_weight_decay_mask_is_applied(make, mask):
     params = make_params()
     zero = jax.tree.map(jnp.zeros_like, params)
     tx = make(0.5, weight_decay=0.1, weight_decay_mask=mask)
@@ -169,7 +169,7 @@ def tiny_loss(model: Tiny) -> jax.Array:
     return jnp.mean((model(jnp.arange(16)) - 1.0) ** 2)
 
 
-def test_groups_of_an_nnx_model():
+def test_nnx_model_trains_with_sparse_dense_and_frozen_groups():
     """A sparse, a dense and a frozen group under nnx.Optimizer; the frozen one keeps its bits."""
     model = Tiny(nnx.Rngs(0))
     tx = optax.multi_transform(
@@ -246,7 +246,7 @@ def test_an_empty_leaf_has_an_empty_update(tx):
 
 
 @pytest.mark.parametrize("tree", [{}, None, (), jnp.ones((8, 24)), [jnp.ones((8, 24)), (jnp.ones(3),)]])
-def test_any_tree_will_do(tree):
+def test_any_pytree_is_accepted(tree):
     state = SCAPE().init(tree)
     updates, new_state = jax.eval_shape(SCAPE().update, tree, state, tree)
     assert jax.tree.structure(updates) == jax.tree.structure(tree)
@@ -284,7 +284,7 @@ def test_multi_steps_of_equal_gradients_is_one_step():
     assert_close(params, plain()[0])
 
 
-def test_apply_if_finite_rejects_a_step_and_goes_on():
+def test_apply_if_finite_rejects_a_step_and_continues():
     tx = optax.apply_if_finite(SCAPE(skip_nonfinite=False), 3)
     params, update = make_params(), jax.jit(tx.update)
     bad = make_grads(params, 0)

@@ -79,13 +79,13 @@ def take_over(reference, state):
         pytest.param((8, 1, 130, 8), 2, marks=long),  # no strong direction of the shorter side
     ],
 )
-def test_it_takes_the_steps_of_the_reference(shape, bits):
+def test_xla_matches_reference(shape, bits):
     follow_the_reference(shape, bits)
 
 
 @needs_triton
 @pytest.mark.parametrize(("shape", "bits"), [(SHAPE, 2), ((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
-def test_the_triton_kernels_take_them(shape, bits):
+def test_triton_matches_reference(shape, bits):
     with _dispatch.interpret_mode():
         follow_the_reference(shape, bits, implementation="triton")
 
@@ -104,7 +104,7 @@ def follow_the_reference(shape, bits, **options):
 
 
 @pytest.mark.parametrize("bits", [1, pytest.param(2, marks=long)])
-def test_the_plain_form_takes_them_too(bits):
+def test_plain_version_matches_reference(bits):
     reference, step = (
         reference_compress.Compress(SHAPE, bits),
         jax.jit(plain.compress_step, static_argnames="bits"),
@@ -123,7 +123,7 @@ def error_of(mean, grads):
     return np.linalg.norm(mean - grads.mean(0)) / np.linalg.norm(grads.mean(0))
 
 
-def test_it_learns_the_strong_directions_and_loses_nothing():
+def test_subspace_is_learned_and_error_feedback_loses_nothing():
     steps = gradients(SHAPE, 30)
     means, state = run(steps)
     assert error_of(means[0], steps[0]) > 0.35 > 0.25 > error_of(means[-1], steps[-1])
@@ -155,7 +155,7 @@ def test_gradients_of_zero_for_a_long_time_change_nothing_later():
 
 
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
-def test_what_is_not_finite_reaches_all_and_stays_in_no_state(bad):
+def test_non_finite_gradient_reaches_all_workers_but_no_state(bad):
     first, second = gradients(SHAPE, 2)
     _, before = run([first])
     second[2, 0, 90, 1] = bad
@@ -173,12 +173,12 @@ def test_the_step_after_a_spike_is_sound(workers):
 
 
 @pytest.mark.parametrize("power", [-40, 40])
-def test_the_size_of_the_gradients_does_not_matter(power):
+def test_compression_is_scale_invariant(power):
     steps, factor = gradients(SHAPE, 2), np.float32(2.0**power)
     assert_nearly_all_close(run(factor * steps)[0][-1] / np.float64(factor), run(steps)[0][-1])
 
 
-def test_one_worker_gets_its_gradient_and_what_others_have_left():
+def test_single_worker_gets_its_gradient_plus_the_residual():
     steps = gradients(SHAPE, 3)
     _, state = run(steps[:1])
     means, _ = run(steps[1:, :1], state=scape_jax.resize_workers(state, 1))
@@ -211,7 +211,7 @@ def like(shapes, *lead):
 
 
 @long
-def test_every_kind_of_parameter_arrives():
+def test_every_parameter_shape_is_exchanged():
     rng = np.random.default_rng(0)
     steps = [
         jax.tree.map(lambda x: rng.standard_normal(x.shape, np.float32), like(MODEL, 3)) for _ in range(3)
@@ -245,6 +245,6 @@ def test_other_bits_are_refused(bits):
         scape_jax.compress(bits=bits)
 
 
-def test_an_implementation_that_it_does_not_have():
+def test_an_implementation_that_it_does_not_have_is_refused():
     with pytest.raises(ValueError, match="None, 'xla' or 'triton' for compress, got 'pallas'"):
         scape_jax.compress(implementation="pallas")

@@ -52,7 +52,7 @@ def assert_learns_alike(losses, dense):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", CHAINS)
-def test_a_chain_learns_as_before_in_a_step_of_ones_own(name):
+def test_a_chain_learns_as_before_in_a_user_step(name):
     tx = compressed(CHAINS[name]())
     with jax.set_mesh(mesh_of()):
         _, _, losses = trained(tree_step(tx), tree(), tx.init(tree()), STEPS)
@@ -60,7 +60,7 @@ def test_a_chain_learns_as_before_in_a_step_of_ones_own(name):
 
 
 @pytest.mark.parametrize("name", marked_long(CHAINS, *list(CHAINS)[1:]))
-def test_the_ready_made_step_takes_it(name):
+def test_make_train_step_accepts_compress(name):
     step = scape_jax.make_train_step(tree_loss, compressed(CHAINS[name]()), mesh_of())
     step.abstract_state(tree())
     assert step.wire_bytes() == scape_jax.compress().wire(tree(), num_workers=4)
@@ -68,7 +68,7 @@ def test_the_ready_made_step_takes_it(name):
 
 @long
 @pytest.mark.parametrize("kind", ["auto", "explicit"])
-def test_with_fsdp_in_a_step_of_ones_own(kind):
+def test_user_step_with_fsdp_sends_a_tenth_of_the_bytes(kind):
     with jax.set_mesh(mesh_of(kind, data=2, fsdp=2)):
         specs = {"in": P(None, "fsdp"), "bias": P(), "out": P()} if kind == "auto" else P()
         params, step = jax.device_put(tree(), specs), tree_step(compressed())
@@ -83,7 +83,7 @@ def test_with_fsdp_in_a_step_of_ones_own(kind):
 
 @long
 @pytest.mark.parametrize("where", ["devices", "shared", "fsdp", "two axes"])
-def test_in_the_ready_made_step(where):
+def test_make_train_step_learns_like_dense(where):
     axis = ("a", "b") if where == "two axes" else "data"
     mesh, options = {
         "devices": (mesh_of(), {}),
@@ -101,7 +101,7 @@ def test_in_the_ready_made_step(where):
 
 
 @long
-def test_all_workers_skip_alike_behind_it_and_fewer_go_on():
+def test_workers_skip_together_and_resume_with_fewer():
     """The optimizer behind must get the mean loss: by its own, one worker would skip a spike alone."""
     tx = compressed(scape_jax.adamw(3e-3, skip_spike=1.0))
     step = scape_jax.make_train_step(tree_loss, tx, mesh_of())
@@ -119,7 +119,7 @@ def test_all_workers_skip_alike_behind_it_and_fewer_go_on():
 
 
 @long
-def test_in_islands():
+def test_compress_trains_in_islands():
     islands = gasloc_jax.shared_mesh({"worker": 2, "data": 2}, jax.devices()[:1])
     outer = gasloc_jax.gasloc(optax.sgd(1.0), axis_name="worker")
     run_round = gasloc_jax.make_round(gasloc_jax.make_local_step(tree_loss, compressed()), outer, islands)
@@ -132,7 +132,7 @@ def test_in_islands():
 
 
 @long
-def test_with_a_sharded_nnx_module():
+def test_compress_trains_a_sharded_nnx_module():
     with jax.set_mesh(mesh_of(data=2, model=2)):
         model = own_steps.Module(nnx.Rngs(0), sharded=True)
         optimizer = nnx.Optimizer(model, compressed(), wrt=nnx.Param)
@@ -163,7 +163,7 @@ def test_lora_learns_as_before():
 
 
 @long
-def test_with_bfloat16_parameters():
+def test_bfloat16_parameters_get_a_float32_residual():
     narrow, tx = optax.tree.cast(tree(), jnp.bfloat16), optax.sgd(0.3, momentum=0.9)
     dense = dense_losses(tx, narrow)
     with jax.set_mesh(mesh_of()):
@@ -173,7 +173,7 @@ def test_with_bfloat16_parameters():
 
 
 @long
-def test_under_pmap_it_takes_the_steps_of_a_step_of_ones_own():
+def test_pmap_matches_a_jitted_user_step():
     tx, devices = compressed(optax.sgd(0.3)), jax.devices()[:4]
 
     @functools.partial(jax.pmap, axis_name="data", devices=devices)
@@ -195,7 +195,7 @@ def traced(tx):
         jax.eval_shape(tree_step(tx), tree(), jax.eval_shape(tx.init, tree()), batch_of(0))
 
 
-def test_a_second_exchange_behind_it_is_not_silent():
+def test_second_exchange_after_compress_is_reported():
     with pytest.warns(UserWarning, match="a second time.*without axis_name"):
         traced(compressed(scape_jax.adamw(1e-3, axis_name="data")))
 
@@ -205,6 +205,6 @@ def test_a_second_exchange_behind_it_is_not_silent():
     [optax.chain(optax.clip_by_global_norm(1.0), compressed()), optax.MultiSteps(compressed(), 2)],
     ids=["clipping", "MultiSteps"],
 )
-def test_what_must_stand_behind_it_says_so(tx):
+def test_transformation_that_must_follow_compress_is_refused_before_it(tx):
     with pytest.raises(ValueError, match=r"With scape_jax\.compress, put it after that"):
         traced(tx)

@@ -132,7 +132,7 @@ def test_params_may_be_left_out_without_weight_decay(name):
 
 
 @every_optimizer
-def test_optax_tree_utilities(name):
+def test_optax_tree_utilities_work_on_the_state(name):
     tx, params = TABLE[name](None), make_params()
     state = run(name).states[-1]
     # map_params finds what is like the parameters; an identity must give the state back.
@@ -189,7 +189,7 @@ def test_chain_changes_nothing(name):
 
 @pytest.mark.parametrize("name", ["scale_by_adams", "adams", "scape leaf index stale", "topk adams"])
 @pytest.mark.long
-def test_update_under_vmap(name):
+def test_update_works_under_vmap(name):
     """Two independent runs at once, as in a sweep over seeds, equal one run each."""
     tx, params = TABLE[name](None), make_params()
     grads = [make_grads(params, seed) for seed in range(2)]

@@ -70,7 +70,7 @@ def test_two_steps_average_to_the_exact_vote() -> None:
     assert np.linalg.norm(ties, 2) < 10
 
 
-def test_compiled_collectives_carry_the_bytes_of_the_ledger() -> None:
+def test_compiled_collectives_carry_the_bytes_of_wire_bytes() -> None:
     tx, params = scape_jax.distributed_lion(0.01, axis_name="data"), {"w": jnp.ones((40, 70))}
     update = jax.shard_map(
         lambda g: tx.update({"w": g[0]}, tx.init(params))[0],

@@ -83,7 +83,7 @@ def bits(state):
         *(pytest.param(*x, marks=long) for x in [(1, 2, "bitmap"), (2, 4, "bitmap"), (4, 3, "index")]),
     ],
 )
-def test_nothing_that_waits_is_lost(before, after, codec):
+def test_resizing_loses_no_residual(before, after, codec):
     tx = scape(codec)
     params, state = trained(tx, before)
     new = jax.device_get(scape_jax.resize_workers(state, after, block_size=BLOCK))
@@ -145,7 +145,7 @@ def test_rows_go_to_their_new_owners(options):
         np.testing.assert_allclose(exact[1][name], x, rtol=1e-5, atol=1e-6)
 
 
-def test_other_states_and_any_nesting():
+def test_nested_states_of_other_methods_are_resized():
     tx = optax.chain(scape_jax.topk_gradients(0.1, axis_name="data", block_size=BLOCK), optax.trace(0.9))
     _, state = trained(tx, 4)
     new = jax.device_get(scape_jax.resize_workers(state, 3))
@@ -160,7 +160,7 @@ def test_other_states_and_any_nesting():
     assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, 4)), state)
 
 
-def test_bad_numbers():
+def test_invalid_worker_counts_are_refused():
     with pytest.raises(ValueError, match="num_workers must be"):
         scape_jax.resize_workers((), 0)
     with pytest.raises(ValueError, match="selection must be"):
@@ -175,7 +175,7 @@ def test_bad_numbers():
 
 
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 7])
-def test_the_mean_of_numbers(after):
+def test_resizing_keeps_the_mean(after):
     x = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)
     found = np.asarray(resize_worker_axis(x, after))
     assert found.shape == (after, 5)

@@ -84,14 +84,14 @@ NO_KERNEL = [
 
 
 @pytest.mark.parametrize(("options", "message"), BAD_SCAPE, ids=str)
-def test_bad_setting_of_scape(options, message):
+def test_bad_setting_of_scape_is_refused(options, message):
     for make in (functools.partial(scape_jax.scape, 1e-3), scape_jax.scale_by_scape):
         with raises(ValueError, message):
             make(**options)
 
 
 @pytest.mark.parametrize(("options", "message"), NO_KERNEL, ids=str)
-def test_named_kernel_that_does_not_exist(options, message):
+def test_named_kernel_that_does_not_exist_is_refused(options, message):
     with raises(NotImplementedError, "implementation='triton'", message):
         scape_jax.scape(1e-3, implementation="triton", **options)
 
@@ -132,7 +132,7 @@ OPTIMIZERS = [scape_jax.scape, *BAD_OTHERS]
 
 
 @pytest.mark.parametrize("make", OPTIMIZERS)
-def test_bad_setting_of_each_optimizer(make):
+def test_bad_setting_of_each_optimizer_is_refused(make):
     """The settings that all have, then its own."""
     common = [
         (
@@ -149,7 +149,7 @@ def test_bad_setting_of_each_optimizer(make):
             make(**{"learning_rate": 1e-3, **options})
 
 
-def test_bad_arguments_of_wire_bytes():
+def test_bad_arguments_of_wire_bytes_are_refused():
     params = {"w": jax.ShapeDtypeStruct((8, 8), jnp.float32)}
     for options, message in (
         ({"num_workers": 0}, "num_workers must be >= 1, got 0"),
@@ -168,13 +168,13 @@ def test_bad_arguments_of_wire_bytes():
 @pytest.mark.parametrize(
     ("axis", "given"), [(("data", "model"), "'model'"), (None, "None")], ids=["unknown", "none"]
 )
-def test_axis_not_in_the_mesh(axis, given):
+def test_axis_not_in_the_mesh_is_refused(axis, given):
     with raises(ValueError, "axis_name must name", f"got {given}", "('data',)", "Use one of these"):
         step_of(SCAPE(axis_name="data"), axis_name=axis)
 
 
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams])
-def test_axis_is_not_bound(make):
+def test_unbound_axis_is_refused(make):
     """update (and SCAPE's init) outside shard_map, or under a mesh without the axis."""
     tx, params = make(1e-3, axis_name="data"), make_params()
     with raises(ValueError, "axis_name must name an axis of the mesh", "got 'data'", "jax.set_mesh", "pmap"):
@@ -184,19 +184,19 @@ def test_axis_is_not_bound(make):
 
 
 @pytest.mark.parametrize("tx", [optax.adamw(1e-3), scape_jax.scale_by_adams()], ids=["adamw", "adams"])
-def test_transformation_that_exchanges_nothing(tx):
+def test_transformation_that_exchanges_nothing_is_refused(tx):
     with raises(ValueError, "tx must exchange gradients between workers", "does not", "all_reduce_gradients"):
         step_of(tx).init(make_params())
 
 
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams])
-def test_optimizer_without_the_axis(make):
+def test_optimizer_without_the_axis_is_refused(make):
     """Without it each worker would train a model of its own, and nothing would tell."""
     with raises(ValueError, "same update", "'layer/bias'", "axis_name='data'"):
         step_of(make(1e-3)).init(make_params())
 
 
-def test_group_that_does_not_exchange():
+def test_group_that_does_not_exchange_is_refused():
     tx = optax.partition(
         {"a": SCAPE(axis_name="data"), "b": optax.sgd(0.1)}, {"layer": "a", "odd": "b", "temp": "a"}
     )
@@ -204,7 +204,7 @@ def test_group_that_does_not_exchange():
         step_of(tx).init(make_params())
 
 
-def test_memory_in_front_of_the_exchange():
+def test_stateful_transformation_before_the_exchange_is_refused():
     """It would be stored as one array but hold W values: a checkpoint would keep only one of them."""
     with raises(ValueError, "equal on all workers", "'0/trace/layer/bias'", "after the exchange"):
         step_of(optax.chain(optax.trace(0.9), SCAPE(axis_name="data"))).init(make_params())
@@ -217,13 +217,13 @@ def test_memory_in_front_of_the_exchange():
         (lambda tx: optax.apply_if_finite(tx, 3), ("apply_if_finite", "forever", "skip_nonfinite=True")),
     ],
 )
-def test_wrappers_that_look_at_local_gradients(wrap, parts):
+def test_wrappers_that_look_at_local_gradients_are_refused(wrap, parts):
     """Each worker would decide for itself, and those that exchange would wait for those that do not."""
     with raises(ValueError, "same on all workers", *parts):
         step_of(optax.chain(wrap(SCAPE(axis_name="data")))).init(make_params())
 
 
-def test_bad_accumulation():
+def test_bad_accumulation_is_refused():
     with raises(ValueError, "accumulate must be a whole number >= 1, got 0"):
         step_of(SCAPE(axis_name="data"), accumulate=0)
 
@@ -290,7 +290,7 @@ BAD_BATCHES = {
 
 
 @pytest.mark.parametrize("name", BAD_BATCHES)
-def test_batch_that_does_not_divide(name):
+def test_batch_that_does_not_divide_is_refused(name):
     batch, message = BAD_BATCHES[name]
     step, params = step_of(SCAPE(axis_name="data"), accumulate=3), make_params()
     with raises(ValueError, "batch must be ", message):
@@ -343,7 +343,7 @@ FOREIGN = {
 
 
 @pytest.mark.parametrize("name", FOREIGN)
-def test_state_that_is_not_the_steps_own(name):
+def test_state_of_another_step_is_refused(name):
     make, parts = FOREIGN[name]
     step, state = own_step()
     params, state, batch = make_params(), make(state), {"x": np.ones((8, 2))}
@@ -353,7 +353,7 @@ def test_state_that_is_not_the_steps_own(name):
 
 
 @pytest.mark.parametrize("make", [SCAPE, functools.partial(scape_jax.demo, 1e-3, block_size=32)])
-def test_state_of_other_workers(make):
+def test_state_of_other_workers_is_refused(make):
     """Else the residuals of half of the workers would be dropped."""
     tx, params = make(axis_name="data"), {"w": jnp.ones((32, 32))}
     state = scape_jax.make_train_step(never_traced, tx, make_mesh(8)).abstract_state(params)
@@ -374,14 +374,14 @@ def test_state_of_other_workers(make):
 
 
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams, scape_jax.onebit])
-def test_state_of_another_model_without_the_step(make):
+def test_state_of_another_model_without_the_step_is_refused(make):
     """One row of moments would be broadcast to all rows of a gradient."""
     tx, small, params = make(1e-3), {"w": jnp.ones((1, 32))}, {"w": jnp.ones((32, 32))}
     with raises(ValueError, "must be this worker's shard", "/w' has shape (", "32)"):
         jax.eval_shape(tx.update, params, jax.eval_shape(tx.init, small), params)
 
 
-def test_parameters_of_another_model():
+def test_parameters_of_another_model_are_refused():
     step, state = own_step()
     for params, found in (
         ({"w": jnp.ones(2)}, "it lacks 'layer/"),
@@ -391,7 +391,7 @@ def test_parameters_of_another_model():
             step(params, state, {"x": np.ones((8, 2))})
 
 
-def test_states_that_cannot_be_resized():
+def test_states_that_cannot_be_resized_are_refused():
     _, state = own_step()
     with raises(ValueError, "a ScaleByScapeState from inside a round", "Round.resize"):
         scape_jax.resize_workers(reshaped(state, lambda s: (2, *s)), 2)
@@ -399,7 +399,7 @@ def test_states_that_cannot_be_resized():
         scape_jax.resize_workers(one_workers(state), 2)
 
 
-def test_wire_bytes_before_init():
+def test_wire_bytes_before_init_is_refused():
     with raises(ValueError, "wire_bytes needs the parameters' shapes", "init(params)"):
         step_of(SCAPE(axis_name="data")).wire_bytes(1)
 

@@ -37,7 +37,7 @@ def gradient(step: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("name", MAKE)
-def test_float16_parameters_and_no_eps(name: str) -> None:
+def test_float16_without_eps_takes_finite_steps(name: str) -> None:
     """Steps are finite and of the size of the learning rate; entries whose gradients are all zero stand still."""
     tx = MAKE[name](**({} if name in ("demo", "distributed_lion") else {"eps": 0.0}))
     start = params = {"w": jnp.ones(SHAPE, jnp.float16)}
@@ -53,7 +53,7 @@ def test_float16_parameters_and_no_eps(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MAKE)
-def test_a_gradient_that_is_not_finite_never_waits(name: str) -> None:
+def test_non_finite_gradient_stays_in_no_buffer(name: str) -> None:
     """If such steps are taken, no buffer keeps it, and the norm of that step is NaN."""
     tx = MAKE[name](skip_nonfinite=False)
     params = {"w": jnp.ones(SHAPE)}

@@ -40,7 +40,7 @@ def run(loss: Any, tx: Any, params: Any, workers: int, accumulate: int) -> Any:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
-def test_frozen_parameters(workers, accumulate):
+def test_frozen_parameters_act_as_constants(workers, accumulate):
     """The other parameters go as if the frozen ones were constants of the loss function."""
     start = make_params()
     scape = scape_jax.scape(0.01, density=0.25, block_size=32, axis_name="data")

@@ -52,7 +52,7 @@ HAND_CHECKED = [
 
 
 @pytest.mark.parametrize(("bias_correction", "b2", "values"), HAND_CHECKED)
-def test_adams_by_hand(bias_correction: str, b2: float, values: dict[int, str]) -> None:
+def test_adams_matches_hand_calculation(bias_correction: str, b2: float, values: dict[int, str]) -> None:
     """u_t of a constant unit gradient, b1 = .9, eps = 0, to the digits that were worked out by hand."""
     tx = scape_jax.scale_by_adams(b1=0.9, b2=b2, eps=0.0, bias_correction=bias_correction)
     settings = reference.Settings(b2=b2, eps=0.0, bias_correction=bias_correction)
@@ -86,7 +86,7 @@ def eight() -> dict[str, Any]:
     return {"params": params, "batches": batches, "records": records, "states": scape_states(records)}
 
 
-def test_conservation(eight: dict) -> None:
+def test_momentum_plus_residual_is_conserved(eight: dict) -> None:
     """mean_n e_t + m_t = b1 m_{t-1} + (1-b1) mean_n g_t + mean_n e_{t-1}: no mass is lost."""
     b1 = 0.9
     m = {path: np.zeros(shape, np.float64) for path, shape in SHAPES.items()}

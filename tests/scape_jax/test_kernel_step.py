@@ -79,20 +79,20 @@ def assert_same(got, want):
 
 @pytest.mark.parametrize("case", marked_long(CASES, "bitmap, bfloat16 payload, no decay"))
 @long
-def test_same_masks_and_numbers(on_gpu, case):
+def test_kernels_match_xla(on_gpu, case):
     """Four workers; a dense step, then sparse ones, in which every worker's buffer differs."""
     shapes = SHAPES if case == "default" else LEAVES
     got = steps(4, 4, shapes, **CASES[case])
     assert_same(got, steps(4, 4, shapes, implementation="xla", **CASES[case]))
 
 
-def test_only_dense_leaves(on_gpu):
+def test_kernel_step_works_with_only_dense_leaves(on_gpu):
     shapes = {"norm": (4, 32), "bias": (70,)}
     assert_same(steps(2, 2, shapes), steps(2, 2, shapes, implementation="xla"))
 
 
 @pytest.mark.parametrize("settings", [{}, pytest.param({"density_warmup_steps": 3}, marks=long)], ids=str)
-def test_one_worker(on_gpu, settings):
+def test_single_worker_matches_xla(on_gpu, settings):
     """No collective is left, and the pass that writes the parameters also selects the next mask."""
     assert_same(steps(1, 4, **settings), steps(1, 4, implementation="xla", **settings))
 
@@ -101,14 +101,14 @@ def test_one_worker(on_gpu, settings):
 @pytest.mark.parametrize(
     "kind", [pytest.param("pallas", marks=needs_pallas), pytest.param("triton", marks=needs_triton)]
 )
-def test_the_kernels_themselves(kind, workers):
+def test_interpreted_kernels_equal_xla(kind, workers):
     """Named and interpreted, through the whole step."""
     with _dispatch.interpret_mode():
         got = steps(workers, staleness_power=1.0, implementation=kind)
     assert_same(got, steps(workers, staleness_power=1.0, implementation="xla"))
 
 
-def test_bfloat16_parameters_and_gradients(on_gpu):
+def test_bfloat16_parameters_and_gradients_equal_xla(on_gpu):
     """Both engines round the parameters to bfloat16 once a step; the state stays float32."""
     params = jax.tree.map(lambda x: x.astype(jnp.bfloat16), make_params(shapes=LEAVES))
 
@@ -160,7 +160,7 @@ def plain_updates(name):
 
 @pytest.mark.parametrize("check_vma", [False, pytest.param(True, marks=long)])
 @pytest.mark.parametrize("name", UPDATES)
-def test_updates_in_a_users_shard_map(on_gpu, name, check_vma):
+def test_updates_in_a_users_shard_map_equal_xla(on_gpu, name, check_vma):
     """Dense updates instead of parameters; under check_vma types must prove that they are equal on all workers."""
     got, state = updates_of(UPDATES[name](), check_vma)
     want, want_state = plain_updates(name)
@@ -169,7 +169,7 @@ def test_updates_in_a_users_shard_map(on_gpu, name, check_vma):
 
 
 @long
-def test_updates_of_one_worker_under_check_vma(on_gpu):
+def test_updates_of_one_worker_under_check_vma_equal_xla(on_gpu):
     """Its dense and its sparse step select in different ways, and their results must have the same types."""
     got, state = updates_of(UPDATES["scape"](), True, 3, workers=1)
     want, want_state = updates_of(UPDATES["scape"](implementation="xla"), False, 3, workers=1)

@@ -40,7 +40,7 @@ def by_the_paper(workers):
     return params
 
 
-def test_it_is_short_and_uses_public_names_alone():
+def test_example_is_short_and_uses_only_public_names():
     with open(example.__file__, encoding="utf-8") as file:
         source = file.read()
     nodes = list(ast.walk(ast.parse(source)))
@@ -50,7 +50,7 @@ def test_it_is_short_and_uses_public_names_alone():
 
 
 @pytest.mark.parametrize("where", marked_long(["own step", "ready-made", "shared"], "ready-made", "shared"))
-def test_it_takes_the_papers_steps(where):
+def test_powersgd_matches_the_paper(where):
     if where == "own step":
         with jax.set_mesh(mesh_of()):
             found, *_ = trained(tree_step(chained()), tree(), chained().init(tree()), STEPS)
@@ -63,7 +63,7 @@ def test_it_takes_the_papers_steps(where):
 
 
 @long
-def test_its_bytes_a_skipped_step_and_other_workers():
+def test_powersgd_counts_bytes_skips_and_resizes():
     step = scape_jax.make_train_step(tree_loss, chained(), mesh_of())
     params, state, _ = trained(step, tree(), step.init(tree()), 1)
     sent = scape_jax.traffic(step.lower(params, state, batch_of(0)).compile())["data"]
@@ -79,7 +79,7 @@ def test_its_bytes_a_skipped_step_and_other_workers():
 
 
 @long
-def test_with_fsdp():
+def test_powersgd_trains_with_fsdp():
     with jax.set_mesh(mesh_of(data=2, fsdp=2)):
         params, step = (
             jax.device_put(tree(), {"in": P("fsdp"), "bias": P(), "out": P("fsdp")}),
@@ -89,7 +89,7 @@ def test_with_fsdp():
     assert losses[-1] < 0.8 * losses[0]
 
 
-def test_mistakes_of_an_author():
+def test_malformed_method_is_refused():
     def make(state=PowerSGDState, step=lambda grads, fields, params, count: (grads, {}), **options):
         return scape_jax.make_method(state, step, lambda params, workers: 0, axis_name=None, **options)
 

@@ -36,7 +36,7 @@ def test_one_worker_needs_4_bytes_and_2_bits_a_parameter(density: float) -> None
     assert state_bytes_per_device(tx, 1) == [4 * P + 2 * P // 8 + SCALARS]
 
 
-def test_without_an_axis_it_is_the_same() -> None:
+def test_state_size_is_the_same_without_an_axis() -> None:
     params = jax.tree.map(
         lambda shape: np.zeros(shape, np.float32), SHAPES, is_leaf=lambda x: isinstance(x, tuple)
     )
@@ -72,7 +72,7 @@ def test_staleness_costs_one_byte_a_parameter() -> None:
     ],
     ids=["adams", "adamw", "topk adamw", "topk adams", "demo", "sparseloco", "lion", "onebit", "scape d=1"],
 )
-def test_baselines(make: Any, bytes_each: int) -> None:
+def test_baselines_have_the_expected_state_size(make: Any, bytes_each: int) -> None:
     for found in state_bytes_per_device(make(), 2):
         assert 0 < found - bytes_each * P <= SCALARS + 4
 

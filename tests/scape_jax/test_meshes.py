@@ -60,18 +60,18 @@ def default_mesh() -> Mesh:
     return mesh
 
 
-def test_default_mesh_of_jax():
+def test_explicit_mesh_matches_auto_mesh():
     assert_bit_equal(two_steps(default_mesh(), make_params(), SCAPE), automatic(SCAPE))
 
 
-def test_default_mesh_as_the_context():
+def test_explicit_context_mesh_matches_auto_mesh():
     with jax.set_mesh(default_mesh()):
         got = two_steps(default_mesh(), make_params())
     assert_bit_equal(got, automatic())
 
 
 @pytest.mark.parametrize("make_mesh", [default_mesh, lambda: Mesh(default_mesh().devices, ("data",))])
-def test_arrays_that_lie_on_the_mesh_already(make_mesh):
+def test_sharded_inputs_give_the_same_result(make_mesh):
     """However they lie: the step takes parameters whole, and batches by their rows."""
     mesh = make_mesh()
     params = jax.device_put(make_params(), NamedSharding(mesh, P("data")))
@@ -83,7 +83,7 @@ def test_arrays_that_lie_on_the_mesh_already(make_mesh):
     assert_bit_equal(got, automatic())
 
 
-def test_workers_of_several_devices_on_a_default_mesh():
+def test_multi_device_workers_match_on_explicit_mesh():
     devices = {"devices": jax.devices()[:4]}
     meshes = [jax.make_mesh((2, 2), ("data", "fsdp"), **devices)]
     meshes.append(Mesh(meshes[0].devices, meshes[0].axis_names))

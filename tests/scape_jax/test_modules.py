@@ -99,7 +99,7 @@ def test_step_is_the_one_written_by_hand(workers, accumulate):
 
 
 @pytest.mark.long
-def test_run_goes_on_after_a_restart():
+def test_run_continues_after_a_restart():
     """The model and the state hold all there is: also the random numbers of each worker go on."""
     whole = Net(nnx.Rngs(0))
     trained(whole, 2, 1, steps=4)
@@ -145,7 +145,7 @@ def test_a_skipped_step_changes_nothing():
     assert_bit_equal(values(model), before)
 
 
-def test_workers_of_several_devices():
+def test_multi_device_workers_match_single_device_workers():
     """The parameters are divided over two devices of each worker; everything else is as before."""
     ends = []
     for shape, names, specs in (((2,), ("data",), None), ((2, 2), ("data", "fsdp"), PartitionSpec("fsdp"))):
@@ -190,7 +190,7 @@ def test_what_wrt_leaves_out_is_neither_sent_nor_stored_nor_changed():
     assert step.wire_bytes().all_reduce_operand == 4 * adapters + 8
 
 
-def test_wrt_that_selects_nothing():
+def test_wrt_that_selects_nothing_is_refused():
     step = scape_jax.make_train_step(loss_fn, sgd("data"), mesh_of(1), wrt=nnx.LoRAParam)
     with pytest.raises(ValueError, match=r"wrt must select parameters.*selects none.*BatchStat, Param"):
         step.init(Net(nnx.Rngs(0)))

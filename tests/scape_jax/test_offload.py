@@ -32,7 +32,7 @@ def memory(tree):
 
 
 @pytest.mark.parametrize("sharded", [pytest.param(False, marks=long), True])
-def test_same_numbers_and_buffers_on_the_host(sharded):
+def test_offloading_is_bit_exact_and_uses_host_memory(sharded):
     found, kinds = run(True, sharded=sharded)
     wanted, usual = run(False, sharded=sharded)
     assert_bit_equal(found, wanted)
@@ -42,7 +42,7 @@ def test_same_numbers_and_buffers_on_the_host(sharded):
         assert where["mask"] == where["stats"] == usual[0]["mask"] != {"pinned_host"}
 
 
-def test_devices_without_such_memory(monkeypatch, caplog):
+def test_offloading_without_host_memory_warns(monkeypatch, caplog):
     monkeypatch.setattr("pallas_kernels.host_memory.HOST", "tape")
     tx = scape_jax.scape(1e-2, 0.1, axis_name="data")
     with pytest.raises(ValueError, match="offload needs devices with tape memory"):

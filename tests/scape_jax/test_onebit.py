@@ -86,7 +86,7 @@ def test_equals_reference(num_workers: int, options: dict) -> None:
         assert_close(owners_rows(state.momentum), want, "params", dtype=jnp.float32)
 
 
-def test_what_is_not_unsent_was_sent() -> None:
+def test_sent_part_plus_residual_is_conserved() -> None:
     """The sent part of each worker's rotated gradients, which decay while they wait, has one size in each row and lies where
     the step sends. The signs of its mean, rotated back, are the step of every parameter, 0 where as many meet.
     """
@@ -202,7 +202,7 @@ def test_nearly_equal_gradients_move_all_alike() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("after", [1, 3, 8])
-def test_other_workers_have_the_same(after: int) -> None:
+def test_resizing_preserves_the_state(after: int) -> None:
     tx = scape_jax.onebit(1e-2, block_size=BLOCK, axis_name="data")
     ((_, state, _),) = run(make_step(tx, 4), make_params(shapes=SHAPES), make_batches(4, 1, shapes=SHAPES))
     new = scape_jax.resize_workers(state, after)

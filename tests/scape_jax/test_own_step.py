@@ -49,7 +49,7 @@ def tree_by_make_train_step():
 
 
 @pytest.mark.parametrize("kind", marked_long(KINDS, "auto"))
-def test_a_tree(kind):
+def test_pytree_model_matches_make_train_step(kind):
     wanted, losses, reference = tree_by_make_train_step()
     with jax.set_mesh(mesh_of(kind)):
         tx = optax.chain(scape())
@@ -61,7 +61,7 @@ def test_a_tree(kind):
 
 
 @pytest.mark.parametrize("kind", marked_long(KINDS, "explicit"))
-def test_nnx_with_dropout_and_batch_statistics(kind):
+def test_nnx_with_dropout_and_batch_statistics_matches_make_train_step(kind):
     wanted, losses, reference = by_make_train_step(module_loss, scape(), Module(nnx.Rngs(0)), STEPS)
     with jax.set_mesh(mesh_of(kind)):
         model = Module(nnx.Rngs(0))
@@ -110,7 +110,7 @@ def linen_state(tx):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", marked_long(KINDS, "auto"))
-def test_linen_that_closes_over_its_statistics(kind):
+def test_linen_that_closes_over_its_statistics_matches_make_train_step(kind):
     with jax.numpy_rank_promotion("allow"):
         wanted, losses, _ = by_make_train_step(
             linen_loss, scape(), linen_variables(), STEPS, wrt="params", has_aux=True
@@ -151,7 +151,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("name", marked_long(OPTIMIZERS, *OPTIMIZERS.keys() - {"frozen"}))
-def test_every_optimizer(name):
+def test_every_optimizer_matches_make_train_step(name):
     wanted, _, reference = by_make_train_step(tree_loss, OPTIMIZERS[name](), tree(), 6)
     with jax.set_mesh(mesh_of()):
         tx, params = optax.chain(OPTIMIZERS[name]()), jax.device_put(tree(), P())
@@ -163,7 +163,7 @@ def test_every_optimizer(name):
 
 
 @pytest.mark.long
-def test_outside_jit_and_without_a_mesh_in_the_context():
+def test_step_works_outside_jit_without_a_context_mesh():
     wanted, *_ = by_make_train_step(tree_loss, scape(), tree(), 2)
     tx, params = optax.chain(scape()), jax.device_put(tree(), jax.NamedSharding(mesh_of(), P()))
     params, *_ = trained(tree_step(tx).__wrapped__, params, tx.init(params), 2)
@@ -171,7 +171,7 @@ def test_outside_jit_and_without_a_mesh_in_the_context():
 
 
 @pytest.mark.long
-def test_steps_in_a_scan_from_a_state_made_in_jit():
+def test_steps_work_in_a_scan():
     wanted, *_ = tree_by_make_train_step()
     tx, batches = optax.chain(scape()), jax.tree.map(lambda *x: np.stack(x), *map(batch_of, range(STEPS)))
 
@@ -185,7 +185,7 @@ def test_steps_in_a_scan_from_a_state_made_in_jit():
 
 
 @pytest.mark.long
-def test_workers_on_two_axes():
+def test_workers_on_two_axes_match_one_axis():
     wanted, *_ = tree_by_make_train_step()
     axes = ("pod", "data")
     tx = scape(axis_name=axes)
@@ -201,7 +201,7 @@ def test_workers_on_two_axes():
 
 
 @pytest.mark.long
-def test_on_the_islands_of_gasloc():
+def test_gasloc_islands_need_an_explicit_axis():
     outer = gasloc_jax.gasloc(axis_name="worker")
     run_round = gasloc_jax.make_round(
         gasloc_jax.make_local_step(tree_loss, scape()), outer, mesh_of(worker=2, data=2)
@@ -222,7 +222,7 @@ def test_on_the_islands_of_gasloc():
 
 
 @pytest.mark.long
-def test_pmap_by_the_advice_of_its_error():
+def test_pmap_works_by_the_advice_of_its_error():
     tx = optax.chain(scape())
     with pytest.raises(ValueError, match=r"jax.pmap\(tx.init, axis_name='data'\)\(replicated_params\)"):
         tx.init(tree())

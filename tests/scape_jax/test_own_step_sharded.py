@@ -50,7 +50,7 @@ def share_on_a_device(tree):
 @pytest.mark.parametrize(
     "case", marked_long(CASES, *set(CASES) - {"auto tensor scape", "explicit tensor onebit"})
 )
-def test_parameters_stay_where_they_lie(case):
+def test_parameters_keep_their_sharding(case):
     kind, layout, name = case.split()
     make = lambda: scape(weight_decay=0.1) if name == "scape" else scape_jax.onebit(1e-3, axis_name="data")  # noqa: E731
     specs = LAYOUTS[layout]
@@ -73,7 +73,7 @@ def test_parameters_stay_where_they_lie(case):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_fsdp_with_the_batch_over_both_axes(kind):
+def test_fsdp_works_with_the_batch_over_both_axes(kind):
     """As the error for parameters over the workers' axis advises."""
 
     def loss_fn(params, batch):
@@ -105,7 +105,7 @@ def test_fsdp_with_the_batch_over_both_axes(kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.onebit])
-def test_one_worker_of_several_devices(make):
+def test_single_worker_fsdp_runs_and_warns(make):
     """Explicit FSDP without an axis of workers runs, and says that it saves nothing."""
 
     def run(tx, params):
@@ -132,7 +132,7 @@ class Annotated(nn.Module):
 @pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.onebit])
 @pytest.mark.parametrize("library", ["linen", "nnx"])
-def test_a_state_that_is_sharded_by_the_names_in_its_boxes(library, make):
+def test_state_is_sharded_by_flax_annotations(library, make):
     """As trainers pin it. With the names of the parameters, masks could not be sharded, and residuals would be gathered."""
     tx = optax.chain(make(1e-3, axis_name="data"))
 

@@ -17,7 +17,7 @@ W, STEPS = 4, 10
 SHAPES = {"w": (24, 64)}
 
 
-def test_scape_step_is_scape():
+def test_plain_scape_matches_fast_scape():
     options = {"density": 0.1, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}
     tx = scape_jax.scape(**options, selection="leaf", block_size=64, axis_name="data")
     params, batches = make_params(shapes=SHAPES), make_batches(W, STEPS, shapes=SHAPES)
@@ -37,7 +37,7 @@ def test_scape_step_is_scape():
 
 
 @pytest.mark.parametrize("density", [1.0, 0.25])
-def test_onebit_step_is_onebit(density):
+def test_plain_onebit_matches_fast_onebit(density):
     """With a row and a column that have no gradient, and a row of B whose gradients are nearly equal."""
     options = {"density": density, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}
     tx = scape_jax.onebit(**options, block_size=256, axis_name="data")

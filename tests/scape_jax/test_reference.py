@@ -249,7 +249,7 @@ def test_topk_equals_reference(rule: str, num_workers: int, options: dict) -> No
             assert (residual[path] == 0).sum() == num_workers * reference.keep_of(want[0].size, 0.1)
 
 
-def test_near_ties_are_told_from_wrong_choices() -> None:
+def test_near_ties_are_distinguished_from_wrong_choices() -> None:
     """The tool that forgives a swap must not forgive a wrong entry, nor a row with another count."""
     settings = reference.Settings(num_workers=1, block_size=4, density=0.5)
     scores = [np.array([1.0, 2.0, 2.0 + 1e-7, 3.0])]

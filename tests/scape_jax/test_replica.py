@@ -113,7 +113,7 @@ OPTIMIZERS = {
         pytest.param("sharded", (2, 2, 2), marks=long),
     ],
 )
-def test_same_training_as_with_whole_parameters(name, shape):
+def test_sharded_workers_match_replicated_ones(name, shape):
     mesh, tx = mesh_of(*shape), one_program(OPTIMIZERS[name](axis_name="data"))
     (division, specs), sizes = divided(mesh), dict(mesh.shape)
     step = scape_jax.make_train_step(
@@ -144,7 +144,7 @@ def test_same_training_as_with_whole_parameters(name, shape):
         assert sizes["fsdp"] * sizes["tensor"] * found[kind] == getattr(wire, f"{kind}_operand")
 
 
-def test_signs_of_parts():
+def test_sharded_onebit_nearly_matches_replicated():
     """onebit, whose steps are signs: a rounding may turn one, so all but a few parameters must be those of whole workers."""
     mesh, tx = (
         mesh_of(2, 2, 2),
@@ -186,7 +186,7 @@ def test_a_bad_gradient_on_one_device_stops_all():
     assert_bit_equal((params, state._replace(stats=before[1].stats)), before)
 
 
-def test_settings_that_cannot_work():
+def test_settings_that_cannot_work_are_refused():
     mesh, params = mesh_of(2, 2, 2), {"w": np.ones((6, 8), np.float32)}
     tx = scape_jax.adams(1e-3, axis_name="data")
 

@@ -73,7 +73,7 @@ def test_a_skipped_step_changes_nothing():
     assert_bit_equal((params, state._replace(stats=before[1].stats)), before)
 
 
-def test_what_a_worker_holds():
+def test_worker_holds_the_expected_bytes():
     """4 bytes a parameter for the residual, 8 / W for masters and moments, the masks; 2 for the working copy."""
     size, num_workers = 2**20, 8
     tx = scape_jax.scape(1e-3, 0.1, axis_name="data", sharded=True)
@@ -111,7 +111,7 @@ def test_fewer_bytes_than_the_replicated_form():
     assert sent[1].mask_bytes == sent[0].mask_bytes
 
 
-def test_outside_of_the_train_step():
+def test_sharded_scape_is_refused_outside_the_train_step():
     tx = scape_jax.scape(1e-3, 0.1, sharded=True)
     params = {"w": jnp.ones((64, 128))}
     with pytest.raises(ValueError, match=r"which no optax update can do\. Give it to"):

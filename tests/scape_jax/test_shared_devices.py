@@ -54,20 +54,20 @@ def records(name: str, mesh: Any) -> Any:
 @pytest.mark.sampled
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=long)])
 @pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[3:]))
-def test_same_parameters_state_and_metrics(name, devices):
+def test_shared_devices_match_separate_devices(name, devices):
     found = records(name, shared(devices))
     assert_close(found, records(name, make_mesh(W)), "params")
     assert_bit_equal(found[2][0], found[1][0])
 
 
 @pytest.mark.parametrize("options", [{"devices": 2}, {"together": True}], ids=str)
-def test_other_ways_to_share(options):
+def test_sharing_options_match_separate_devices(options):
     assert_close(records("onebit", shared(**options)), records("onebit", make_mesh(W)), "params")
 
 
 @long
 @pytest.mark.parametrize("devices", [1, 2])
-def test_dropout_statistics_and_weights_are_each_workers_own(devices):
+def test_dropout_statistics_and_weights_are_per_worker(devices):
     def loss_fn(model, batch):
         loss = own_models.loss_fn(model, batch)
         return loss, {"square": loss**2}
@@ -148,6 +148,6 @@ def test_a_number_of_workers_takes_the_devices_at_hand(workers, devices):
         ({"tx": scape_jax.adamw(0.01)}, "must give all workers .* the same update"),
     ],
 )
-def test_what_cannot_share_is_refused(options, message):
+def test_options_that_need_separate_devices_are_refused(options, message):
     with pytest.raises(ValueError, match=message):
         scape_jax.make_train_step(linear_loss, **{"tx": ADAMW, "mesh": 16} | options).init(make_params())

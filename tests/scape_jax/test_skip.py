@@ -145,7 +145,7 @@ def test_update_alone_adds_nothing_on_a_skip(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_loss_far_above_the_usual_one_skips_the_step(name: str) -> None:
+def test_loss_spike_skips_the_step(name: str) -> None:
     tx = METHODS[name](skip_spike=1.0)
     params = make_params(shapes=SHAPES)
     grads = {path: x[0] for path, x in make_batches(1, 1, shapes=SHAPES)[0].items()}

@@ -80,7 +80,7 @@ def warm_run() -> Run:
 # Programs ----------------------------------------------------------------------------------------------------
 
 
-def test_one_trace_for_warm_up_and_one_for_good():
+def test_step_traces_once_for_warm_up_and_once_after():
     """A weak type, a moved state or a level chosen by Python at each step would show as more traces."""
     assert [step for step in warm_run().traced_at if step] == [1, FINAL + 1]
 
@@ -283,14 +283,14 @@ def test_chained_scape_takes_the_same_steps():
     assert_close(got, plain_two_steps())
 
 
-def test_nnx_state_instead_of_a_dict():
+def test_step_accepts_nnx_state():
     state = nnx.State(jax.tree.map(nnx.Param, make_params()))
     got = two_steps(SCAPE(axis_name="data"), state, make_mesh(WORKERS))
     assert isinstance(got, nnx.State)
     assert_bit_equal(nnx.to_pure_dict(got), plain_two_steps())
 
 
-def test_workers_on_two_mesh_axes():
+def test_workers_on_two_mesh_axes_match_one_axis():
     """Owners are counted along both axes in one order by the selection and by the gather."""
     devices = np.array(jax.devices()[:WORKERS]).reshape(2, 2)
     mesh = Mesh(devices, ("host", "chip"), axis_types=(AxisType.Auto,) * 2)

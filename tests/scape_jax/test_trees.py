@@ -75,7 +75,7 @@ def by_hand(model: Any, workers: int, accumulate: int) -> tuple[Any, dict[str, A
 
 @pytest.mark.long
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
-def test_linen_with_statistics_and_dropout(workers, accumulate):
+def test_linen_matches_a_hand_written_step(workers, accumulate):
     model = make_model()
     wanted, figures = by_hand(model, workers, accumulate)
     step = step_of(linen_loss, workers, accumulate=accumulate, wrt="params", has_aux=True)
@@ -129,20 +129,20 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_wrong_auxiliary_values(name):
+def test_wrong_auxiliary_values_are_refused(name):
     loss, message = WRONG[name]
     step, params = step_of(loss, has_aux=True), {"w": X}
     with pytest.raises((TypeError, ValueError), match=re.escape(message).replace(r"\.\*", ".*")):
         step(params, step.init(params), X)
 
 
-def test_a_tuple_without_has_aux():
+def test_a_tuple_without_has_aux_is_refused():
     step, params = step_of(lambda m, b: (m["w"].sum(), {})), {"w": X}
     with pytest.raises(TypeError, match="got a tuple"):
         step(params, step.init(params), X)
 
 
-def test_state_of_another_shape():
+def test_state_of_another_shape_is_refused():
     loss = lambda m, b: (m["params"].sum(), {"seen": b})  # noqa: E731
     step, model = step_of(loss, has_aux=True, wrt="params"), {"params": X, "seen": jnp.zeros(2)}
     with pytest.raises(ValueError, match=r"must keep its shape.*'seen'.*\(2,\) to \(2, 2\)"):
@@ -150,6 +150,6 @@ def test_state_of_another_shape():
 
 
 @pytest.mark.parametrize("wrt", ["weights", lambda path, x: True])
-def test_wrt_that_names_no_entry(wrt):
+def test_wrt_that_names_no_entry_is_refused(wrt):
     with pytest.raises(ValueError, match=r"wrt must name the entry.*a dict with \['params', 'seen'\]"):
         step_of(masked, wrt=wrt).init({"params": X, "seen": X})

@@ -47,7 +47,7 @@ def assert_as_jax(loss_fn, *args, accumulate=1, batch_argnums=None, **options):
 @pytest.mark.parametrize(
     "case", marked_long(["auto 2", "explicit 1", "explicit 2"], "explicit 1", "explicit 2")
 )
-def test_auxiliary_values_are_those_of_the_whole_batch(case):
+def test_auxiliary_values_match_the_global_batch(case):
     def loss_fn(x, params, y, step):
         out = x @ params["in"] @ params["out"]
         aux = {
@@ -89,7 +89,7 @@ def test_each_worker_and_micro_batch_draws_its_own_numbers(kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["threefry2x32", "unsafe_rbg"])
-def test_raw_keys_are_told_from_other_numbers_by_their_use(kind):
+def test_raw_keys_are_recognized_by_their_use(kind):
     def step(params, batch, key, pair):
         def loss_fn(params, batch, key):
             rows = jnp.zeros(len(batch["x"]))
@@ -105,7 +105,7 @@ def test_raw_keys_are_told_from_other_numbers_by_their_use(kind):
 
 
 @pytest.mark.long
-def test_nnx_objects_among_the_arguments_and_a_filter():
+def test_nnx_objects_among_the_arguments_and_a_filter_are_accepted():
     @nnx.jit
     def step(model, optimizer, rngs, batch):
         def loss_fn(model, rngs, *, batch):
@@ -126,7 +126,7 @@ def test_nnx_objects_among_the_arguments_and_a_filter():
 
 
 @pytest.mark.long
-def test_a_tuple_of_modules_and_variables_as_arguments():
+def test_a_tuple_of_modules_and_variables_as_arguments_are_accepted():
     def run(value_and_grad):
         @nnx.jit
         def step(modules, shift, keys, x):
@@ -186,7 +186,7 @@ doubled_gradient.defvjp(lambda x: (x, None), lambda _, g: (2 * g,))
         "explicit sharding",
     ),
 )
-def test_a_model_whose_annotations_name_the_workers_axis(case):
+def test_a_model_whose_annotations_name_the_workers_axis_matches_jax(case):
     """With an embedding, layers in a scan under remat, a rule of its own for a gradient, and a shard_map."""
     kind, form = case.split()
     mesh = mesh_of(kind, data=2, model=2)
@@ -227,7 +227,7 @@ def test_a_named_sharding_that_jax_would_refuse_only_when_it_compiles():
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_our_own_decoder(kind):
+def test_our_own_decoder_matches_jax(kind):
     config = dataclasses.replace(models.preset("tiny"), vocab_size=64)
     params, loss_fn = models.init_params(config), models.loss_fn(config)
     batch = {"tokens": np.random.default_rng(0).integers(64, size=(8, 9), dtype=np.int32)}
@@ -237,7 +237,7 @@ def test_our_own_decoder(kind):
     assert_close((loss, mean_over_workers(grads)), (wanted, jax.tree.leaves(dense)), "model")
 
 
-def test_arguments_that_are_no_batch_are_told_apart_by_the_advice():
+def test_arguments_that_are_no_batch_are_distinguished_by_the_advice():
     def loss_fn(params, shift, batch):
         return tree_loss(params, {"x": batch["x"] + shift[None], "y": batch["y"]})
 
@@ -271,12 +271,12 @@ BAD_CALLS = {
 
 
 @pytest.mark.parametrize("words", BAD_CALLS)
-def test_bad_calls(words):
+def test_bad_calls_are_refused(words):
     with jax.set_mesh(mesh_of()), pytest.raises((ValueError, TypeError, KeyError), match=words):
         BAD_CALLS[words]()
 
 
-def test_an_equinox_module_as_equinox_takes_it():
+def test_equinox_module_matches_equinox():
     layers = eqx.nn.MLP(64, 64, 64, 1, key=jax.random.key(0)), eqx.nn.Dropout(0.0)
     model, tx = eqx.nn.Sequential(layers), scape_jax.all_reduce_gradients("data", None)
 

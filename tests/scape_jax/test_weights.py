@@ -69,7 +69,7 @@ def test_a_gradient_that_is_not_finite_stays_so():
     assert np.isnan(loss) and np.isnan(grads["w"]).all()
 
 
-def test_bytes_only_where_there_are_weights():
+def test_weights_add_bytes_only_when_present():
     def none_here(params, batch):
         return loss_fn(params, batch)
 

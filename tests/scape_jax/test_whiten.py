@@ -47,7 +47,7 @@ def whitened(grads, **options):
     return found, state
 
 
-def test_the_plain_form_follows_the_reference():
+def test_the_plain_version_follows_the_reference():
     workers = [reference_whiten.Whitening((12, 20), every=3) for _ in range(2)]
     state = jnp.zeros((2, 12, 12)), jnp.zeros((2, 12, 12)), jnp.zeros((2, 20))
     step = jax.jit(plain.whiten_step, static_argnames="every")
@@ -57,7 +57,7 @@ def test_the_plain_form_follows_the_reference():
         assert error(x, np.stack([w.step(own) for w, own in zip(workers, g, strict=True)])) < 3e-4
 
 
-def test_the_library_follows_the_plain_form_and_the_reference(either_form):
+def test_the_library_follows_the_plain_version_and_the_reference(either_form):
     shapes = {"wide": (12, 20), "tall": (20, 12), "stacked": (3, 8, 8), "embed": (20, 12)}
     grads = [
         {name: uneven(t, *shape) for name, shape in shapes.items()} | {"norm": uneven(t, 3, 8), "v": np.ones(3, np.float32)}
@@ -91,7 +91,7 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
     ("form", "least"), [(roots.inverse_root_by_newton_schulz, 0.98), (roots.inverse_root_by_eigh, 0.9)]
 )
 @pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
-def test_roots_are_those_of_the_reference(size, rank, form, least, monkeypatch):
+def test_roots_match_the_reference(size, rank, form, least, monkeypatch):
     for name in ("inverse_root_by_newton_schulz", "inverse_root_by_eigh"):
         monkeypatch.setattr(roots, name, form)
     inverse_root = jax.jit(lambda *arguments: roots.inverse_root(*arguments))  # traced anew for each form
@@ -142,7 +142,7 @@ def test_odd_gradients_do_no_harm(either_form):
     assert all(np.isfinite(np.float32(x)).all() for x in jax.tree.leaves((state, found[5:-5])))
 
 
-def test_how_the_parameters_of_flax_are_read():
+def test_flax_parameters_are_viewed_as_matrices():
     class Model(nnx.Module):
         def __init__(self, rngs):
             self.attention = nnx.MultiHeadAttention(4, 32, decode=False, rngs=rngs)
@@ -196,7 +196,7 @@ def test_a_spike_that_is_skipped_counts_as_any_other_gradient(chain):
 @pytest.mark.parametrize(
     "wrong", [{"decay": 1.0}, {"decay": -0.1}, {"eps": -1.0}, {"eps": np.nan}, {"every": 0}, {"every": 2.5}]
 )
-def test_settings_out_of_range(wrong):
+def test_settings_out_of_range_are_refused(wrong):
     with pytest.raises(ValueError, match=f"{next(iter(wrong))} must be"):
         scape_jax.whiten(**wrong)
 
@@ -229,7 +229,7 @@ def test_heads_and_layers_among_the_last_axes_are_left_alone(name):
     np.testing.assert_array_equal(updates[name], grads[name])
 
 
-def test_thin_matrices_are_not():
+def test_thin_matrices_are_whitened():
     """A warning would be an error."""
     like = {name: jax.ShapeDtypeStruct(shape, jnp.float32) for name, shape in CLEAR.items()}
     assert len(jax.tree.leaves(jax.eval_shape(scape_jax.whiten().init, like).factor)) == len(CLEAR)

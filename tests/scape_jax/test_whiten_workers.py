@@ -75,7 +75,7 @@ def test_the_reference_tells_workers_and_parts_apart():
 
 
 @pytest.mark.parametrize("where", marked_long(("devices", "shared", "sharded"), "shared"))
-def test_in_make_train_step(where):
+def test_make_train_step_matches_reference(where):
     mesh = mesh_of(data=2, model=2) if where == "sharded" else mesh_of(data=2)
     workers = scape_jax.shared_mesh({"data": 2}, jax.devices()[:1]) if where == "shared" else mesh
     step = scape_jax.make_train_step(
@@ -85,7 +85,7 @@ def test_in_make_train_step(where):
 
 
 @pytest.mark.parametrize("where", marked_long(("devices", "shared"), "shared"))
-def test_a_matrix_that_is_wide_enough_for_a_decomposition(where):
+def test_wide_matrix_matches_reference(where):
     grads = np.random.default_rng(0).standard_normal((2, 160, 192), np.float32)
     workers = mesh_of(data=2) if where == "devices" else scape_jax.shared_mesh({"data": 2}, jax.devices()[:1])
     step = scape_jax.make_train_step(lambda params, x: jnp.sum(params["w"] * x[0]), linear(), workers)
@@ -96,7 +96,7 @@ def test_a_matrix_that_is_wide_enough_for_a_decomposition(where):
 
 
 @pytest.mark.parametrize("parts", [1, pytest.param(2, marks=long)])
-def test_in_a_step_of_ones_own(parts):
+def test_user_step_matches_reference(parts):
     with jax.set_mesh(mesh_of("explicit", data=2, model=parts)):
         tx, params = linear(), jax.device_put(tree(), SPECS)
         # A product over a sharded axis must say where its result lies, or else have the whole weights.
@@ -141,7 +141,7 @@ def test_make_train_step_takes_the_chain_as_one_optimizer(name):
 
 @long
 @pytest.mark.parametrize("kind", KINDS)
-def test_nnx(kind):
+def test_nnx_step_matches_make_train_step(kind):
     make = lambda: optax.chain(scape_jax.whiten(), scape())  # noqa: E731
     _, losses, _ = by_make_train_step(module_loss, make(), Module(nnx.Rngs(0)), 6)
     with jax.set_mesh(mesh_of(kind)):
@@ -153,7 +153,7 @@ def test_nnx(kind):
 
 @long
 @pytest.mark.parametrize("kind", KINDS)
-def test_nnx_sharded_inside_the_workers(kind):
+def test_sharded_nnx_model_trains(kind):
     with jax.set_mesh(mesh_of(kind, data=2, model=2)):
         model = Module(nnx.Rngs(0), sharded=True)
         if kind == "explicit":  # whose product over a sharded axis must say where its result lies
@@ -165,7 +165,7 @@ def test_nnx_sharded_inside_the_workers(kind):
 
 
 @long
-def test_a_checkpoint_goes_on_with_the_same_or_other_workers(tmp_path):
+def test_a_checkpoint_continues_with_the_same_or_other_workers(tmp_path):
     tx = optax.chain(scape_jax.whiten(), scape())
     step = scape_jax.make_train_step(tree_loss, tx, mesh_of())
     params, state, _ = trained(step, step.place(tree()), step.init(tree()), 3)
@@ -189,7 +189,7 @@ def test_a_checkpoint_goes_on_with_the_same_or_other_workers(tmp_path):
 
 
 @long
-def test_as_the_inner_optimizer_of_rounds():
+def test_whitening_trains_inside_rounds():
     tx = optax.chain(scape_jax.whiten(), scape_jax.adamw(3e-3))
     outer = gasloc_jax.gasloc(axis_name="worker")
     round_ = gasloc_jax.make_round(gasloc_jax.make_local_step(tree_loss, tx), outer, mesh_of(worker=2))
@@ -202,7 +202,7 @@ def test_as_the_inner_optimizer_of_rounds():
     np.testing.assert_array_equal(optax.tree.get(state.inner, "WhitenState").count, [12, 12])
 
 
-def test_what_cannot_work_says_what_to_write():
+def test_unsupported_use_is_refused_with_advice():
     own = lambda params: scape_jax.value_and_grad(tree_loss, axis_name="data")(params, batch_of(0))[1]  # noqa: E731
 
     def trace(tx, gradients):

@@ -134,7 +134,7 @@ def test_baselines_closed_form_equals_the_jaxpr(num_workers: int, method: str, o
     assert found["num_all_gather"] == (1 if closed.all_gather_operand else 0)
 
 
-def test_bits_at_every_level_of_the_warm_up() -> None:
+def test_onebit_bytes_match_at_every_warm_up_level() -> None:
     """Signs of a row's entries in turn and its scale, to its owner and back, for 6 rows in all: 2 for each owner. With them
     go the flags of 6 rows and 256 columns: 3 words for each owner.
     """
@@ -152,7 +152,7 @@ def test_bits_at_every_level_of_the_warm_up() -> None:
     assert tx.wire(params, num_workers=4, step=None) == closed
 
 
-def test_messages_in_chunks_by_hand() -> None:
+def test_chunked_messages_match_hand_counts() -> None:
     """Two chunks of 64 x 64 and a bias of 48 entries, all sent where k is more: indices of 12 bits, as published."""
     params = {
         path: jax.ShapeDtypeStruct(shape, jnp.float32) for path, shape in (("w", (64, 128)), ("b", (48,)))

@@ -40,7 +40,7 @@ WRAPPED = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", marked_long(WRAPPED, "with another", "bare", "injected"))
-def test_the_final_program_and_the_bytes_are_those_of_the_optimizer_alone(name):
+def test_the_final_program_and_the_bytes_match_the_optimizer_alone(name):
     wanted, _, alone = by_make_train_step(tree_loss, warming(), tree(), 5)
     found, _, step = by_make_train_step(tree_loss, WRAPPED[name](), tree(), 5)
     assert_close(found, wanted, "params")
@@ -87,7 +87,7 @@ SHARDED = {
 
 
 @pytest.mark.parametrize("name", marked_long(SHARDED, "chain", "with another", "halves", "lamb"))
-def test_param_specs(name):
+def test_wrapped_optimizer_accepts_param_specs(name):
     (make, same, specs), mesh = SHARDED[name], mesh_of(data=2, model=2)
     wanted, *_ = by_make_train_step(tree_loss, same(), tree(), 5, mesh, param_specs=specs)
     found, _, step = by_make_train_step(tree_loss, make(), tree(), 5, mesh, param_specs=SPECS)
@@ -107,7 +107,7 @@ def test_the_bytes_of_two_optimizers_add_up():
     assert sent.most("data") == pytest.approx(step.wire_bytes().total_bytes, abs=8)
 
 
-def test_a_wrapper_that_keeps_further_arguments_to_itself():
+def test_wrapper_that_drops_extra_arguments_is_refused():
     inner = scape()
     tx = optax.GradientTransformation(
         inner.init, lambda grads, state, params: inner.update(grads, state, params)
@@ -127,7 +127,7 @@ def test_a_plateau_is_judged_by_the_mean_loss_on_every_worker():
     assert_close(metrics["loss"], jax.jit(tree_loss)(tree(), batch_of(0)), "model")
 
 
-def test_injected_hyperparameters_with_param_specs():
+def test_injected_hyperparameters_work_with_param_specs():
     def inject(*others):
         make = lambda rate: optax.chain(scape_jax.adams(rate, axis_name="data"), *others)  # noqa: E731
         return optax.inject_hyperparams(make)(1e-3)

@@ -37,7 +37,7 @@ def bench(folder, *options):
 
 
 @long
-def test_bench_of_two_processes(shaped, tmp_path):
+def test_two_process_bench_counts_the_predicted_bytes(shaped, tmp_path):
     """Every figure is there, and the interface counts the bytes that the closed form says, plus headers."""
     code, told = bench(tmp_path, "--methods", *CHOSEN, "--speeds", "20")
     assert code == 0, told

@@ -15,7 +15,7 @@ from tests.helpers import long
 from tests.scape_jax.own_steps import by_make_train_step, tree, tree_loss
 
 
-def test_the_committed_tables_are_those_of_the_committed_runs(tmp_path, capsys):
+def test_the_committed_tables_match_the_committed_runs(tmp_path, capsys):
     shutil.copy(update_docs.RESULTS / "compress" / "runs.jsonl", tmp_path)
     compress.main(compress.Settings(out=tmp_path))
     assert json.loads((tmp_path / "tables.json").read_text()) == update_docs.read("compress/tables.json")

@@ -14,7 +14,7 @@ def made(rate: float, seed: int, loss: float) -> dict:
     return {"learning_rate": rate, "seed": seed, "validation_loss": loss}
 
 
-def test_the_best_learning_rate_of_a_method():
+def test_best_learning_rate_is_picked():
     tried = (1e-3, 0, 1.9), (1e-3, 1, 1.7), (3e-3, 0, 1.5), (3e-3, 1, 1.7), (1e-2, 0, 1.0)
     runs = [made(*run) for run in tried]
     best = report.best(runs)

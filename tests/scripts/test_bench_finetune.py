@@ -38,6 +38,6 @@ def test_the_table_follows_from_the_committed_runs():
 
 
 @pytest.mark.parametrize(("settings", "said"), [({"methods": ("x",)}, "must be among"), ({}, "Give --text")])
-def test_what_is_refused(tmp_path, settings, said):
+def test_invalid_settings_are_refused(tmp_path, settings, said):
     with pytest.raises(ValueError, match=said):
         finetune.main(finetune.Settings(tmp_path, **settings))

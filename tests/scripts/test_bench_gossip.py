@@ -33,7 +33,7 @@ def held(out):
 
 
 @long
-def test_ddp_is_adamw_on_the_whole_batch(source, tmp_path):
+def test_ddp_is_adamw_on_the_global_batch(source, tmp_path):
     """Gradients that stay on their worker, or rows that no worker reads, would show here."""
     task = settings(source, tmp_path)
     found = bench.train_point(task, bench.METHODS["ddp_adamw"](0), 1, 2, average_gradients=True)
@@ -56,7 +56,7 @@ def test_ddp_is_adamw_on_the_whole_batch(source, tmp_path):
 
 
 @long
-def test_table_picture_and_going_on(source, tmp_path, capsys):
+def test_bench_reports_and_resumes(source, tmp_path, capsys):
     """A point that was finished is kept as it is, a later one joins it, another task is refused."""
     bench.main(settings(source, tmp_path, "diloco:2"))
     before = held(tmp_path)

@@ -112,7 +112,7 @@ def text(tmp_path_factory):
 
 @long
 @pytest.mark.parametrize("method", ["onebit_d0.25", "diloco_int1"])
-def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, method):
+def test_a_stopped_run_continues_and_ends_the_same(text, tmp_path, monkeypatch, method):
     run, store, stored = Run(method, **BRIEF), loop._store, []
     whole = ladder_run.train(text, tmp_path, run)
 

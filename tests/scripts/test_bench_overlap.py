@@ -5,7 +5,7 @@ import pytest
 from scripts.bench import overlap as bench
 
 
-def test_kinds_of_operations():
+def test_operations_are_classified():
     kinds = {
         "all_gather_invariant.7": "mask", "all-gather.1": "mask", "psum.7": "payload", "all-reduce.2": "payload",
         "copy.3": "compute", "ynn_fusion.75": "compute", "while.616": None, "conditional": None, "call.2": None,
@@ -13,7 +13,7 @@ def test_kinds_of_operations():
     assert {name: bench.kind(name) for name in kinds} == kinds
 
 
-def test_time_that_two_kinds_share():
+def test_overlap_of_spans_is_measured():
     mask, compute = (
         bench.joined([(3.0, 5.0), (0.0, 1.0), (1.0005, 2.0)]),
         bench.joined([(0.5, 4.0), (4.5, 9.0)]),

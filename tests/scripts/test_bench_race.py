@@ -58,7 +58,7 @@ def test_the_methods_with_rounds_are_tuned_with_the_same_effort(tmp_path):
     assert names.count(DILOCO) == names.count(GASLOC) > 10
 
 
-def test_the_clock_leaves_out_compilation_and_goes_on_at_the_steady_pace():
+def test_the_clock_leaves_out_compilation_and_continues_at_the_steady_pace():
     run = Run("SCAPE", steps=600)
     paces = {1: 99.0, 30: 2.0, 60: 1.5, 90: 1.2, 120: 1.0, 150: 0.5, 180: 0.5}
     clock = clock_of(run, [{"step": step, "tokens_per_sec": 2048 / secs} for step, secs in paces.items()])
@@ -151,7 +151,7 @@ def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, 
         ({}, "Give --text"),
     ],
 )
-def test_what_is_refused(tmp_path, settings, said):
+def test_invalid_settings_are_refused(tmp_path, settings, said):
     with pytest.raises(ValueError, match=said):
         race.main(race.Settings(tmp_path, **settings))
 

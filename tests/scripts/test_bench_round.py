@@ -9,7 +9,7 @@ from tests.helpers import long
 
 
 @long
-def test_figures_and_file(tmp_path):
+def test_bench_writes_its_results(tmp_path):
     out = tmp_path / "figures" / "round.json"
     result = bench.main(
         bench.Settings(

@@ -13,7 +13,7 @@ from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 
 @long
-def test_bench_of_four_processes(tmp_path):
+def test_four_process_bench_runs(tmp_path):
     with Cluster(4, bandwidth="1gbit") as cluster:
         if not cluster.shaped:
             pytest.skip(cluster.note)
@@ -37,6 +37,6 @@ def test_bench_of_four_processes(tmp_path):
     assert (tmp_path / "straggler.png").stat().st_size > 10_000
 
 
-def test_time_to_the_same_loss():
+def test_time_to_target_loss_is_found():
     curve = [[30.0, 1.6], [50.0, 1.5], [60.0, 1.4]]
     assert report.reached({"curve": curve}, 1.5) == 50.0 and report.reached({"curve": curve}, 1.3) is None

@@ -126,7 +126,7 @@ def test_the_tables_follow_from_the_committed_runs():
     assert whitening.tables_of(stored) == json.loads((stored / "tables.json").read_text())
 
 
-def test_choices_that_the_study_does_not_have(tmp_path):
+def test_choices_that_the_study_does_not_have_are_refused(tmp_path):
     with pytest.raises(ValueError, match="methods must be among 'AdamW', "):
         whitening.main(whitening.Settings(tmp_path, methods=("adam",)))
     with pytest.raises(ValueError, match="has no runs yet"):
@@ -171,7 +171,7 @@ def test_rivals_learn(text, tmp_path, name):
 
 @long
 @pytest.mark.parametrize("run", [small(plan.WHITENED, unlike=True), small("DiLoCo")], ids=["steps", "rounds"])
-def test_a_stopped_run_goes_on_and_ends_the_same(text, tmp_path, monkeypatch, run):
+def test_a_stopped_run_continues_and_ends_the_same(text, tmp_path, monkeypatch, run):
     whole, store, stored = runs.train(text, tmp_path, run), loop._store, []
 
     def stop_after(path, state, losses):

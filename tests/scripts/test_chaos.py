@@ -40,7 +40,7 @@ def test_unknown_kinds_are_refused(tmp_path):
 
 
 @long
-def test_a_swarm_goes_on(tmp_path, monkeypatch):
+def test_a_swarm_continues(tmp_path, monkeypatch):
     """The verdicts on time and loss belong to the long run."""
     with Cluster(1) as cluster:
         if not cluster.shaped:

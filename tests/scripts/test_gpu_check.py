@@ -42,7 +42,7 @@ def command(*arguments, secs=240, **variables):
 
 
 @long
-def test_quick_run(tmp_path):
+def test_quick_run_writes_all_tables(tmp_path):
     """The command from another folder: all tables, and every field of the JSON that a reader of results looks for."""
     out = tmp_path / "figures" / "check.json"
     ended = command("--quick", "--ops", "select_rows", "scatter_rows", "apply_pass", "--out", str(out))
@@ -124,7 +124,7 @@ def planted(op, wrong):
     ],
 )
 @long
-def test_wrong_kernel_is_told_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
+def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(OPS, "compact_rows", planted(OPS["compact_rows"], wrong))
     code, result = run(tmp_path, ["check compact_rows", "check pack_rows"], monkeypatch)
     assert code == 1
@@ -209,7 +209,7 @@ def test_out_of_time_nothing_is_started():
     assert {row["status"] for row in rows} == {"not run"}
 
 
-def test_bytes_by_hand():
+def test_byte_floors_match_hand_counts():
     """The floor of issue and paper: 20 bytes for each parameter of a step, and the masks and the payload."""
     call = OPS["apply_pass"].calls["mlp_10"]
     size = 16 * 4096 * 1536
@@ -218,7 +218,7 @@ def test_bytes_by_hand():
     assert select.moved(select.calls["mlp_1"]) == size * (4 + 1 / 8)
 
 
-def test_shapes_are_those_of_the_model():
+def test_shapes_match_the_model():
     params = models.abstract_params(models.preset("llama500m"))
     shapes = {
         jax.tree_util.keystr(path, simple=True, separator="/"): x.shape

@@ -55,7 +55,7 @@ def test_a_process_is_stopped_when_the_time_is_over(tmp_path):
 
 
 @long
-def test_it_trains_and_goes_on_where_it_was(tmp_path, monkeypatch, capsys):
+def test_it_trains_and_continues_where_it_was(tmp_path, monkeypatch, capsys):
     settings = hour.Settings(out=tmp_path, kernels=False)
     planned = [Trial(Size(1, 64, 8, 16, 20, 4e-3), method) for method in ("adamw", "gasloc")]
     for count in (1, 2):

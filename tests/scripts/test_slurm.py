@@ -39,7 +39,7 @@ def told(file, tmp_path, *arguments, code=0, **variables):
     return dict(word.removeprefix("--").split("=", 1) for word in words[:first]), words[first + 2 :], flags
 
 
-def test_there_are_jobs():
+def test_slurm_scripts_exist():
     assert [file.stem for file in JOBS] == ["gasloc551m", "llama500m"]
 
 
@@ -59,7 +59,7 @@ def test_a_job_trains_its_preset_on_eight_gpus(file, tmp_path):
     assert not (tmp_path / "scontrol").exists()
 
 
-def test_a_job_that_ran_out_of_time_is_queued_again_and_goes_on(tmp_path):
+def test_a_job_that_ran_out_of_time_is_queued_again_and_continues(tmp_path):
     _, arguments, _ = told(JOBS[0], tmp_path, code=143)
     assert arguments[0] == "--config"
     assert (tmp_path / "scontrol").read_text() == "scontrol requeue 4711\n"
@@ -80,13 +80,13 @@ def goes_on_once_it_has_begun(folder, tmp_path):
         assert told(JOBS[0], tmp_path, *flag, **again)[1][:2] == ["--resume", str(folder)]
 
 
-def test_a_job_goes_on_in_the_folder_that_it_was_given(tmp_path):
+def test_a_job_continues_in_the_folder_that_it_was_given(tmp_path):
     goes_on_once_it_has_begun(tmp_path / "my run", tmp_path)
 
 
 @long
 @pytest.mark.skipif(s3_server.PROGRAM is None, reason=s3_server.MISSING)
-def test_a_job_goes_on_in_a_bucket(tmp_path, tmp_path_factory, monkeypatch):
+def test_a_job_continues_in_a_bucket(tmp_path, tmp_path_factory, monkeypatch):
     with s3_server.Server(tmp_path_factory.mktemp("s3")) as server:
         for name, value in server.environment.items():
             monkeypatch.setenv(name, value)

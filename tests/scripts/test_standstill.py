@@ -24,7 +24,7 @@ def test_the_runs_have_settings_that_fit(method):
         ("kill", [0, 0, 0], True),  # it had ended before
     ],
 )
-def test_how_the_processes_must_end(strike, codes, right):
+def test_expected_exit_codes_are_recognized(strike, codes, right):
     assert standstill.is_right(strike, 1, codes) == right
 
 

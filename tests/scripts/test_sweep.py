@@ -29,7 +29,7 @@ def settings(source, out, **changes):
 
 
 @long
-def test_sweep_goes_on_and_grows(source, tmp_path, capsys):
+def test_sweep_continues_and_grows(source, tmp_path, capsys):
     """A finished point is never run again, a line that was cut short is, and a grown grid keeps what there is."""
     sweep.main(settings(source, tmp_path))
     path = tmp_path / "sweep.jsonl"

@@ -100,7 +100,7 @@ def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_pat
     ("other", "has_room"),
     [(["there", 40, 100], True), (["here", 40, 100], False), (["there", 40, 70], False)],
 )
-def test_the_room_for_copies_is_that_of_every_machine(other, has_room, monkeypatch):
+def test_the_room_for_copies_matches_every_machine(other, has_room, monkeypatch):
     monkeypatch.setattr(_snapshot, "available_bytes", lambda: 100)
     monkeypatch.setattr(_snapshot, "_machine_id", lambda: "here")
     monkeypatch.setattr(_snapshot, "of_all", lambda topic, own: [own, json.dumps(other)])
@@ -156,7 +156,7 @@ def test_memory_grows_by_one_copy_and_the_second_save_by_none(tmp_path):
     assert grown[1] < 0.5, grown
 
 
-def test_nothing_to_resume_from(tmp_path):
+def test_resuming_without_a_checkpoint_is_refused(tmp_path):
     with (
         Checkpoints(tmp_path) as checkpoints,
         pytest.raises(ValueError, match=r"needed, got none .* Name a run that has saved one"),
@@ -235,7 +235,7 @@ def test_longer_run_is_allowed_but_not_in_the_middle_of_density_warmup(tmp_path)
             checkpoints.restore(*make_state(mesh), settings.update(warming, {"run.steps": 40}))
 
 
-def test_parameters_alone_for_another_optimizer(tmp_path):
+def test_parameters_load_without_optimizer_state(tmp_path):
     mesh = helpers.make_mesh(4)
     params, opt_state = make_state(mesh)
     save(tmp_path, 1, params, opt_state)
@@ -299,7 +299,7 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
     assert [path.name for path in store.folder.iterdir()] == ["1"]
 
 
-def test_keys_come_back(tmp_path):
+def test_random_keys_are_restored(tmp_path):
     save(tmp_path, 1, {"a": jnp.ones(3)}, {"key": jax.random.key(7)})
     with Checkpoints(tmp_path) as checkpoints:
         found = checkpoints.restore({"a": jnp.ones(3)}, {"key": jax.random.key(0)}, CONFIG)

@@ -40,7 +40,7 @@ def steps_in(folder):
 
 
 @long
-def test_a_run_and_its_resume(backwards, tmp_path):
+def test_run_resumes_after_the_clock_is_set_back(backwards, tmp_path):
     changes = {"run.steps": 10, "checkpoint.every": 2, "checkpoint.keep": 3, "mesh.data": 2}
     config = tiny(write_corpus(tmp_path), **changes, **{"optimizer.name": "adams"})
     setup, folder = build(config), tmp_path / "run"
@@ -66,7 +66,7 @@ def test_a_run_and_its_resume(backwards, tmp_path):
     assert all(r["tokens_per_sec"] > 0 for r in again if "loss" in r)
 
 
-def test_a_step_set_aside_twice_at_one_time(monkeypatch, tmp_path):
+def test_damaged_checkpoints_with_one_timestamp_are_both_kept(monkeypatch, tmp_path):
     """An hour that comes twice: the second checkpoint of a step does not take the place of the first."""
     monkeypatch.setattr(time, "time_ns", lambda: 10**18)
     for seed in (1, 2):

@@ -57,7 +57,7 @@ def read_rows(folder):
 
 
 @long
-def test_data_parallel(four_workers, tmp_path):
+def test_data_parallel_run_resumes_with_other_workers(four_workers, tmp_path):
     data, (before, setup, folder) = 2, four_workers
     shutil.copytree(folder, tmp_path / "run")
     old = saved(setup, tmp_path / "run", 5)
@@ -79,7 +79,7 @@ def test_data_parallel(four_workers, tmp_path):
 
 
 @long
-def test_rounds(corpus, tmp_path):
+def test_run_in_rounds_resumes_with_other_workers(corpus, tmp_path):
     workers = 2
     before = tiny(corpus, **ROUNDS)
     setup, _, _ = run(before, tmp_path / "run")
@@ -100,7 +100,7 @@ def test_rounds(corpus, tmp_path):
 
 
 @long
-def test_the_drift_of_islands_that_leave_can_be_dropped(corpus, tmp_path):
+def test_the_pseudo_gradient_of_islands_that_leave_can_be_dropped(corpus, tmp_path):
     before = tiny(corpus, **ROUNDS)
     setup, _, _ = run(before, tmp_path / "run")
     old = saved(setup, tmp_path / "run", 4)
@@ -113,7 +113,7 @@ def test_the_drift_of_islands_that_leave_can_be_dropped(corpus, tmp_path):
 
 
 @long
-def test_islands_of_another_size(corpus, tmp_path):
+def test_run_resumes_with_another_island_size(corpus, tmp_path):
     """SCAPE over an island, GASLoC between them: both numbers change at once."""
     changes = ROUNDS | {
         "optimizer.name": "scape",

@@ -28,7 +28,7 @@ def folder(tmp_path):
     return tmp_path / "20"
 
 
-def test_a_whole_one_is_whole(folder):
+def test_intact_checkpoint_passes_verification(folder):
     assert damaged(folder) is None
     seal(folder)  # again
     assert damaged(folder) is None
@@ -55,7 +55,7 @@ def test_missing_and_short_files_are_found_and_new_ones_are_no_harm(folder):
     assert damaged(folder) == f"{folder / 'b/c'} is missing"
 
 
-def test_what_is_not_there_is_not_sealed(folder):
+def test_missing_checkpoint_gets_no_checksums(folder):
     """A checkpoint that could not be written: a folder with sums alone would count as one."""
     with pytest.raises(FileNotFoundError):
         seal(folder / "5")
@@ -130,7 +130,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_pa
     assert (folder / "checkpoints" / "4" / FILE).exists()
 
 
-def test_where_none_is_whole_nothing_is_loaded(finished, tmp_path):
+def test_nothing_is_loaded_if_all_checkpoints_are_damaged(finished, tmp_path):
     config, _ = finished
     folder = tmp_path / "run"
     shutil.copytree(finished[1], folder)

@@ -37,7 +37,7 @@ def stored(tmp_path_factory):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["adamw", "scape", "sharded", "onebit", "gasloc"])
-def test_a_stored_run_goes_on(name, stored, monkeypatch):
+def test_a_stored_run_continues(name, stored, monkeypatch):
     monkeypatch.chdir(stored)
     folder, expected = Path("runs", name), json.loads(Path("expected.json").read_text())[name]
     setup = build(runs.load_config(folder))
@@ -61,7 +61,7 @@ LATER = {
         *(pytest.param(commit, x, marks=long) for commit in LATER for x in LATER[commit]),
     ],
 )
-def test_a_run_of_a_later_release_goes_on(commit, name, tmp_path):
+def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     """By the command, since their workers shared one device, which only a new process can restore."""
     unpacked(f"released-{commit}", tmp_path)
     with socket.socket() as free:
@@ -76,7 +76,7 @@ def test_a_run_of_a_later_release_goes_on(commit, name, tmp_path):
 
 @long
 @pytest.mark.parametrize(("commit", "loss"), [("95c9835", 0.977935), ("ea194f9", 0.623337)])
-def test_a_users_own_step_goes_on_from_its_stored_state(commit, loss, tmp_path):
+def test_a_users_own_step_continues_from_its_stored_state(commit, loss, tmp_path):
     """The scripts use whitened SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
     folder = unpacked(f"released-{commit}", tmp_path)
     command = [sys.executable, "own_step.py"]

@@ -44,7 +44,7 @@ def test_a_run_keeps_its_tokenizer(project):
     _run_tokenizer.keep(config, folder, pytest.fail)  # a run that goes on has it already
 
 
-def test_an_origin_that_cannot_be_read_is_not_passed_over(project):
+def test_an_origin_that_cannot_be_read_is_not_ignored(project):
     (config, folder), notes = new_run(), []
     (project / "model").mkdir()
     (project / "model" / "tokenizer.json").write_text("{")
@@ -53,7 +53,7 @@ def test_an_origin_that_cannot_be_read_is_not_passed_over(project):
     assert _run_tokenizer.of_run(config, folder).name == get_tokenizer("data/mine").name
 
 
-def test_a_run_without_one_finds_it_from_its_own_folder(project, monkeypatch):
+def test_run_without_stored_tokenizer_finds_it_from_its_folder(project, monkeypatch):
     """As the released version left them: its config.json names the token files from the working folder."""
     _, folder = new_run()
     typed = (folder / "config.json").read_bytes()
@@ -74,7 +74,7 @@ def test_a_run_without_one_finds_it_from_its_own_folder(project, monkeypatch):
     assert runs.load_config("../runs/tiny-1").data.source == str(project / "data" / "mine")  # but known
 
 
-def test_what_to_do_where_it_is_lost(project):
+def test_lost_tokenizer_error_gives_advice(project):
     config, folder = new_run()
     shutil.rmtree("data")
     with pytest.raises(ValueError, match=r"has no tokenizer, and its token files .* Give .* by --tokenizer"):

@@ -35,7 +35,7 @@ def setup(corpus):
     return build(config_of(LINES[0], corpus))
 
 
-def test_each_line_wrote_the_same_run(setup, corpus):
+def test_both_jax_versions_wrote_the_same_run(setup, corpus):
     for line in LINES:
         assert f"jax{expected_of(line)['jax']}".startswith(f"{line}.")
         assert config_of(line, corpus) == setup.config
@@ -43,7 +43,7 @@ def test_each_line_wrote_the_same_run(setup, corpus):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_it_goes_on(line, setup, tmp_path):
+def test_checkpoint_resumes_under_the_other_jax_version(line, setup, tmp_path):
     folder, expected, notes = tmp_path / "run", expected_of(line), []
     shutil.copytree(FOLDER / line, folder)
     assert (folder / "checkpoints" / str(STEP) / FILE).is_file()

@@ -18,7 +18,7 @@ class Settings:
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii", "utf-8"])
-def test_output_in_an_encoding_that_lacks_characters(encoding, monkeypatch):
+def test_unencodable_output_is_replaced(encoding, monkeypatch):
     """It ended the command, in the middle of a text."""
     written = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, encoding=encoding))
@@ -27,7 +27,7 @@ def test_output_in_an_encoding_that_lacks_characters(encoding, monkeypatch):
     assert written.getvalue().decode(encoding) == ("a\ufffd日?b\n" if encoding == "utf-8" else "a???b\n")
 
 
-def test_paths_in_the_home_folder(monkeypatch, tmp_path):
+def test_tilde_is_expanded_in_paths(monkeypatch, tmp_path):
     """A shell leaves --out=~/here as it is."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(sys, "argv", ["command", "--out=~/here", "--folders", "~/a", "b", "--name", "~"])

@@ -113,7 +113,7 @@ def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypat
 
 
 @long
-def test_a_model_that_got_worse_is_told_and_a_resumed_run_knows_where_it_began(capsys):
+def test_a_model_that_got_worse_is_reported_and_a_resumed_run_knows_where_it_began(capsys):
     summary = train("--data.source", "notes", "--schedule.learning_rate", "30", "--run.steps", "3")
     said = capsys.readouterr().out
     assert (

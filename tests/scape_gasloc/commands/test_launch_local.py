@@ -97,7 +97,7 @@ def start(trace, *arguments, **settings):
     )  # fmt: skip
 
 
-def test_lines_have_the_worker_before_them(trace):
+def test_output_lines_are_prefixed_with_the_worker(trace):
     command = "import sys; print('input', repr(sys.stdin.read())); print('err', file=sys.stderr)"
     done = launch(trace, "--workers", "2", "--", *PYTHON, command)
     assert done.returncode == 0
@@ -106,7 +106,7 @@ def test_lines_have_the_worker_before_them(trace):
     assert first.startswith("2 workers") and sorted(errors) == ["[0] err", "[1] err"]
 
 
-def test_exit_code_and_words_of_the_first_failure(trace):
+def test_first_failure_sets_exit_code_and_message(trace):
     code = "import os, sys, time; os.environ['JAX_PROCESS_ID'] == '1' and sys.exit(7); time.sleep(1000)"
     done = launch(trace, "--workers", "3", "--", *PYTHON, code)
     assert done.returncode == 7 and "\nworker 1 failed with exit code 7; ending the others\n" in done.stderr
@@ -319,7 +319,7 @@ def test_jax_joins_over_the_links(trace, why_not):
     ],
 )
 @long
-def test_wrong_commands(trace, arguments, message):
+def test_wrong_commands_are_refused(trace, arguments, message):
     done = launch(trace, *arguments)
     assert done.returncode == 2 and done.stdout == ""
     assert re.match(f"error: .*{message}", done.stderr) and done.stderr.count("\n") == 1

@@ -92,7 +92,7 @@ _cli.run(lambda settings: print("word " * 10**5), dataclasses.make_dataclass("Se
         ),
     ],
 )
-def test_a_closed_pipe_ends_a_command_without_a_word(arguments):
+def test_a_closed_pipe_ends_a_command_silently(arguments):
     reader, writer = os.pipe()
     os.close(reader)
     buffered = environment() | {"PYTHONUNBUFFERED": ""}

@@ -56,7 +56,7 @@ def test_a_folder_that_an_earlier_version_made_is_found(monkeypatch, tmp_path):
         *((name, Path(name)) for name in ("s3", "c:/d", "notes:/run", "runs/gs://b", "./s3:/b", "12:30")),
     ],
 )
-def test_buckets_are_told_from_folders(typed, meant):
+def test_buckets_are_distinguished_from_folders(typed, meant):
     assert place(typed) == meant
 
 
@@ -89,7 +89,7 @@ def restored(folder, like):
 @pytest.mark.parametrize(
     "name", [ODD, *(["back\\slash", "latin\udce9"] if sys.platform == "linux" else [])], ids=ascii
 )
-def test_a_checkpoint_in_any_folder(name, tmp_path):
+def test_checkpoint_saves_under_any_folder_name(name, tmp_path):
     state = saved(tmp_path / name)
     assert (tmp_path / name / "checkpoints" / "1" / "params" / "manifest.ocdbt").is_file()
     helpers.assert_bit_equal(restored(tmp_path / name, state), state)
@@ -121,7 +121,7 @@ def scape_gasloc(folder, *arguments):
 
 
 @long
-def test_every_command_with_odd_paths(tmp_path):
+def test_every_command_accepts_odd_paths(tmp_path):
     """In the working folder and in each argument. A command that is printed can be pasted."""
     folder = tmp_path / f"{ODD} [" / "b]"
     (folder / f"{ODD} text").mkdir(parents=True)

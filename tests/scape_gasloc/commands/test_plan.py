@@ -164,7 +164,7 @@ def test_curves_are_written(tmp_path, capsys):
     assert "| method | 4 | 8 | 16 |" in text and "not measured" in text and str(out) in text
 
 
-def test_a_folder_that_cannot_be_made_is_told_before_any_work(tmp_path, capsys):
+def test_a_folder_that_cannot_be_made_is_reported_before_any_work(tmp_path, capsys):
     file = tmp_path / "file"
     file.write_text("mine")
     for out in (file, file / "below"):
@@ -271,7 +271,7 @@ def test_a_file_that_holds_no_cells_is_named_in_a_line(text, message, tmp_path, 
         ("--workers 4 --bandwidth 1gbit --optimizer.density 3", "optimizer.density must be in (0, 1], got 3"),
     ],
 )
-def test_what_does_not_fit_is_told_in_a_line(arguments, message, capsys):
+def test_what_does_not_fit_is_reported_in_a_line(arguments, message, capsys):
     assert plan.main(arguments.split()) == 2
     told = capsys.readouterr().err
     assert message in told and told.startswith("error: ") and told.count("\n") == 1
@@ -300,7 +300,7 @@ def test_train_takes_the_planned_run_with_the_flags_that_are_named(arguments, ad
     assert config == settings.update(pretrain.parse(of_train.split())[0], kernels)
 
 
-def test_a_device_by_its_name_or_its_memory():
+def test_device_is_found_by_name_or_memory():
     assert device_of("RTX 4090") == device_of("24GB")
     assert device_of("a100-80gb") == dataclasses.replace(device_of("a100"), memory_bytes=80e9)
     model = models.preset("llama134m")
@@ -328,7 +328,7 @@ def test_a_run_that_does_not_fit_does_with_the_advice(arguments, advice, capsys)
     assert lines(capsys)[-1].startswith("It fits on")
 
 
-def test_the_share_of_the_memory_that_jax_takes(capsys, monkeypatch):
+def test_plan_respects_the_jax_memory_fraction(capsys, monkeypatch):
     arguments = "--config llama500m --bandwidth 1gbit --device 48gb".split()
     assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in lines(capsys)[-1]
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")

@@ -120,7 +120,7 @@ def test_advice_on_memory_is_sound(name, available, monkeypatch):
     assert _memory.memory_problem(settings.update(config, flags)) is None
 
 
-def test_bfloat16_on_an_older_gpu_is_told(monkeypatch):
+def test_bfloat16_on_an_older_gpu_is_reported(monkeypatch):
     monkeypatch.setattr(preflight, "capability", lambda: 7.5)
     config = settings.preset("llama134m")
     assert "this one has 7.5. Use --model.dtype float32" in preflight.old_gpu(config)
@@ -143,7 +143,7 @@ def test_bfloat16_on_an_older_gpu_is_told(monkeypatch):
         ({"optimizer.implementation": "xla"}, "cpu", None),
     ],
 )
-def test_a_named_kernel_that_cannot_run_is_told_before_anything_is_compiled(
+def test_a_named_kernel_that_cannot_run_is_reported_before_anything_is_compiled(
     monkeypatch, changes, platform, told
 ):
     monkeypatch.setattr(jax, "default_backend", lambda: platform)
@@ -152,7 +152,7 @@ def test_a_named_kernel_that_cannot_run_is_told_before_anything_is_compiled(
 
 
 @long
-def test_large_model_in_a_process_of_its_own(tmp_path):
+def test_large_model_is_refused_in_a_fresh_process(tmp_path):
     ended = pretrain(
         "--config", "llama500m", "--optimizer.density", "0.01", "--mesh.data", "32", cwd=tmp_path
     )

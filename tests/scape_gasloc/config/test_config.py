@@ -47,7 +47,7 @@ def test_overrides_change_only_what_they_name():
         ),
     ],
 )
-def test_numbers_and_flags_in_files(suffix, text, tmp_path):
+def test_numbers_and_booleans_in_files_are_parsed(suffix, text, tmp_path):
     file = tmp_path / f"settings{suffix}"
     file.write_text(text)
     config = settings.update(settings.preset("scape-demo"), settings.read_values(file))
@@ -87,7 +87,7 @@ JSON = """{"run": {"name": "é"}, "schedule": {"learning_rate": 3e-4},
         "commas.json": JSON.replace("}", ",}").encode(),
     }.items(),
 )
-def test_files_as_people_save_them(name, data, tmp_path):
+def test_settings_files_load_in_common_encodings(name, data, tmp_path):
     (tmp_path / name).write_bytes(data)
     found = settings.update(settings.preset("tiny"), settings.read_values(tmp_path / name))
     changes = {"run.name": "é", "schedule.learning_rate": 3e-4, "optimizer.name": "adamw"}
@@ -111,13 +111,13 @@ def test_files_as_people_save_them(name, data, tmp_path):
         ("a.json", b" ", "got an empty file"),
     ],
 )
-def test_what_is_wrong_in_a_file_and_where(name, data, message, tmp_path):
+def test_settings_file_errors_give_the_location(name, data, message, tmp_path):
     (tmp_path / name).write_bytes(data)
     with pytest.raises(ValueError, match=message):
         settings.read_values(tmp_path / name)
 
 
-def test_paths_in_the_home_folder(tmp_path, monkeypatch):
+def test_tilde_is_expanded_in_paths(tmp_path, monkeypatch):
     """A shell expands ~ in few places, and nobody does it in a file."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
@@ -136,7 +136,7 @@ def test_paths_in_the_home_folder(tmp_path, monkeypatch):
     assert found == (f"{tmp_path}/c", f"{tmp_path}/r", f"{tmp_path}/p")
 
 
-def test_same_values_from_the_command_line(tmp_path):
+def test_command_line_gives_the_same_values(tmp_path):
     file = tmp_path / "settings.yaml"
     file.write_text("optimizer.density: 0.5\nschedule.learning_rate: 1e-2\n")
     config, resumed = pretrain.parse(
@@ -160,7 +160,7 @@ def test_same_values_from_the_command_line(tmp_path):
     assert settings.preset("scape-demo").model.build().tied_head is True  # so False above is not the default
 
 
-def test_one_bit_says_what_to_write():
+def test_onebit_errors_give_advice():
     """Everything at once, the default density among it, before anything is compiled."""
     with pytest.raises(ValueError) as error:
         updated(optimizer__name="onebit", optimizer__block_size=1000)
@@ -185,7 +185,7 @@ def test_one_bit_says_what_to_write():
         ["--model.tie_embeddings", "maybe"],
     ],
 )
-def test_command_line_refuses(arguments, capsys):
+def test_invalid_command_line_exits_with_2(arguments, capsys):
     try:
         code = pretrain.main(["--config", "scape-demo", *arguments])
     except SystemExit as ended:  # of the option parser: the form of an option or of a value
@@ -253,12 +253,12 @@ def test_gpt_has_no_choice_of_kv_heads():
         settings.ModelConfig(preset="gpt345m", n_kv_heads=4)
 
 
-def test_whole_numbers_in_float_clothes():
+def test_integers_in_float_notation_are_accepted():
     assert updated(run__steps="1e3").run.steps == 1000
     assert updated(run__steps=20.0).run.steps == 20
 
 
-def test_unreadable_files(tmp_path):
+def test_unreadable_files_are_refused(tmp_path):
     with pytest.raises(ValueError, match="no settings file at"):
         settings.read_values(tmp_path / "absent.json")
     (tmp_path / "bad.json").write_text("{")
@@ -288,7 +288,7 @@ WRONG = {
 }  # fmt: skip
 
 
-def test_all_that_is_wrong_is_told_at_once_with_what_to_do(capsys):
+def test_all_that_is_wrong_is_reported_at_once_with_what_to_do(capsys):
     """One line each, also for what holds between sections, from a caller as from the command line."""
     with pytest.raises(ValueError, match=rf"^{len(WRONG)} settings are wrong:\n") as refused:
         settings.update(settings.preset("scape-demo"), WRONG)
@@ -301,7 +301,7 @@ def test_all_that_is_wrong_is_told_at_once_with_what_to_do(capsys):
     assert capsys.readouterr().err.splitlines()[1:] == lines
 
 
-def test_wrong_types_and_unknown_names_are_told_together():
+def test_wrong_types_and_unknown_names_are_reported_together():
     """A section with a value of another type is not compared; what holds elsewhere still is."""
     values = {
         "optimizer.b1": "high",

@@ -87,7 +87,7 @@ def test_broken_encodings_are_replaced_and_reported(data):
     assert text.endswith("\ufffd")
 
 
-def test_the_library_of_this_python():
+def test_stdlib_sources_are_sorted_and_unique():
     counts = CorpusCounts()
     paths, lengths = zip(*((path, len(text)) for path, text in stdlib_documents(counts=counts)), strict=True)
     assert list(paths) == sorted(set(paths))
@@ -201,7 +201,7 @@ def test_several_processes_prepare_at_once(many, tmp_path):
     ]
 
 
-def test_no_sources(tmp_path):
+def test_no_sources_leave_no_cache(tmp_path):
     (tmp_path / "empty").mkdir()
     (tmp_path / "empty" / "zipped.pyc").write_bytes(b"x")
     with pytest.raises(ValueError, match=f"at least one .*below {tmp_path / 'empty'}, got none"):
@@ -209,7 +209,7 @@ def test_no_sources(tmp_path):
     assert not (tmp_path / "cache").exists()
 
 
-def test_only_empty_sources(tmp_path):
+def test_only_empty_sources_leave_no_cache(tmp_path):
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "a.py").write_text("\n")
     with pytest.raises(ValueError, match="at least one token"):
@@ -217,7 +217,7 @@ def test_only_empty_sources(tmp_path):
     assert [path for path in (tmp_path / "cache").rglob("*") if path.is_file()] == []
 
 
-def test_the_default_cache_folder(monkeypatch, tmp_path):
+def test_default_cache_folder_follows_the_environment(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     assert default_cache_folder() == tmp_path / "scape-gasloc"
     monkeypatch.delenv("XDG_CACHE_HOME")

@@ -244,12 +244,12 @@ def test_a_wrong_id_stops_the_loader(tmp_path):
         ({"vocab_size": 96}, "96 ids in the model and 97 in"),
     ],
 )
-def test_settings_that_cannot_work(tokens_24, changes, message):
+def test_settings_that_cannot_work_are_refused(tokens_24, changes, message):
     with pytest.raises(ValueError, match=message):
         loader_of(tokens_24, **changes)
 
 
-def test_a_file_of_one_token(tmp_path):
+def test_a_file_of_one_token_is_refused(tmp_path):
     write_tokens(tmp_path / "one", [[5]], 257, "byte")
     file = open_tokens(tmp_path / "one")
     with pytest.raises(ValueError, match="got 0 sequences"):
@@ -405,14 +405,14 @@ def test_a_shuffle_among_neighbours_stays_near(tokens_24, near):
         (lambda a, b: mixture([a, b]), "must come from one tokenizer"),
     ],
 )
-def test_mixtures_that_cannot_be(tmp_path, make, message):
+def test_mixtures_that_cannot_be_are_refused(tmp_path, make, message):
     vocab = 100 if "number" in message else 200
     a, b = (write_and_open(tmp_path / f"{n}.tokens", np.arange(50), n) for n in (100, vocab + 0))
     with pytest.raises(ValueError, match=message):
         make(a, b)
 
 
-def test_documents_are_told_apart(tmp_path):
+def test_documents_are_distinguished(tmp_path):
     """Token 0 ends a document and opens the next one."""
     file = write_and_open(tmp_path / "x.tokens", [5, 6, 0, 7, 0, 0, 8, 9, 0], 10)
     (batch,) = eval_batches(file, 2, 4, end_of_text=0)

@@ -53,7 +53,7 @@ def test_no_token_is_added_to_a_prompt(kind, plain, tmp_path):
     assert sorted(path.name for path in out.iterdir()) == ["tokenizer.json", "tokenizer_config.json"]
 
 
-def test_another_tokenizer_under_an_exported_ones_name(plain, tmp_path):
+def test_exported_tokenizer_name_applies_only_to_its_file(plain, tmp_path):
     """The name that an export remembers is that of its own file alone."""
     changed = json.loads(plain._files["tokenizer.json"])
     changed["post_processor"] = json.loads(ADDING["behind"][0].__getstate__())

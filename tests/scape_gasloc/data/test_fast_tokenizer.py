@@ -59,7 +59,7 @@ def by_the_library(tokenizer, text):
 @pytest.mark.parametrize("kind", TOKENIZERS)
 @settings(max_examples=300)
 @given(text=TEXT)
-def test_ids_are_the_librarys(kind, text):
+def test_ids_match_the_tokenizers_library(kind, text):
     tokenizer = TOKENIZERS[kind]
     assert (
         tokenizer._byte_level.encode(text).tolist()
@@ -106,7 +106,7 @@ def test_letters_beyond_the_first_plane_belong_to_words():
     assert GPT2.encode(text).tolist() == by_the_library(GPT2, text)
 
 
-def test_nor_is_it_a_token_where_tiktoken_does_not_encode(tmp_path):
+def test_special_token_string_is_text_without_tiktoken_too(tmp_path):
     ByteTokenizer().save(tmp_path)
     assert get_tokenizer(tmp_path) == ByteTokenizer()
     tokenizer = _fast_tokenizer.load(tmp_path)
@@ -130,7 +130,7 @@ def test_other_added_tokens_are_found_in_the_text():
 
 
 @pytest.mark.parametrize("character", ["^", " "])
-def test_a_word_of_a_million_characters(character):
+def test_a_word_of_a_million_characters_round_trips(character):
     text = character * 1_000_000 + "x"
     assert GPT2.decode(GPT2.encode(text)) == text
 
@@ -180,7 +180,7 @@ def test_transformers_reads_what_is_saved(tokenizer, tmp_path):
     )
 
 
-def test_gpt2s_own_two_files(tmp_path):
+def test_gpt2_vocab_and_merges_files_load(tmp_path):
     """As OpenAI names them; the vocabulary's order is theirs, with the end of text last."""
     model = json.loads(GPT2._files["tokenizer.json"])["model"]
     words = sorted((id, word) for word, id in model["vocab"].items() if word != END)
@@ -208,7 +208,7 @@ def test_a_name_is_looked_up_in_the_hubs_cache(tmp_path, monkeypatch):
     assert get_tokenizer("some/model").name == GPT2.name
 
 
-def test_a_folder_without_a_tokenizer(tmp_path):
+def test_a_folder_without_a_tokenizer_is_refused(tmp_path):
     with pytest.raises(ValueError, match=f"no tokenizer in {tmp_path}: it has neither"):
         get_tokenizer(tmp_path)
 
@@ -221,7 +221,7 @@ def test_a_folder_without_a_tokenizer(tmp_path):
         ({"tokenizer.json": b"{}"}, "must hold the tokenizer.json of a fast tokenizer"),
     ],
 )
-def test_wrong_files(tmp_path, changes, message):
+def test_wrong_files_are_refused(tmp_path, changes, message):
     GPT2.save(tmp_path)
     for name, data in changes.items():
         (tmp_path / name).write_bytes(data)

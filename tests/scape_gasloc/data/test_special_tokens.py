@@ -79,7 +79,7 @@ def test_chats_have_the_ids_of_transformers(tmp_path, name):
     assert ours.template.render(CHAT[:3], answer_next=True) == prompt
 
 
-def test_templates_that_refuse_or_are_broken(tmp_path):
+def test_templates_that_refuse_or_are_broken_are_refused(tmp_path):
     folder = save_tokenizer(tmp_path / "t", "inst")
     with pytest.raises(Unfit, match="Roles must alternate"):
         get_tokenizer(folder).template.render(CHAT[1:])
@@ -161,7 +161,7 @@ def test_lost_text_is_counted(name):
 
 
 @pytest.mark.parametrize("tokenizer", [TRAINED, LIKE_LLAMA, get_tokenizer("byte")])
-def test_bytes_of_tokens_are_those_of_the_text(tokenizer):
+def test_bytes_of_tokens_match_the_text(tokenizer):
     texts, end = ["the tide 日本語", "a b é \ufffd", "ab"], [tokenizer.end_of_text]
     tokens = np.concatenate([end, *(np.append(tokenizer.encode(text), end) for text in texts)])
     assert TextBytes(tokenizer).of_targets(tokens).sum() == len("".join(texts).encode())

@@ -32,7 +32,7 @@ def with_fields(data: bytes, offset: int, fields: bytes) -> bytes:
 
 
 @given(data=st.data(), vocab_size=st.sampled_from([1, 2, 257, 65535, 65536, 65537, 128256, 2**31]))
-def test_round_trip(tmp_path_factory, data, vocab_size):
+def test_tokens_round_trip(tmp_path_factory, data, vocab_size):
     chunks = data.draw(st.lists(st.lists(st.integers(0, vocab_size - 1), max_size=20), max_size=5))
     path = tmp_path_factory.mktemp("t") / "a.tokens"
     expected = [id for chunk in chunks for id in chunk]
@@ -65,7 +65,7 @@ def test_the_id_width_follows_the_vocabulary(path, vocab_size, largest, dtype):
     assert path.stat().st_size == HEADER_BYTES + 3 * np.dtype(dtype).itemsize
 
 
-def test_a_forced_width(path):
+def test_forced_id_width_is_validated(path):
     with pytest.raises(ValueError, match=r"uint16 holds ids up to 65535.*128256 ids"):
         write_tokens(path, [[1]], 128256, "test", dtype=np.uint16)
     for dtype in (np.uint8, np.int32, np.float32):
@@ -78,7 +78,7 @@ def test_a_forced_width(path):
 
 
 @pytest.mark.parametrize("vocab_size", [0, -1, 2**31 + 1])
-def test_vocabulary_sizes_out_of_range(vocab_size):
+def test_vocabulary_sizes_out_of_range_are_refused(vocab_size):
     with pytest.raises(ValueError, match=f"got {vocab_size}"):
         token_dtype(vocab_size)
 
@@ -126,7 +126,7 @@ def test_no_tokens_leave_no_file(path, chunks):
 
 
 @pytest.mark.parametrize("name", ["", "n" * 65, "é" * 33, "a\0b"])
-def test_names_that_do_not_fit_the_header(path, name):
+def test_names_that_do_not_fit_the_header_are_refused(path, name):
     with pytest.raises(ValueError, match="1 to 64 bytes"):
         write_tokens(path, [[1]], 257, name)
 
@@ -177,7 +177,7 @@ def test_tokens_are_mapped_and_read_only(path):
 
 
 @pytest.mark.parametrize(("starts", "length"), [([-1], 2), ([9], 2), ([0, 99], 3), ([0], 11)])
-def test_windows_outside_the_file(path, starts, length):
+def test_windows_outside_the_file_are_refused(path, starts, length):
     write_tokens(path, [np.arange(10)], 10, "test")
     with pytest.raises(ValueError, match=f"inside the 10 tokens of {path}"):
         open_tokens(path).read_windows(starts, length)
@@ -219,7 +219,7 @@ def test_every_shortened_or_longer_file_is_found_without_reading_it(path):
         (24, struct.pack("<Q", 2**62), "must have"),
     ],
 )
-def test_impossible_headers(path, offset, fields, message):
+def test_impossible_headers_are_refused(path, offset, fields, message):
     """Well-formed headers (good CRC) that no correct program writes."""
     write_tokens(path, [[3, 1, 4, 1, 5]], 257, "test")
     path.write_bytes(with_fields(path.read_bytes(), offset, fields))
@@ -257,7 +257,7 @@ def test_a_hostile_file_executes_nothing(path, tmp_path):
     assert not target.exists()
 
 
-def test_what_is_no_file(path, tmp_path):
+def test_missing_token_file_is_named(path, tmp_path):
     with pytest.raises(FileNotFoundError, match=f"no token file at {path}"):
         open_tokens(path)
     with pytest.raises(ValueError, match=f"regular file, got {tmp_path}"):

@@ -72,7 +72,7 @@ def test_decode_takes_one_sequence_of_integers(ids):
         TOKENIZER.decode(ids)
 
 
-def test_built_in_tokenizers_by_name():
+def test_built_in_tokenizers_by_name_are_found():
     assert get_tokenizer("byte") == TOKENIZER
     assert isinstance(TOKENIZER, Tokenizer)
     with pytest.raises(ValueError, match=r"one of 'byte', .* got 'bite'"):

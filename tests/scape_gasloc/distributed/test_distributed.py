@@ -94,7 +94,7 @@ def told(environment, flags=NO_FLAGS):
         (JAX | {"JOB_COMPLETION_INDEX": "1"}, Flags(), ("a:1", 4, 3, None)),  # a local launcher in a pod
     ],
 )  # fmt: skip
-def test_who_describes_the_group(environment, flags, expected):
+def test_process_group_is_read_from_each_launcher(environment, flags, expected):
     found = told(environment, flags)
     if found[0] and ":" not in expected[0]:  # a port derived from mpirun's job
         host, _, port = found[0].rpartition(":")
@@ -131,7 +131,7 @@ def test_conflicts_name_who_says_what(environment, flags, message):
         describe(environment, flags)
 
 
-def test_node_lists():
+def test_slurm_node_lists_are_expanded():
     assert expand_node_list("n1") == ("n1",)
     assert expand_node_list("a,r[1-2]n[08,10-11],z[3]-ib") == (
         "a", *(f"r{r}n{n}" for r in (1, 2) for n in ("08", "10", "11")), "z3-ib",
@@ -199,7 +199,7 @@ def met(*members, secs=30.0, apart_secs=0.0, port=None, within_secs=60):
 SAME = {"optimizer.density": "0.1", "jax": "0.10.2"}
 
 
-def test_all_are_there_and_alike():
+def test_identical_processes_pass_the_rendezvous():
     assert met((2, SAME, {}), (0, SAME, {}), (1, SAME, {})) == [None] * 3
 
 
@@ -222,7 +222,7 @@ def test_values_that_cannot_be_seen_are_quoted():
     )
 
 
-def test_those_that_are_there_name_those_that_are_not():
+def test_missing_processes_are_named():
     hosts = {"count": 4, "hosts": ("a", "b", "c", "d")}
     one, two = met((0, SAME, hosts), (2, SAME, hosts), secs=1.0)
     assert one == two and one.startswith("processes 1 (b), 3 (d) of 4 did not come to 127.0.0.1:")
@@ -257,7 +257,7 @@ def test_a_late_process_0_still_waits_its_own_time():
     ],
 )  # fmt: skip
 @long
-def test_numbers_that_cannot_be_are_told_to_all(changes, message):
+def test_invalid_process_ids_are_reported_to_all(changes, message):
     """Also to a process that comes after process 0 has found them."""
     one, two = ({"count": 3} | own for own in changes)
     members = (0, SAME, {"count": 3}), (1, SAME, one), (1, SAME, two), (2, SAME, {"count": 3})
@@ -390,7 +390,7 @@ def test_a_process_that_never_comes_is_named(there):
 
 
 @long
-def test_a_loss_is_told_although_jax_aborts():
+def test_a_loss_is_reported_although_jax_aborts():
     """JAX does so from a thread of its own, as soon as process 0 is gone; Python comes to run only later."""
     found = together(*pair("tests.scape_gasloc.distributed.busy_process", [], []), secs=100)
     assert [code for code, _, _ in found] == [-9, 75], found

@@ -53,7 +53,7 @@ def start(tmp_path):
 
 
 @long
-def test_the_others_end_when_one_is_killed_and_the_run_goes_on(corpus, start):
+def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start):
     """Process 0, whose end JAX's own service in the others does not survive either."""
     lost, run = 0, start(*options(update(tiny(corpus), STEPS)))
     run.wait(lambda: run.steps() >= 12)
@@ -132,7 +132,7 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
 
 
 @long
-def test_a_full_disk_that_a_line_finds_first(corpus, start):
+def test_full_disk_during_logging_exits_with_74(corpus, start):
     run = start(*options(update(tiny(corpus), STEPS | {"checkpoint.every": 0})))
     run.wait(lambda: run.steps() >= 3)
     resource.prlimit(run.processes[0].pid, resource.RLIMIT_FSIZE, (2048, 2048))
@@ -149,7 +149,7 @@ def test_a_folder_that_vanishes_is_one_clear_error(corpus, start):
 
 
 @long
-def test_a_process_that_stands_still_is_named_and_ends_the_run(corpus, start):
+def test_a_process_that_stalls_is_named_and_ends_the_run(corpus, start):
     run = start(*options(update(tiny(corpus), ROUNDS | {"run.hang_secs": 2.0, "checkpoint.every": 0})))
     run.wait(lambda: run.steps() >= 140)  # of the last 50 rounds none was compiled
     run.processes[1].send_signal(signal.SIGSTOP)
@@ -162,7 +162,7 @@ def test_a_process_that_stands_still_is_named_and_ends_the_run(corpus, start):
 
 
 @long
-def test_a_folder_that_can_only_be_read(corpus, start, tmp_path):
+def test_read_only_folder_is_handled(corpus, start, tmp_path):
     """A bind mount in a namespace of its own: a user's permissions mean nothing to root."""
     run = start(*options(update(tiny(corpus), STEPS | {"run.steps": 5})))
     assert run.codes(SECS) == [0, 0], run.told(0)

@@ -106,7 +106,7 @@ def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(resumes, corpus,
     ],
     ids=lambda changes: " ".join(f"{value}" for key, value in changes.items() if STEPS.get(key) != value),
 )
-def test_every_method(changes, corpus, tmp_path):
+def test_every_method_trains_and_resumes_across_hosts(changes, corpus, tmp_path):
     trained(tmp_path, arguments_of(corpus, changes), two(tmp_path))
     found = losses(tmp_path / "run")
     assert found[6] < found[min(found)] and finished(tmp_path / "run") == [4, 6]
@@ -122,7 +122,7 @@ def test_every_method(changes, corpus, tmp_path):
     ]
     + ["checkpoints"],
 )
-def test_scripts_of_the_docs(name, tmp_path):
+def test_documented_scripts_agree_across_hosts(name, tmp_path):
     code = test_readme.SCRIPTS.get(name, test_readme.CHECKPOINTS)
     start = "import os, jax\njax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
     if '"fsdp"' in code:  # each host is a worker of two devices
@@ -152,7 +152,7 @@ def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
 
 
 @long
-def test_a_host_without_a_compiler_and_with_other_clocks(corpus, tmp_path):
+def test_host_without_compiler_and_with_skewed_clock_trains(corpus, tmp_path):
     """A kernel has one calendar, so only Python's is set back, by 400 days. The time since boot is the kernel's own."""
     site = at_start(tmp_path, "import time\nnow = time.time\ntime.time = lambda: now() - 400 * 86400\n")
     other = {
@@ -174,7 +174,7 @@ def test_a_host_without_a_compiler_and_with_other_clocks(corpus, tmp_path):
 @long
 @needs("qemu-x86_64")
 @pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX2")
-def test_an_older_processor(corpus, tmp_path):
+def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
     """It gets no program with instructions that it lacks, from the other host or the cache, and the replicas stay equal."""
     arguments = arguments_of(corpus, STEPS | {"run.steps": 2})
     trained(tmp_path, arguments, two(tmp_path))
@@ -191,7 +191,7 @@ def test_an_older_processor(corpus, tmp_path):
 
 
 @long
-def test_another_patch_release_of_python(corpus, tmp_path):
+def test_other_python_patch_release_needs_token_files(corpus, tmp_path):
     """It trains on token files. The built-in text, which is its library, is refused by name."""
     site = at_start(
         tmp_path,
@@ -242,7 +242,7 @@ def seen_late(folder, view, secs):
 @long
 @needs("bindfs", "fusermount")
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="needs FUSE")
-def test_a_shared_folder_that_shows_new_files_late(corpus, tmp_path):
+def test_delayed_shared_folder_gives_the_same_losses(corpus, tmp_path):
     server = tmp_path / "server"
     server.mkdir()
     arguments = arguments_of(corpus, ROUNDS | {"outer.name": "gasloc"})
@@ -269,7 +269,7 @@ def test_a_shared_folder_that_shows_new_files_late(corpus, tmp_path):
 @long
 @needs("ip")
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for network namespaces")
-def test_host_names_that_lead_to_loopback(corpus, tmp_path):
+def test_hosts_whose_names_resolve_to_loopback_connect(corpus, tmp_path):
     """Two networks and a cable. Each host's name is 127.0.1.1 to itself, as on Debian and Ubuntu."""
     names = [f"scape-test-{os.getpid()}-{index}" for index in range(2)]
 

@@ -83,7 +83,7 @@ def test_the_nodes_are_two_hosts(cluster):
     assert len(set(cluster.run("srun", "--nodes=2", "cat", "/proc/sys/kernel/random/boot_id").split())) == 2
 
 
-def test_scape_saves_before_the_time_limit_and_goes_on(cluster, project):
+def test_scape_saves_before_the_time_limit_and_continues(cluster, project):
     job = Job(cluster, project, "llama500m", "--run.steps", "1000000", "--checkpoint.every", "0")
     job.wait_for(lambda: job.has_passed(0))
     cluster.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=2")  # --signal is due
@@ -100,7 +100,7 @@ def test_scape_saves_before_the_time_limit_and_goes_on(cluster, project):
     assert json.loads((job.run / "config.json").read_text())["mesh"]["data"] == 2
 
 
-def test_gasloc_goes_on_after_a_task_is_killed(cluster, project):
+def test_gasloc_continues_after_a_task_is_killed(cluster, project):
     steps = "--outer.local_steps 10 --run.steps 3000 --checkpoint.every 200 --log.every 10".split()
     job = Job(cluster, project, "gasloc551m", *ROUNDS, *steps, "--run.folder", "my run")
     job.run = job.folder / "my run"

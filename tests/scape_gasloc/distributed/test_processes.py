@@ -123,7 +123,7 @@ def group(count=PROCESSES):
 
 
 @long
-def test_pretrain_over_two_processes(corpus, tmp_path):
+def test_two_processes_write_each_record_once(corpus, tmp_path):
     """One of them writes: each record stands once, in one run's folder; the slow one's worker takes fewer steps."""
     changes = {"run.steps": 21, "eval.every": 12, "checkpoint.every": 12, "log.tensorboard": True}
     command = [
@@ -180,12 +180,12 @@ def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path):
         ({"JAX_COORDINATOR_ADDRESS": "a", "JAX_NUM_PROCESSES": "2", "JAX_PROCESS_ID": "0"}, "got 'a'. Write host:port"),
     ],
 )  # fmt: skip
-def test_group_that_is_half_described(variables, message):
+def test_group_that_is_half_described_is_refused(variables, message):
     with pytest.raises(ValueError, match=message):
         join(variables)
 
 
-def test_no_group(corpus):
+def test_batch_script_without_srun_is_one_process(corpus):
     """A batch script of a Slurm job with several tasks is one process: srun makes the others."""
     slurm = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "2", "SLURM_PROCID": "0", "SLURM_LOCALID": "0"}
     assert (

@@ -74,7 +74,7 @@ def group():
     wait_for(lambda: not [thread for thread in threading.enumerate() if thread.name == "peers"])
 
 
-def test_all_wait_for_the_last_one_each_time(group):
+def test_barrier_waits_for_the_last_process(group):
     peers, passed = group(3).peers, []
 
     def pass_twice(member):
@@ -112,7 +112,7 @@ def wait_for(condition):
         time.sleep(0.01)
 
 
-def test_one_that_ends_is_named_in_all_others(group):
+def test_lost_process_is_named_in_all_others(group):
     found = group(4)
     found.links[2][0].shutdown(socket.SHUT_RDWR)  # as the kernel does at the end of a process
     wait_for(lambda: all(found.lost[i] for i in (0, 1, 3)))
@@ -187,7 +187,7 @@ def test_all_stop_at_the_same_place_and_none_waits_for_ever(group, seed):
     assert all(stop.should_stop() for stop in stops)
 
 
-def test_a_run_that_ends_first_ignores_the_wish(group):
+def test_finished_run_ignores_a_stop_request(group):
     found = group(2)
     stops = [StopCoordinator(Signals(), peers) for peers in found.peers]
     assert [stop.should_stop() for stop in stops] == [False, False]
@@ -263,7 +263,7 @@ def test_the_deadline_of_a_step_follows_from_the_steps():
     assert fast.deadline_secs == 10.0
 
 
-def test_a_run_that_stands_still_is_reported_once_and_one_that_goes_on_is_not():
+def test_a_run_that_stalls_is_reported_once_and_one_that_continues_is_not():
     told = []
     with Watchdog(told.append, least_secs=0.2) as watch:
         for _ in range(60):
@@ -286,7 +286,7 @@ def test_a_run_that_stands_still_is_reported_once_and_one_that_goes_on_is_not():
     ],
 )
 @pytest.mark.long
-def test_the_one_that_holds_all_up_is_named(group, monkeypatch, capfd, places, silent, expected):
+def test_stalled_process_is_named(group, monkeypatch, capfd, places, silent, expected):
     monkeypatch.setattr("scape_gasloc.distributed._watchdog._ANSWER_SECS", 0.3)
     found = group(3)
     hangs = [
@@ -310,7 +310,7 @@ def test_nobody_waits_for_a_process_0_that_does_not_answer(group, monkeypatch):
     assert told == ["no progress for 9 s (step); process 0 does not answer"]
 
 
-def test_an_own_run_that_hangs_ends():
+def test_hung_single_process_run_ends():
     told = []
     HangReporter(None, lambda: 1, told.append).report("no progress for 9 s (step)")
     assert told == ["no progress for 9 s (step)"]

@@ -55,7 +55,7 @@ def test_batches_and_workers_do_not_matter(held_out, params, workers, global_bat
     np.testing.assert_allclose(found.loss, whole.loss, rtol=1e-5)
 
 
-def test_rows_are_dealt_to_the_workers():
+def test_rows_are_sharded_over_the_workers():
     mesh = helpers.make_mesh(4)
     placed = place({"tokens": np.arange(8).reshape(8, 1)}, mesh, AXIS_NAME)["tokens"]
     assert [s.data.ravel().tolist() for s in placed.addressable_shards] == [[0, 1], [2, 3], [4, 5], [6, 7]]
@@ -68,7 +68,7 @@ def test_stop_leaves_no_half_result(held_out, params):
     assert evaluate(MODEL, params, batches, mesh, AXIS_NAME, should_stop=lambda: next(answers)) is None
 
 
-def test_derived_figures():
+def test_bits_per_token_follow_from_the_loss():
     found = Evaluation(loss=math.log(2) * 3, tokens=10)
     assert found.bits_per_token == pytest.approx(3)
     assert found.perplexity == pytest.approx(8)

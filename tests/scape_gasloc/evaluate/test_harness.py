@@ -68,7 +68,7 @@ def answers(model, tasks):
 
 
 @long
-def test_answers_are_those_of_lm_evals_own_model(folder, tasks):
+def test_answers_match_lm_evals_own_model(folder, tasks):
     """The same weights through transformers: log-likelihoods within 1e-4, and the same texts."""
     from lm_eval.models.huggingface import HFLM
 
@@ -128,14 +128,14 @@ def test_a_text_begins_as_the_models_tokenizer_begins_it(folder):
     assert harness.prefix_token_id == 7
 
 
-def test_few_lengths_and_little_padding():
+def test_length_buckets_are_few_and_pad_little():
     lengths = [padded_length(n, 2048) for n in range(1, 2049)]
     assert len(set(lengths)) == 13 and lengths == sorted(lengths)
     assert all(n <= size and (size == 32 or 3 * n > 2 * size) for n, size in enumerate(lengths, 1))
     assert padded_length(1000, 1000) == 1000
 
 
-def test_wrong_settings_are_told_before_a_model_is_read(folder, tmp_path):
+def test_wrong_settings_are_reported_before_a_model_is_read(folder, tmp_path):
     for changes, message in [
         ({"models": ()}, "at least one model is needed"),
         ({}, "--tasks or --tokens must say what to score"),

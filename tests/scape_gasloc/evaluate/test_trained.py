@@ -74,7 +74,7 @@ def test_export_takes_the_mean_or_one_worker(run, exported, tmp_path):
 
 
 @long
-def test_text_from_the_run_and_from_the_exported_model(run, exported, capsys):
+def test_run_and_export_generate_the_same_text(run, exported, capsys):
     """Longer than the model's 32 positions, and the same text each time."""
 
     def text(folder, **changes):
@@ -171,7 +171,7 @@ def test_import_says_what_is_there_and_what_is_wrong(exported, tmp_path, capsys)
         import_hf.main(import_hf.Settings(folder=tmp_path))
 
 
-def test_folders_that_hold_no_model(run, exported, tmp_path):
+def test_folders_that_hold_no_model_are_refused(run, exported, tmp_path):
     for folder, message in [
         (tmp_path / "none", "there is no folder .*none"),
         (tmp_path, r"neither checkpoints/, .* nor \*.safetensors"),
@@ -187,7 +187,7 @@ def test_folders_that_hold_no_model(run, exported, tmp_path):
 
 
 @long
-def test_byte_tokenizer_in_transformers(tmp_path):
+def test_byte_tokenizer_matches_in_transformers(tmp_path):
     """The same ids and text, and the words of a control token in a text are text."""
     transformers = pytest.importorskip("transformers", reason="transformers is not installed: make ecosystem")
     ByteTokenizer().save(tmp_path)
@@ -201,7 +201,7 @@ def test_byte_tokenizer_in_transformers(tmp_path):
 
 @long
 @pytest.mark.parametrize("tied", [True, False])
-def test_the_output_head_after_steps_of_scape(tied, corpus, tmp_path):
+def test_output_head_is_exported_after_scape_steps(tied, corpus, tmp_path):
     """Case 28: a tied head is one matrix for the optimizer and in the exported file."""
     changes = {"model.tie_embeddings": tied, "optimizer.density_warmup_fraction": 0.0}
     config = settings.update(tiny(corpus, model__vocab_size=257, run__steps=2), changes)

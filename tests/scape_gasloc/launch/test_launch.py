@@ -287,12 +287,12 @@ def test_workers_end_with_their_owner_even_if_a_copy_of_it_lives(marker, loopbac
         ({"workers": 2, "latency": 11}, "got 11"),
     ],
 )
-def test_wrong_arguments(arguments, message):
+def test_wrong_arguments_are_refused(arguments, message):
     with pytest.raises(ValueError, match=message):
         Cluster(**arguments)
 
 
-def test_wrong_use(loopback):
+def test_wrong_use_is_refused(loopback):
     with Cluster(2, loopback=loopback) as cluster:
         for command, message in (
             ([], "got nothing"),
@@ -316,7 +316,7 @@ def test_wrong_use(loopback):
 
 
 @pytest.mark.parametrize("module", [_bandwidth, _output_lines])
-def test_examples(module):
+def test_docstring_examples_pass(module):
     found = doctest.testmod(module)
     assert found.attempted > 0 and found.failed == 0
 

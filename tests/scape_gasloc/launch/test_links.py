@@ -112,7 +112,7 @@ def test_each_worker_has_its_own_name_and_queue():
         assert file.read() == before
 
 
-def test_latency_or_why_not():
+def test_latency_is_applied_or_explained():
     """With netem or without, an answer takes two ways, and the limit still holds. So it is for a second command."""
     try:
         cluster = namespaces_or_skip(latency="20ms", bandwidth="100mbit")
@@ -138,7 +138,7 @@ def test_missing_programs_are_named(monkeypatch):
     assert "Linux's" in why_no_namespaces()
 
 
-def test_what_tc_is_asked_for():
+def test_tc_arguments_match_the_bandwidth():
     assert qdisc_arguments(100e6) == ["root tbf rate 100000000bit burst 18000 limit 4000000"]
     assert qdisc_arguments(400e9) == ["root tbf rate 400000000000bit burst 50000000 limit 2500000000"]
     assert qdisc_arguments(None) == ["root noqueue"]
@@ -151,13 +151,13 @@ def test_what_tc_is_asked_for():
     ("text", "bandwidth"),
     [("100mbit", 1e8), ("1Gbit", 1e9), ("400gbit", 4e11), ("10kbit", 1e4), ("2.5 mbit", 2.5e6), (5000, 5e3), ("5e6", 5e6)],
 )  # fmt: skip
-def test_bandwidths(text, bandwidth):
+def test_bandwidths_are_parsed(text, bandwidth):
     assert parse_bandwidth(text) == bandwidth
 
 
 @pytest.mark.parametrize(
     "text", ["", "fast", "100mbps", "-1mbit", "0", "nan", "inf", "2tbit", "1.2.3mbit", "100 m bit", True]
 )
-def test_what_is_no_bandwidth(text):
+def test_invalid_bandwidth_is_refused(text):
     with pytest.raises(ValueError, match=r"number of bit/s, .* from 1kbit to 1tbit, got .*Write for example"):
         parse_bandwidth(text)

@@ -64,13 +64,13 @@ def test_jax_is_one_group(group):
 
 
 @long
-def test_a_large_array_comes_whole(group):
+def test_large_array_is_fetched_intact(group):
     size = 700_000  # 7 MB of text; a line of the launcher holds 1
     for found in group.fetch(f"np.arange({size}, dtype=np.int64)"):
         np.testing.assert_array_equal(found, np.arange(size))
 
 
-def test_values_survive_the_way():
+def test_fetched_values_round_trip():
     value = {"a": [1, 2.5, None, "é", True], "b": {"c": np.float32(0.1), "d": jnp.ones((2, 0), jnp.int8)}}
     found = decode(encode(value))
     assert found["a"] == value["a"] and found["b"]["c"] == np.float32(0.1)
@@ -82,7 +82,7 @@ def test_values_survive_the_way():
 
 
 @long
-def test_an_exception_is_shown_with_its_worker_and_line_and_all_go_on(group):
+def test_an_exception_is_shown_with_its_worker_and_line_and_all_continue(group):
     with pytest.raises(CellError) as caught:
         group.run("kept = worker\nif worker == 1:\n    1 / 0")
     text = str(caught.value)

@@ -39,7 +39,7 @@ def test_a_worker_that_ends_is_named_with_what_it_printed():
             workers.ask(die=1)
 
 
-def test_a_worker_that_does_not_answer():
+def test_silent_worker_times_out():
     with start(timeout_secs=1.5) as workers:
         with pytest.raises(TimeoutError, match=r"worker 0 did not answer within 1\.5 s"):
             workers.ask(hang=True)
@@ -54,7 +54,7 @@ def test_a_worker_that_never_gets_ready_leaves_nothing_running():
 
 
 @pytest.mark.skipif(not interfaces(), reason="the kernel has no table of interfaces")
-def test_interface_that_is_not_there():
+def test_missing_interface_is_an_error():
     with pytest.raises(ValueError, match=r"counted on net0, got .*lo.*\. Start by"):
         sent("net0")
     assert sent("lo")().bytes >= 0

@@ -41,7 +41,7 @@ LLAMA = dict(vocab_size=32, max_length=8, n_layers=1, width=28, n_heads=7, ff_wi
         ({"scan_unroll": 0}, "scan_unroll must be an integer of at least 1, got 0"),
     ],
 )
-def test_llama_config_errors(change, message):
+def test_invalid_llama_config_is_refused(change, message):
     with pytest.raises(ValueError, match=message):
         models.LlamaConfig(**{**LLAMA, **change})
 
@@ -62,7 +62,7 @@ def test_gpt_accepts_odd_heads_and_rejects_uneven_ones():
         ({"original_length": 0}, "original_length must be an integer"),
     ],
 )
-def test_rope_scaling_errors(change, message):
+def test_invalid_rope_scaling_is_refused(change, message):
     with pytest.raises(ValueError, match=message):
         models.RopeScaling(**change)
 
@@ -89,7 +89,7 @@ def test_dict_round_trip_with_rope_scaling():
         ({"rope_scaling": {"facter": 2.0}}, "unknown key 'facter'. Did you mean 'factor'"),
     ],
 )
-def test_config_from_dict_errors(change, message):
+def test_invalid_config_dict_is_refused(change, message):
     with pytest.raises(ValueError, match=message):
         models.config_from_dict({**models.LlamaConfig(**LLAMA).to_dict(), **change})
 
@@ -115,7 +115,7 @@ SHAPES = {
 }
 
 
-def test_sizes_and_published_shapes():
+def test_presets_have_the_published_shapes():
     assert set(SHAPES) == set(models.PRESETS)
     for name, (num_params, published) in SHAPES.items():
         c = models.preset(name)

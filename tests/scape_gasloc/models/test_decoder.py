@@ -27,7 +27,7 @@ APPLY = jax.jit(models.apply, static_argnums=0)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_causal(family):
+def test_logits_are_causal(family):
     """Changing token t leaves the logits before t bit-equal, and changes those from t on."""
     config = FAMILIES[family]
     tokens = random_tokens(config)
@@ -134,7 +134,7 @@ def test_bfloat16_program_multiplies_bfloat16_only():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["tiny", "tiny_gpt", "demo"])
-def test_initial_loss_is_that_of_a_uniform_guess(name):
+def test_initial_loss_matches_a_uniform_guess(name):
     config = models.preset(name)
     batch = {"tokens": random_tokens(config, batch=8, length=33 if name != "demo" else 65)}
     loss = jax.jit(models.loss_fn(config))(models.init_params(config, 0), batch)
@@ -142,7 +142,7 @@ def test_initial_loss_is_that_of_a_uniform_guess(name):
 
 
 @pytest.mark.long
-def test_initial_values():
+def test_initial_values_have_the_right_scale():
     """Std 0.02, the projections into the residual stream divided by sqrt(2 layers), norms 1, biases 0."""
     config = models.GPTConfig(
         vocab_size=512, max_length=64, n_layers=8, width=128, n_heads=4, ff_width=256, dtype="float32"
@@ -201,7 +201,7 @@ def test_the_module_and_the_function_are_one(family):
 
 
 @pytest.mark.long
-def test_gradients_under_shard_map_equal_those_of_the_whole_batch():
+def test_gradients_under_shard_map_equal_those_of_the_global_batch():
     """Local gradients of 4 workers average to the global one, with chunked loss and remat, in both modes."""
     config = dataclasses.replace(FAMILIES["llama"], loss_chunk=5, remat=True)
     params, batch = random_params(config), {"tokens": random_tokens(config, batch=8, length=13)}
@@ -250,13 +250,13 @@ def test_chunked_loss_never_holds_all_logits():
         (jnp.zeros((1, 4), jnp.float32), "got float32"),
     ],
 )
-def test_input_errors(tokens, message):
+def test_invalid_input_is_refused(tokens, message):
     config = FAMILIES["llama"]
     with pytest.raises(ValueError, match=message):
         jax.eval_shape(functools.partial(models.apply, config), models.abstract_params(config), tokens)
 
 
-def test_batch_errors():
+def test_invalid_batch_is_refused():
     config = FAMILIES["llama"]
     params, loss = random_params(config), models.loss_fn(config)
     with pytest.raises(

@@ -35,7 +35,7 @@ MISTRAL = of_family("mistral", sliding_window=5)
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("attention", [None, "xla"])
-def test_documents_longer_and_shorter_than_the_window(attention):
+def test_documents_match_reference_around_the_window_length(attention):
     config, ends = dataclasses.replace(QWEN3, attention=attention), [9, 12, 32]
     params, tokens = random_params(config), random_tokens(config, 1, 32)
     documents = np.searchsorted(ends, np.arange(32), side="right").astype(np.int32)[None]
@@ -71,7 +71,7 @@ def test_the_cache_forgets_what_has_left_the_window(config):
 
 @long
 @pytest.mark.parametrize(("config", "has_documents"), [(QWEN2, True), (QWEN3, False)], ids=["qwen2", "qwen3"])
-def test_gradients_when_recomputed_unrolled_and_partitioned(config, has_documents):
+def test_remat_unrolling_and_sharding_keep_gradients(config, has_documents):
     params, batch = random_params(config), {"tokens": random_tokens(config, 4, 25)}
     if has_documents:
         batch["documents"] = np.tile(np.arange(24, dtype=np.int32) // 9, (4, 1))
@@ -90,7 +90,7 @@ def test_gradients_when_recomputed_unrolled_and_partitioned(config, has_document
 @pytest.mark.parametrize(
     ("length", "has_documents", "told"), [(32, False, "8"), (8, False, "None"), (32, True, "None")]
 )
-def test_what_cudnn_is_told_of_the_window(length, has_documents, told, monkeypatch):
+def test_cudnn_gets_the_window_unless_masked(length, has_documents, told, monkeypatch):
     """Beside the mask of documents it gets none, since the mask holds the window."""
     monkeypatch.setattr(cudnn, "check_cudnn_version", lambda: 90700)
     monkeypatch.setattr(cudnn, "check_compute_capability", lambda least: True)
@@ -120,7 +120,7 @@ def test_optimizers_take_the_new_leaves_for_vectors(config, count):
     assert all(part.get("bias") is None for part in by_muon.values())
 
 
-def test_memory_of_wide_heads_and_their_norms():
+def test_memory_estimate_counts_wide_heads_and_their_norms():
     """XLA:CPU's plan for this shape has 1635 more values for each token and layer than for a Llama with heads of 64."""
     shape = {"preset": "tiny", "max_length": 64, "n_layers": 16, "width": 256, "ff_width": 768}
     data = {"data.length": 64, "data.global_batch": 64, "mesh.data": 1}
@@ -168,6 +168,6 @@ def test_a_llama_has_the_fields_that_released_versions_compare():
         ({"family": "qwen3", "n_kv_heads": 3}, "^model.n_kv_heads must divide"),
     ],
 )
-def test_settings_that_do_not_fit(values, message):
+def test_settings_that_do_not_fit_are_refused(values, message):
     with pytest.raises(ValueError, match=message):
         ModelConfig(**values)

@@ -57,7 +57,7 @@ def test_pieces_of_a_prompt_give_the_features_of_the_whole(config):
     np.testing.assert_allclose(np.concatenate(found, axis=1), whole, rtol=1e-4, atol=1e-5)
 
 
-def test_bfloat16_and_rows_over_devices():
+def test_generation_works_in_bfloat16_and_sharded():
     config = dataclasses.replace(LLAMA, dtype="bfloat16")
     params = random_params(config, std=0.05)
     rows = [PROMPTS[0]] * 2
@@ -107,6 +107,6 @@ def test_a_seed_repeats_and_another_differs():
         ([[1]], {"top_p": 0.0}, r"top_p must be in \(0, 1\]"),
     ],
 )
-def test_generate_errors(prompts, how, message):
+def test_invalid_generation_arguments_are_refused(prompts, how, message):
     with pytest.raises(ValueError, match=message):
         models.generate(GPT, random_params(GPT), prompts, 3, models.Sampling(**how))

@@ -109,7 +109,7 @@ def test_untied_head_is_two_tensors(tmp_path):
     assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is False
 
 
-def test_flag_and_file_in_conflict(tmp_path):
+def test_tie_flag_that_contradicts_the_file_is_refused(tmp_path):
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path / "untied")
     edit_config(tmp_path / "untied", tie_word_embeddings=True)
     with pytest.raises(ValueError, match=r"tie_word_embeddings true .* no lm_head.weight that differs"):
@@ -135,7 +135,7 @@ def test_a_second_copy_of_a_tied_head_is_accepted_if_equal_and_refused_if_empty(
         models.import_hf(tmp_path)
 
 
-def test_llama_layout_is_that_of_torch_linear(tmp_path):
+def test_llama_layout_matches_torch_linear(tmp_path):
     """(out, in) kernels under the family's names; every tensor of a two-layer model, nothing else."""
     params, _ = trained(LLAMA)
     models.export_hf(LLAMA, params, tmp_path)
@@ -254,7 +254,7 @@ def test_exported_config_carries_rope_scaling(tmp_path):
     assert values["architectures"] == ["LlamaForCausalLM"]
 
 
-def test_newer_and_older_spellings_of_rope_scaling(tmp_path):
+def test_newer_and_older_spellings_of_rope_scaling_load(tmp_path):
     models.export_hf(SCALED, random_params(SCALED), tmp_path)
     numbers = json.loads((tmp_path / "config.json").read_text())["rope_scaling"]
     edit_config(
@@ -295,14 +295,14 @@ def test_newer_and_older_spellings_of_rope_scaling(tmp_path):
         ({"num_hidden_layers": 1}, r"with 1 layers, got also \['model.layers.1"),
     ],
 )
-def test_refusals(changes, message, tmp_path):
+def test_unsupported_llama_config_is_refused(changes, message, tmp_path):
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
     edit_config(tmp_path, **changes)
     with pytest.raises(ValueError, match=message):
         models.import_hf(tmp_path)
 
 
-def test_gpt_refusals(tmp_path):
+def test_unsupported_gpt_config_is_refused(tmp_path):
     models.export_hf(GPT, random_params(GPT), tmp_path)
     for changes, message in [
         ({"activation_function": "relu"}, 'activation_function = "gelu_new", got "relu"'),
@@ -317,7 +317,7 @@ def test_gpt_refusals(tmp_path):
         models.export_hf(wide, zeros, tmp_path)
 
 
-def test_missing_files_and_keys(tmp_path):
+def test_missing_files_and_keys_are_refused(tmp_path):
     with pytest.raises(ValueError, match=r"no config.json in"):
         models.import_hf(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 5}))

@@ -38,7 +38,7 @@ def without(hf, *keys):
 @pytest.mark.parametrize(
     ("hf", "count"), [(QWEN2_500M, 494_032_768), (QWEN3_600M, 596_049_920), (MISTRAL_7B, 7_241_732_096)]
 )
-def test_published_sizes(hf, count):
+def test_parameter_counts_match_the_published_ones(hf, count):
     assert models.num_params(config_from_hf(hf, {})) == count
 
 
@@ -59,12 +59,12 @@ def test_published_sizes(hf, count):
         (MISTRAL_7B | {"layer_types": [FULL] * 32}, None),
     ],
 )
-def test_the_window_that_transformers_uses(hf, window):
+def test_sliding_window_matches_transformers(hf, window):
     config = config_from_hf(hf, {})
     assert (config.family, config.sliding_window) == (hf["model_type"], window)
 
 
-def test_config_json_after_an_editor(tmp_path):
+def test_edited_config_json_loads(tmp_path):
     """Several errors advise to change it."""
     path = tmp_path / "config.json"
     for encoding in ("utf-8-sig", "utf-16"):
@@ -113,7 +113,7 @@ def test_what_is_not_implemented_is_refused(hf, message):
         ("qwen3", {"q_norm.weight", "k_norm.weight"}),
     ],
 )
-def test_round_trip(family, own, window, tmp_path):
+def test_export_and_import_round_trip(family, own, window, tmp_path):
     config = of_family(family, sliding_window=window, head_dim=12)
     params = random_params(config)
     models.export_hf(config, params, tmp_path)

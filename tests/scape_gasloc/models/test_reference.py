@@ -36,7 +36,7 @@ CONFIGS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", CONFIGS)
-def test_logits(name):
+def test_logits_match_reference(name):
     config = CONFIGS[name]
     params = random_params(config)
     tokens = np.random.default_rng(1).integers(0, config.vocab_size, (2, 16), dtype=np.int32)
@@ -46,7 +46,7 @@ def test_logits(name):
 
 
 @pytest.mark.parametrize(("name", "chunk"), [("gpt", None), ("llama", 6)])
-def test_loss_and_weights(name, chunk):
+def test_loss_and_weights_match_reference(name, chunk):
     config = dataclasses.replace(CONFIGS[name], loss_chunk=chunk)
     params = random_params(config)
     rng = np.random.default_rng(2)
@@ -69,7 +69,7 @@ def test_loss_and_weights(name, chunk):
 
 @pytest.mark.parametrize("name", ["gpt", "llama_tied", "qwen2", "qwen3", "mistral"])
 @pytest.mark.long
-def test_gradient_by_central_differences(name):
+def test_gradient_matches_central_differences(name):
     """The directional derivative of the float64 reference loss: catches any gradient lost on the way."""
     config = CONFIGS[name]
     params = random_params(config)

@@ -30,7 +30,7 @@ def test_good_tokens_come_back():
         (np.array([1.0]), "must be integers, got float64"),
     ],
 )
-def test_bad_tokens(tokens, message):
+def test_bad_tokens_are_refused(tokens, message):
     with pytest.raises(ValueError, match=message):
         models.check_tokens(tokens, 257)
 
@@ -82,14 +82,14 @@ def test_an_ignored_token_cannot_be_read():
     assert np.isfinite(loss)
 
 
-def test_logits_and_losses_of_ids_outside_the_vocabulary():
+def test_logits_and_losses_of_ids_outside_the_vocabulary_are_nan():
     params = random_params(CONFIG)
     assert np.isnan(models.apply(CONFIG, params, jnp.full((1, 4), -1, jnp.int32))).all()
     losses = models.token_losses(jnp.zeros((1, 4, 5)), jnp.array([[4, 5, -1, -100]]))
     np.testing.assert_allclose(losses, [[np.log(5), np.nan, np.nan, 0]], rtol=1e-6)
 
 
-def test_ids_of_few_bits():
+def test_narrow_integer_ids_do_not_wrap():
     """In uint8 -100 is the token 156, and 256 the token 0."""
     logits = jax.random.normal(jax.random.key(0), (1, 3, 257))
     wide = models.token_losses(logits, jnp.array([[0, 156, 200]]))
@@ -124,7 +124,7 @@ def test_batches_in_host_memory_are_checked_before_a_step():
 @pytest.mark.parametrize(
     ("batch", "found"), [(np.zeros((2, 9), int), "ndarray"), ({"input_ids": 0}, "'input_ids'")]
 )
-def test_batches_of_another_type(batch, found):
+def test_batches_of_another_type_are_refused(batch, found):
     loss = models.loss_fn(CONFIG)
     for call in (loss.batch_on_host, functools.partial(loss, {})):
         with pytest.raises(ValueError, match=rf"a dict with 'tokens' .*, got {found}\. Use"):

@@ -51,7 +51,7 @@ def saved(name, folder):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_logits_gradients_text_and_export(name, tmp_path):
+def test_logits_gradients_text_and_export_match_transformers(name, tmp_path):
     model = saved(name, tmp_path / "in")
     config, params = models.import_hf(tmp_path / "in", dtype="float32")
     tokens = random_tokens(config, 2, 48)
@@ -88,7 +88,7 @@ def test_logits_gradients_text_and_export(name, tmp_path):
         ("mistral_no_window", "--optimizer.name adamw"),
     ],
 )
-def test_trained_resumed_and_exported(name, options, tmp_path):
+def test_family_trains_resumes_and_exports(name, options, tmp_path):
     model = saved(name, tmp_path / "in")
     ByteTokenizer().save(tmp_path / "in")
     write_corpus(tmp_path, vocab_size=257, tokenizer="byte")

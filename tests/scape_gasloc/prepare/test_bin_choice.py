@@ -73,7 +73,7 @@ def test_the_own_split_is_kept_however_the_files_are_named(source, tmp_path):
 
 
 @pytest.mark.parametrize("names", [("train.bin", "test.bin"), ("train/0.bin", "validation/0.bin")])
-def test_other_names_of_the_parts(names, tmp_path):
+def test_alternative_split_names_are_recognized(names, tmp_path):
     for name, documents in zip(names, (TRAIN, VALIDATION), strict=True):
         raw(tmp_path / name, joined(documents))
     run(tmp_path, tmp_path / "out")
@@ -165,7 +165,7 @@ def test_without_a_name_only_a_tokenizer_that_fits_is_taken(two_tokenizers, tmp_
     assert run(tmp_path / "c", tmp_path / "of-c", tokenizer="")["tokenizer"]["name"] == other.name
 
 
-def test_a_named_tokenizer_that_does_not_fit(two_tokenizers, tmp_path, capsys, monkeypatch):
+def test_mismatched_tokenizer_warns_or_is_refused(two_tokenizers, tmp_path, capsys, monkeypatch):
     """The user's choice gets a warning. A model's is refused, since the run would learn nonsense."""
     usual, other = two_tokenizers
     source = str(nanogpt(tmp_path / "corpus", get_tokenizer(usual).encode(TEXT)))

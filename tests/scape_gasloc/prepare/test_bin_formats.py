@@ -36,7 +36,7 @@ def small_blocks(monkeypatch):
 
 
 @pytest.mark.parametrize("dtype", ["<u2", "<u4", "<i8"])
-def test_nanogpt(dtype, tmp_path, small_blocks):
+def test_nanogpt_files_are_converted(dtype, tmp_path, small_blocks):
     raw(tmp_path / "train.bin", joined(TRAIN), dtype)
     raw(tmp_path / "val.bin", [65, 66], dtype)
     manifest = run(tmp_path, tmp_path / "out")
@@ -47,7 +47,7 @@ def test_nanogpt(dtype, tmp_path, small_blocks):
 
 
 @pytest.mark.parametrize("dtype", ["<u2", "<u4"])
-def test_llmc_shards_that_cut_documents(dtype, tmp_path, small_blocks):
+def test_llmc_shards_that_cut_documents_are_converted(dtype, tmp_path, small_blocks):
     """Its end token stands before each document. Shard 10 follows shard 9."""
     for number, ids in enumerate(np.array_split([END, *joined(TRAIN)[:-1]], 11), 1):
         llmc(tmp_path / f"web_train_{number}.bin", ids, dtype)
@@ -57,14 +57,14 @@ def test_llmc_shards_that_cut_documents(dtype, tmp_path, small_blocks):
 
 
 @pytest.mark.parametrize(("dtype", "code"), [*MEGATRON_TYPES.items(), ("<f4", 6), ("<f8", 7)])
-def test_megatron_in_sentences_and_without_end_tokens(dtype, code, tmp_path, small_blocks):
+def test_megatron_sentences_without_end_tokens_are_converted(dtype, code, tmp_path, small_blocks):
     megatron(tmp_path / "train", [[], *DOCUMENTS[:9], [], *DOCUMENTS[9:30], []], dtype, sequence=8, code=code)
     megatron(tmp_path / "valid", DOCUMENTS[30:], dtype, code=code)
     run(tmp_path, tmp_path / "out")
     assert documents_of(tmp_path / "out") == [TRAIN, VALIDATION]
 
 
-def test_files_of_megatrons_own_writer(tmp_path):
+def test_files_of_megatrons_own_writer_are_converted(tmp_path):
     """IndexedDatasetBuilder of megatron-core 0.16.1 wrote DOCUMENTS[:10] in int32, as a merge of two files: five by
     add_document in two sentences each, and five by add_item with an end token."""
     run(

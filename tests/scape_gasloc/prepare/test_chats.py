@@ -134,7 +134,7 @@ def test_each_answer_token_counts_once_and_sees_its_chat(tmp_path, chats, length
             assert any(seen.startswith(text[:-11]) for text in texts)
 
 
-def test_tools_weights_and_the_columns_beside_a_chat(tmp_path):
+def test_tools_weights_and_the_columns_beside_a_chat_are_read_from_any_format(tmp_path):
     folder = save_tokenizer(tmp_path / "tokenizer")
     (folder / "chat_template.jinja").write_text(
         "{{ tools | tojson }}{% for m in messages %}{{ m.role }}:{{ m.content }}{% for call in m.tool_calls %}"
@@ -175,7 +175,7 @@ def test_chats_mix_with_plain_text(tmp_path, chats):
     )
 
 
-def test_a_stopped_preparation_goes_on_to_the_same_files(tmp_path, chats, monkeypatch):
+def test_a_stopped_preparation_continues_to_the_same_files(tmp_path, chats, monkeypatch):
     whole = make(tmp_path)
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 600)
     assert make(tmp_path, out="stopped", should_stop=lambda: True) is None

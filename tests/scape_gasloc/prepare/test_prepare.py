@@ -159,7 +159,7 @@ def test_a_preset_is_prepared_like_files(tmp_path, monkeypatch):
     assert manifest["source"] == {"name": folder, "subset": "", "split": "train", "revision": ""}
 
 
-def test_a_name_that_is_nowhere(tmp_path, monkeypatch):
+def test_unknown_source_leaves_no_output(tmp_path, monkeypatch):
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(
@@ -172,7 +172,7 @@ def test_a_name_that_is_nowhere(tmp_path, monkeypatch):
 # What cases.md asks: ids beyond 65535, empty documents, broken text.
 
 
-def test_ids_beyond_65535(tmp_path):
+def test_ids_beyond_65535_get_a_wider_dtype(tmp_path):
     run(write(tmp_path, "a.jsonl", TEXTS), tmp_path / "small", tokenizer="train:300")
     text = json.loads((tmp_path / "small" / "tokenizer.json").read_text())
     for name, size, dtype in (("at", 65536, np.uint16), ("beyond", 128256, np.uint32)):
@@ -192,7 +192,7 @@ def test_ids_beyond_65535(tmp_path):
         assert all_texts(folder / "out") == sorted(TEXTS)
 
 
-def test_empty_documents_and_a_missing_column(tmp_path):
+def test_empty_documents_and_a_missing_column_are_reported(tmp_path):
     path = tmp_path / "a.jsonl"
     path.write_bytes(b'{"text": ""}\n{"text": "a"}\n\n{"text": null}\n{"text": "b"}\n' + lines(TEXTS))
     manifest = run(path, tmp_path / "out")
@@ -209,7 +209,7 @@ def test_empty_documents_and_a_missing_column(tmp_path):
 
 
 @pytest.mark.parametrize("data", [b"", b'{"text": ""}\n\n{"text": " "}', b"no json\n"])
-def test_no_text_at_all(tmp_path, data):
+def test_empty_source_leaves_no_output(tmp_path, data):
     (tmp_path / "a.jsonl").write_bytes(data)
     with pytest.raises(ValueError, match=r"at least one document with text, got none"):
         run(tmp_path / "a.jsonl", tmp_path / "out")
@@ -236,7 +236,7 @@ def test_broken_text_is_replaced_and_named(tmp_path):
     }
 
 
-def test_text_files_that_are_none(tmp_path):
+def test_binary_empty_and_oversized_files_are_reported(tmp_path):
     tree = tmp_path / "tree"
     tree.mkdir()
     files = {
@@ -269,7 +269,7 @@ def test_a_packed_file_cut_short_is_named(tmp_path, name, monkeypatch):
     assert len(found) > 5 and set(found) < set(TEXTS)
 
 
-def test_a_parquet_file_cut_short_or_without_the_column(tmp_path):
+def test_truncated_parquet_or_missing_column_is_refused(tmp_path):
     path = write(tmp_path, "a.parquet", TEXTS)
     with pytest.raises(ValueError, match=r"no such column 'body' in .*a.parquet, which has text, id"):
         run(path, tmp_path / "out", column="body")
@@ -327,7 +327,7 @@ def test_a_folder_of_another_call_is_left_alone(tmp_path):
     assert "more" in all_texts(out) and (out / "mine.txt").read_text() == "kept"
 
 
-def test_one_writer_at_a_time(tmp_path):
+def test_second_writer_is_refused(tmp_path):
     with (
         _prepared_folder.lock(tmp_path / "out"),
         pytest.raises(ValueError, match=r"another process is preparing"),
@@ -335,7 +335,7 @@ def test_one_writer_at_a_time(tmp_path):
         run(write(tmp_path, "a.jsonl", TEXTS), tmp_path / "out")
 
 
-def test_stopped_and_continued(tmp_path, monkeypatch):
+def test_interrupted_preparation_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 500)
     path = write(tmp_path, "a.jsonl", TEXTS)
     settings = {"source": str(path), "workers": 1, "validation_fraction": 0.2, "tokenizer": "train:300"}
@@ -353,7 +353,7 @@ def test_stopped_and_continued(tmp_path, monkeypatch):
     assert contents(whole.out) == contents(broken.out)
 
 
-def test_an_end_at_any_moment_of_the_completion(tmp_path, monkeypatch):
+def test_finalization_survives_interruption_at_any_point(tmp_path, monkeypatch):
     path = write(tmp_path, "a.jsonl", TEXTS)
     run(path, tmp_path / "whole")
     replace, left = os.replace, 0
@@ -383,7 +383,7 @@ def test_an_end_at_any_moment_of_the_completion(tmp_path, monkeypatch):
 
 
 @long
-def test_killed_at_random_moments_and_with_other_workers(tmp_path):
+def test_killed_preparation_resumes_to_the_same_bytes(tmp_path):
     """Bytes are those of an undisturbed run; no process stays behind."""
     source, kills = LIBRARY / "encodings", 10
 
@@ -423,7 +423,7 @@ def alive(group):
     return True
 
 
-def test_the_command(tmp_path, capsys):
+def test_prepare_command_succeeds(tmp_path, capsys):
     path = write(tmp_path, "a.jsonl", [*TEXTS, ""])
     settings = Settings(source=str(path), out=tmp_path / "out", workers=1, validation_fraction=0.2)
     assert script.main(settings) == 0
@@ -495,6 +495,6 @@ def test_a_damaged_index_is_an_error(tmp_path, damage, message):
         ({"workers": -1}, "got -1"),
     ],
 )
-def test_wrong_settings(changes, message):
+def test_wrong_settings_are_refused(changes, message):
     with pytest.raises(ValueError, match=message):
         Settings(source="stdlib", out=pathlib.Path("out"), **changes)

@@ -83,7 +83,7 @@ def test_tensorboard_holds_the_same_scalars(tmp_path):
     assert found == [(7, "loss", 1.5)]
 
 
-def test_a_tracker_of_ones_own(tmp_path, monkeypatch):
+def test_custom_tracker_is_loaded_by_name(tmp_path, monkeypatch):
     """Named as on the command line, found from the working folder."""
     (tmp_path / "mine_to_track.py").write_text(
         "class Tracker:\n"

@@ -69,7 +69,7 @@ def test_time_left_follows_the_steps(monkeypatch):
     assert "  40s left" in progress.line({**RECORD, "step": 60})  # 10 steps took 10 s, 40 are left
 
 
-def test_skipped_steps_and_one_worker():
+def test_line_shows_skipped_steps_and_single_worker():
     progress = Progress(100, file=io.StringIO())
     assert progress.line({**RECORD, "skipped": 3}).endswith("3 skipped")
     told = progress.line({**RECORD, "skipped": 2, "skipped_steps": 9})
@@ -85,11 +85,11 @@ def test_skipped_steps_and_one_worker():
         (duration, 9.9, "9s"), (duration, 61, "1m01s"), (duration, 3725, "1h02m"),
     ],
 )  # fmt: skip
-def test_numbers_for_people(function, value, text):
+def test_numbers_are_formatted_readably(function, value, text):
     assert function(value) == text
 
 
-def test_workers_in_rounds():
+def test_line_shows_local_steps_and_exchange_time():
     """Local steps stand there where they are not those of the settings, also where all workers have the same."""
     progress = Progress(100, file=io.StringIO())
     progress.local_steps = [10, 10, 10]

@@ -60,7 +60,7 @@ def test_report_is_self_contained_and_complete(tmp_path):
 
 
 @pytest.mark.long
-def test_report_of_an_unfinished_run(tmp_path):
+def test_unfinished_run_gets_a_report(tmp_path):
     text = report.write_report(make_run(tmp_path / "a", finished=False)).read_text()
     assert "not finished" in text and "<svg" in text
 
@@ -103,7 +103,7 @@ def test_each_panel_says_what_is_good_and_keeps_its_curves_inside(tmp_path):
     assert not any(tick.get_text() for tick in norms.get_yticklabels(minor=True))
 
 
-def test_numbers_of_each_worker(tmp_path):
+def test_per_worker_metrics_are_plotted(tmp_path):
     """A picture where workers differ, with the logged values in its rows; a curve where all have the same."""
     run = report.read_run(make_run(tmp_path / "a"))
     steps = [[10, 10, 10], [10, 10, 4], [10, 10, 5], [10, 10, 5]]
@@ -141,7 +141,7 @@ def test_numbers_of_each_worker(tmp_path):
 
 
 @pytest.mark.long
-def test_plots_of_a_run_in_rounds(tmp_path):
+def test_rounds_get_the_right_panels(tmp_path):
     """A gradient alone stood without a name over words on the residual; rows were told of where there were lines."""
     run = report.read_run(make_run(tmp_path / "a"))
     kept = [{k: v for k, v in r.items() if k not in ("residual_norm", "kept_norm")} for r in run.records]
@@ -184,7 +184,7 @@ def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
     assert "nothing is sent by one worker" in told
 
 
-def test_folder_without_a_run(tmp_path):
+def test_folder_without_a_run_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"has no config.json"):
         report.read_run(tmp_path)
 

@@ -92,7 +92,7 @@ def test_a_slow_link_slows_a_ring_by_its_factor_and_leaves_other_pairs_alone():
 
 
 @pytest.mark.parametrize("name", [*STEPS, scape_method("sharded", 0.1, sharded=True)], ids=str)
-def test_bytes_of_a_step_are_those_of_the_ledger(name):
+def test_bytes_of_a_step_match_wire_bytes(name):
     for workers in (1, 3):
         run = sim.simulate(name, PARAMS, workers, GIGA, STEP, repeats=1)
         wire = resolve_method(name).optimizer.wire(PARAMS, num_workers=workers, step=None)
@@ -104,7 +104,7 @@ def test_bytes_of_a_step_are_those_of_the_ledger(name):
 
 @pytest.mark.parametrize("workers", [4, 5])
 @pytest.mark.parametrize("name", ROUNDS)
-def test_bytes_of_a_round_are_those_of_the_closed_form(name, workers):
+def test_bytes_of_a_round_match_the_closed_form(name, workers):
     """An odd worker rests in random pairs: the closed form is that of the busiest."""
     run = sim.simulate(name, PARAMS, workers, GIGA, STEP, local_steps=3, repeats=1)
     method = sim.METHODS[name]
@@ -176,7 +176,7 @@ def _plain():
 
 
 @pytest.mark.parametrize("name", ["scape_d0.1_index", "diloco", "gasloc_2peer"])
-def test_the_timeline_is_the_run(name):
+def test_timeline_matches_the_simulated_run(name):
     """Segments of a worker's own follow one another without a hole, and add up to what is told."""
     machine = dataclasses.replace(STEP, backward_secs=(0.2, 0.4, 0.2), outer_secs=0.01)
     run = sim.simulate(
@@ -277,6 +277,6 @@ def test_cells_are_compared_with_their_own_compute_and_link():
         (lambda: sim.compare([cell("adams", bytes_per_step=9e9)], PARAMS, 4), "parameters and workers that were"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_refused(call, message):
+def test_invalid_arguments_are_refused(call, message):
     with pytest.raises(ValueError, match=message):
         call()

@@ -28,7 +28,7 @@ SPEECH = {
 
 @pytest.mark.parametrize("at", [0, len(PLAIN)])
 @pytest.mark.parametrize("form", SPEECH)
-def test_speech_in_a_table_without_quoting(tmp_path, form, at):
+def test_quotation_marks_in_unquoted_table_are_text(tmp_path, form, at):
     texts = [*PLAIN[:at], *SPEECH[form], *PLAIN[at:]]
     data = "id\ttext\n" + "".join(f"{i}\t{text}\n" for i, text in enumerate(texts))
     assert read(tmp_path, "a.tsv", data) == (texts, {})
@@ -37,7 +37,7 @@ def test_speech_in_a_table_without_quoting(tmp_path, form, at):
 @pytest.mark.parametrize(
     "how", [{}, {"delimiter": "\t"}, {"doublequote": False, "escapechar": "\\"}], ids=["csv", "tsv", "mysql"]
 )
-def test_quoted_cells_that_come_late(tmp_path, how):
+def test_quoted_cells_that_come_late_are_read(tmp_path, how):
     texts, file = [*PLAIN, 'He said, "hi".', "def f():\n\treturn 1"], io.StringIO()
     csv.writer(file, **how).writerows([("id", "text"), *enumerate(texts)])
     assert read(tmp_path, "a.csv", file.getvalue()) == (texts, {})
@@ -49,7 +49,7 @@ def test_speech_between_bars_merges_no_rows(tmp_path):
     assert read(tmp_path, "a.csv", data) == (texts, {})
 
 
-def test_separators_that_come_late_in_a_single_column(tmp_path):
+def test_separators_that_come_late_in_a_single_column_are_read(tmp_path):
     texts = [*PLAIN, "a, b; c|d\te"]
     assert read(tmp_path, "a.csv", "\n".join(["text", *texts])) == (texts, {})
 
@@ -63,7 +63,7 @@ def frame(texts):
 
 @pytest.mark.parametrize("chunk", [3, 7, 2**20])
 @pytest.mark.parametrize("value", [frame(TEXTS * 5), {"text": TEXTS * 5}, {"data": frame(TEXTS * 5)}, SPLIT])
-def test_columns_that_are_larger_than_a_document_may_be(tmp_path, monkeypatch, value, chunk):
+def test_columns_that_are_larger_than_a_document_may_be_are_read(tmp_path, monkeypatch, value, chunk):
     monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", chunk)
     monkeypatch.setattr(_json_cursor, "_MATCHED_CHARACTERS", chunk)
     assert read(tmp_path, "a.json", json.dumps(value), max_document_mb=2e-4) == (TEXTS * 5, {})
@@ -93,13 +93,13 @@ def test_records_before_a_text_in_a_large_object_are_refused(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("value", [{"body": TEXTS}, {"columns": ["body"], "data": [[x] for x in TEXTS]}])
-def test_texts_under_another_name_are_not_passed_over(tmp_path, value):
+def test_texts_under_another_name_are_not_ignored(tmp_path, value):
     with pytest.raises(ValueError, match=r"got body.*Use --column"):
         read(tmp_path, "a.json", json.dumps(value))
     assert read(tmp_path, "a.json", json.dumps(value), column="body") == (TEXTS, {})
 
 
-def test_a_column_of_chats(tmp_path):
+def test_a_column_of_chats_is_read(tmp_path):
     chats = [[{"role": "user", "content": text}] for text in TEXTS]
     found = _json_records.records(io.StringIO(json.dumps({"messages": chats})), "a.json", "text", 10**6)
     assert [json.loads(record)["messages"] for record in found] == chats

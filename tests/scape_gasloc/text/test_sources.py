@@ -22,7 +22,7 @@ from tests.scape_gasloc.prepare.test_prepare import TEXTS, all_texts, contents, 
     ],
     ids=str,
 )  # fmt: skip
-def test_text_in_any_column_of_strings(tmp_path, kind):
+def test_text_in_any_column_of_strings_is_read(tmp_path, kind):
     column = pa.array(TEXTS, pa.string()).cast(kind)
     pq.write_table(
         pa.table({"n": range(len(TEXTS)), "Text": column}), tmp_path / "a.parquet", row_group_size=25
@@ -31,7 +31,7 @@ def test_text_in_any_column_of_strings(tmp_path, kind):
     assert [text.decode() for block in blocks for text in block.data] == TEXTS
 
 
-def test_a_data_set_that_was_saved_to_disk(tmp_path):
+def test_a_data_set_that_was_saved_to_disk_is_read(tmp_path):
     datasets.Dataset.from_dict({"id": range(60), "text": TEXTS}).save_to_disk(tmp_path / "set")
     assert {path.suffix for path in (tmp_path / "set").iterdir()} == {".arrow", ".json"}
     run(tmp_path / "set", tmp_path / "out")
@@ -50,7 +50,7 @@ def test_linked_folders_are_read_once(tmp_path):
     assert _sources.open_local(here, "text", "", 999).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
 
 
-def test_a_tree_of_tables_or_of_json(tmp_path):
+def test_a_tree_of_tables_or_of_json_is_read(tmp_path):
     (tmp_path / "README.md").write_text("about")
     (tmp_path / "budget.csv").write_bytes("März,Summe\n".encode("cp1252") + b"1,2\n" * 99)
     assert _sources.open_local(tmp_path, "text", "", 999).names == ["README.md"]
@@ -64,7 +64,7 @@ def test_a_tree_of_tables_or_of_json(tmp_path):
         _sources.open_local(tmp_path, "text", "", 999)
 
 
-def test_names_that_lead_nowhere(tmp_path):
+def test_missing_source_gets_a_suggestion(tmp_path):
     (tmp_path / "notes.txt").write_text("a")
     with pytest.raises(ValueError, match=r"no file or folder .*note.txt. Did you mean .*/notes.txt\?"):
         run(tmp_path / "note.txt", tmp_path / "out")
@@ -72,7 +72,7 @@ def test_names_that_lead_nowhere(tmp_path):
         run(tmp_path / "notes.txt", tmp_path / "notes.txt" / "x")
 
 
-def test_settings_take_the_home_folder(monkeypatch, tmp_path):
+def test_tilde_is_expanded_in_paths(monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", str(tmp_path))
     settings = Settings(source="~/a.txt", out=pathlib.Path("~/out"), tokenizer="~/tokenizer")
     assert (settings.source, settings.out) == (str(tmp_path / "a.txt"), tmp_path / "out")
@@ -123,7 +123,7 @@ def stopped(path, out, monkeypatch, blocks=3, **settings):
 
 
 @pytest.mark.parametrize("form", ["lines", "records"])
-def test_what_an_earlier_version_began_goes_on(tmp_path, monkeypatch, form):
+def test_what_an_earlier_version_began_continues(tmp_path, monkeypatch, form):
     """It counted the bytes of the file, in which line ends have two."""
     lines_, settings = form == "lines", {} if form == "lines" else {"separator": "<|end|>"}
     text = lines(TEXTS).replace(b"\n", b"\r\n") if lines_ else "<|end|>".join(TEXTS).encode()

@@ -147,7 +147,7 @@ def test_what_cannot_be_read_is_named(tmp_path, form):
         read(tmp_path, name, data)
 
 
-def test_what_looks_like_a_table_or_json_but_is_text(tmp_path):
+def test_text_that_resembles_a_table_or_json_stays_text(tmp_path):
     for text in (
         '"Hello," she said.',
         "[1] Text, and more\n[2] text, too",

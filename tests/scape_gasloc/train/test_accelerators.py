@@ -84,7 +84,7 @@ def test_a_tpu_gets_plain_xla(changes, monkeypatch):
         ({"data": 4}, False, None, True),
     ],
 )
-def test_masks_of_documents_on_a_gpu_that_workers_share(shape, together, attention, by_cudnn, monkeypatch):
+def test_document_masks_lower_for_a_shared_gpu(shape, together, attention, by_cudnn, monkeypatch):
     """Under a vmap cuDNN's attention raises for a mask that all heads share. Workers in turns must not lose it."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(_layers, "_gpu_generation", lambda: 9)

@@ -34,7 +34,7 @@ ISLANDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2}
         ("sharded", True, "sharded needs optimizer.name"),
     ],
 )
-def test_settings_that_contradict_it_are_refused(key, value, message):
+def test_settings_that_contradict_bits_are_refused(key, value, message):
     with pytest.raises(ValueError, match=message):
         settings.update(settings.preset("tiny"), BITS | {f"optimizer.{key}": value})
 

@@ -6,7 +6,7 @@ from tests.scape_gasloc.distributed.test_processes import free_port, together
 from tests.scape_gasloc.runs_for_tests import options, tiny, write_corpus
 
 
-def test_groups_of_a_mesh():
+def test_mesh_groups_are_listed():
     found = partitions({"worker": 4, "data": 2, "fsdp": 1}, {"worker": [((0, 1), (2, 3))]})
     assert found == [
         tuple((place,) for place in range(8)),

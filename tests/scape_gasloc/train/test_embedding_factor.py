@@ -81,7 +81,7 @@ def test_the_optimizer_still_knows_its_exchange():
     [{"mesh.data": 1, "mesh.fsdp": 2}, ROUNDS | {"outer.local_steps": 1, "mesh.worker": 2}],
     ids=["fsdp", "rounds"],
 )
-def test_it_reaches_the_trainers_model(tmp_path, way):
+def test_embedding_factor_reaches_the_trainer(tmp_path, way):
     corpus, found = write_corpus(tmp_path, vocab_size=64), []
     for factor in (1.0, FACTOR):
         changes = {"model.vocab_size": 64, "optimizer.name": "adamw", "optimizer.embedding_factor": factor}

@@ -12,7 +12,7 @@ from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 
 
-def test_which_checkpoints_stay_and_when_the_user_is_told():
+def test_last_good_checkpoints_are_kept_and_reported():
     totals, saved, kept, told = {}, [], [], []
     for step, loss in enumerate([3.0, 2.7, 2.9, 6e4, math.nan, 91.0, 2.8], 1):
         told += [step] * bool(_last_good.record_loss(totals, step, loss, saved))
@@ -29,7 +29,7 @@ def test_the_noise_of_small_batches_at_a_low_loss_is_no_rise():
 
 
 @long
-def test_a_run_that_diverges_keeps_them_across_resumes_and_goes_on_from_them(tmp_path):
+def test_a_run_that_diverges_keeps_them_across_resumes_and_continues_from_them(tmp_path):
     corpus, folder = write_corpus(tmp_path / "corpus"), tmp_path / "run"
     base = {"optimizer__name": "adamw", "mesh__data": 1, "checkpoint__every": 20, "checkpoint__keep": 2}
     config = tiny(corpus, **base, schedule__name="constant", run__folder=str(folder), run__steps=100)

@@ -28,7 +28,7 @@ def clock(changes, totals=None):
         (ROUNDS | {"outer.name": "diloco"}, [2, 10, 2, 2], 5 + 3),
     ],
 )
-def test_a_step_or_round_that_sends_three_megabytes(changes, steps, secs):
+def test_simulated_time_matches_hand_calculation(changes, steps, secs):
     assert clock(changes).add(steps, 3 * MB, None)[SIMULATED] == pytest.approx(secs)
 
 

@@ -29,7 +29,7 @@ print([flag for flag in os.environ["XLA_FLAGS"].split() if "collective" in flag]
 
 
 @pytest.mark.long
-def test_virtual_devices_of_a_fresh_process():
+def test_fresh_process_gets_virtual_devices():
     ended = subprocess.run(
         [sys.executable, "-c", IN_A_FRESH_PROCESS],
         env=environment(),

@@ -21,7 +21,7 @@ def random_like(tree, seed, lead=()):
 
 
 @pytest.mark.long
-def test_steps_are_those_of_optax_on_each_matrix_and_a_bad_one_is_skipped():
+def test_steps_match_optax_on_each_matrix_and_a_bad_one_is_skipped():
     like = models.abstract_params(models.preset("tiny"))
     kernel, norm, table = (
         lambda tree: tree["layers"]["mlp"]["up"]["kernel"][1],
@@ -54,6 +54,6 @@ def test_steps_are_those_of_optax_on_each_matrix_and_a_bad_one_is_skipped():
     jax.tree.map(assert_bit_equal, (params, optax.tree.get(state, "MuonState")), before)
 
 
-def test_divided_matrices_are_refused():
+def test_sharded_matrices_are_refused():
     with pytest.raises(ValueError, match=r"muon works on whole matrices, but mesh\.fsdp"):
         settings.update(MUON, {"mesh.fsdp": 2})

@@ -53,7 +53,7 @@ def test_growth_of_nesterov_is_the_reference_s(rate, momentum):
         ("gasloc", {"learning_rate": 3.0, "momentum": 0.0}, "Use a smaller outer.learning_rate, or a denser"),
     ],
 )  # fmt: skip
-def test_growing_disagreement_is_told(name, outer, told):
+def test_growing_disagreement_is_reported(name, outer, told):
     assert re.search(told, growth_warning(config_of(name, 8, **outer)))
 
 
@@ -73,7 +73,7 @@ def test_defaults_stay_together(name, workers):
         ("local_dadam", {"momentum": 0.9}, None),
     ],
 )
-def test_an_outer_step_for_long_rounds_is_told_in_rounds_of_one_step(name, outer, told):
+def test_an_outer_step_for_long_rounds_is_reported_in_rounds_of_one_step(name, outer, told):
     warning = config_of(name, 8, **{"local_steps": 1} | outer).outer.step_warning()
     assert told in warning if told else warning is None
 
@@ -120,6 +120,6 @@ def test_spice_takes_its_peers_and_density():
         ),
     ],
 )
-def test_wrong_settings_of_spice(name, outer, message):
+def test_wrong_settings_of_spice_are_refused(name, outer, message):
     with pytest.raises(ValueError, match=message):
         config_of(name, 8, **outer)

@@ -101,7 +101,7 @@ def test_start_warns_of_workers_that_drift_apart_by_themselves(corpus):
     assert "WARNING    the squared disagreement of the workers grows by a factor of 1.035 a round" in told
 
 
-def test_what_is_measured(whole):
+def test_round_metrics_are_logged(whole):
     _, setup, outcome, records, told = whole
     logged = [r for r in records if "loss" in r]
     for r in logged:
@@ -125,7 +125,7 @@ def test_what_is_measured(whole):
     assert "of the mean model, single workers" in told and "consensus distance" in told
 
 
-def test_figures_of_a_round_wait_for_nobody(whole):
+def test_metrics_of_a_round_wait_for_nobody(whole):
     """They stay with their workers until a line is due; an all-reduce in each round would make all wait for the slowest."""
     method, sharding = whole[1].method, NamedSharding(whole[1].mesh, PartitionSpec("worker"))
     x, n = (jax.device_put(np.zeros(4, dtype), sharding) for dtype in (np.float32, np.int32))
@@ -142,7 +142,7 @@ def test_last_round_s_bytes_are_over_its_own_steps(whole):
 
 
 @long
-def test_worker_that_is_not_finite(corpus, tmp_path):
+def test_non_finite_worker_is_dropped_and_named(corpus, tmp_path):
     """Its round is dropped and named, once; the loss is that of the others. It was NaN for all."""
     setup = build(in_rounds(corpus, run__steps=8))
     loader = start(setup).loader
@@ -171,7 +171,7 @@ def test_worker_that_is_not_finite(corpus, tmp_path):
     assert "1 rounds x workers dropped" in out.getvalue() and outcome.summary["skipped"] == 1
 
 
-def test_figures_are_those_of_the_workers_that_count():
+def test_metrics_match_the_workers_that_count():
     found = {
         "loss": [1.0, np.nan, 3.0, 2.0], "grad_norm": [1.0, 1.0, np.inf, 3.0], "clip_factor": [1.0, 0.5, 0.5, 0.5],
         "dropped": [0, 0, 0, 0], "skipped": [0, 0, 0, 0], "skipped_steps": [0, 2, 1, 0], "updates": [4, 2, 3, 4],
@@ -246,7 +246,7 @@ def test_one_workers_parameters_are_taken_over(whole, corpus):
     assert state.source == f"worker 2 of 4, step 10 of {whole[0]}"
 
 
-def test_a_worker_that_is_not_there(whole, corpus):
+def test_a_worker_that_is_not_there_is_refused(whole, corpus):
     one = {"checkpoint.parameters_from": str(whole[0]), "checkpoint.parameters_worker": 4}
     with pytest.raises(
         ValueError, match=r"parameters_worker must be in 0\.\.3, got 4: .* Leave it out for their mean"
@@ -260,7 +260,7 @@ def test_a_worker_that_is_not_there(whole, corpus):
         tiny(corpus, checkpoint__parameters_worker=0)
 
 
-def test_rounds_are_those_of_the_library_on_each_workers_own_rows(whole, corpus):
+def test_rounds_match_the_library_on_each_workers_own_rows(whole, corpus):
     """The trainer adds nothing, and deals the rows as the data say: block n of every global batch is worker n's."""
     folder, setup, _, _, _ = whole
     config = setup.config
@@ -319,7 +319,7 @@ def test_resume_with_another_outer_optimizer_is_refused(whole, changes, message)
 
 
 @long
-def test_scape_inside_islands(corpus, tmp_path):
+def test_scape_trains_inside_islands(corpus, tmp_path):
     """Two islands of two devices: SCAPE over `data`, GASLoC over `worker`, by the settings alone."""
     config = in_rounds(
         corpus, optimizer__name="scape", mesh__worker=2, mesh__data=2, run__steps=4, data__accumulate=2,
@@ -368,7 +368,7 @@ def mask_figures(inner):
     return dict(zip(("density", "mask_overlap", "residual_norm"), np.mean(found, axis=0), strict=True))
 
 
-def test_micro_batches_have_the_gradient_of_the_whole_batch():
+def test_micro_batches_have_the_gradient_of_the_global_batch():
     """Sums instead of means, or a micro-batch left out, would change loss, gradient and step."""
 
     def loss_fn(params, batch):
@@ -385,7 +385,7 @@ def test_micro_batches_have_the_gradient_of_the_whole_batch():
 
 
 @long
-def test_halves_that_are_timed_are_the_round(whole, corpus, tmp_path):
+def test_timed_halves_match_the_full_round(whole, corpus, tmp_path):
     """Times of both, a number for each worker, from the second round on; the first one's are the compiler's."""
     config = settings.update(
         whole[1].config, {"outer.measure": False, "checkpoint.every": 0, "eval.every": 0}
@@ -457,7 +457,7 @@ def test_wrong_settings_are_refused(corpus, changes, message):
         settings.update(in_rounds(corpus), changes)
 
 
-def test_more_islands_than_devices(corpus):
+def test_more_islands_than_devices_are_refused(corpus):
     with pytest.raises(
         ValueError, match=r"mesh.worker x mesh.data = 8 x 2 needs 16 devices, this process has 8"
     ):
@@ -467,7 +467,7 @@ def test_more_islands_than_devices(corpus):
 
 
 @long
-def test_demo_shrunk(corpus, tmp_path):
+def test_shortened_demo_trains(corpus, tmp_path):
     """The published settings on a small model and little text, as the command line gives them."""
     flags = {
         "model.preset": "tiny", "model.vocab_size": 61, "data.source": corpus, "data.length": 32, "run.steps": 30,

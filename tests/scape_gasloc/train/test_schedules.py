@@ -64,7 +64,7 @@ def test_more_steps_at_the_end_rate_or_with_a_schedule_of_their_own(name):
     np.testing.assert_allclose(anew[10:], before[10:100], rtol=1e-5)
 
 
-def test_what_more_steps_do_to_the_learning_rate_is_told():
+def test_what_more_steps_do_to_the_learning_rate_is_reported():
     """With the flags that give another one."""
     changes = {"run.steps": 100, "schedule.learning_rate": 1e-3, "schedule.end_learning_rate": 1e-4}
     before = update(preset("tiny"), changes)

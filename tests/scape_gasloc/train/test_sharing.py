@@ -72,7 +72,7 @@ def test_same_metrics_and_checkpoints_that_pass_both_ways(name, tmp_path):
         ({"mesh.tensor": 2}, 1, 16),
     ],
 )
-def test_devices_that_a_run_takes(changes, available, taken):
+def test_run_picks_the_right_number_of_devices(changes, available, taken):
     assert devices_for(update(preset("gasloc134m"), changes), available) == taken
 
 
@@ -102,7 +102,7 @@ def test_processes_do_not_share():
 
 
 @pytest.mark.parametrize(("card_bytes", "advice"), [(80e9, None), (24e9, "it fits with --mesh.worker")])
-def test_gasloc134m_on_one_gpu(card_bytes, advice, monkeypatch):
+def test_gasloc134m_fits_on_one_gpu_or_gets_advice(card_bytes, advice, monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(jax, "device_count", lambda: 1)
     monkeypatch.setattr(_memory, "device_bytes", lambda: 0.75 * card_bytes)

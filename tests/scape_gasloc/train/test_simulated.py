@@ -24,7 +24,7 @@ METHODS = {
 
 @long
 @pytest.mark.parametrize("name", METHODS)
-def test_same_parameters_as_on_a_mesh(name) -> None:
+def test_simulated_workers_match_a_mesh(name) -> None:
     tx = one_program(METHODS[name](axis_name="data"))
     params, batches = make_params(shapes=SHAPES), make_batches(WORKERS, STEPS, shapes=SHAPES)
     wanted = run(make_step(tx, WORKERS), params, batches)[-1][0]

@@ -84,7 +84,7 @@ def test_settings_are_refused_before_anything_is_opened(corpus, changes, message
 
 
 @pytest.mark.parametrize("encoding, end", [("utf-8", ""), ("utf-8-sig", "\r\n"), ("utf-16", " \r\n\r\n")])
-def test_passwords_as_people_save_them(tmp_path, monkeypatch, encoding, end):
+def test_password_files_load_in_common_encodings(tmp_path, monkeypatch, encoding, end):
     (tmp_path / "password").write_bytes((PASSWORD + end).encode(encoding))
     monkeypatch.setenv(PASSWORD_VARIABLE, "of the environment")
     assert (read_password(tmp_path / "password"), read_password("")) == (PASSWORD, "of the environment")
@@ -186,7 +186,7 @@ def test_a_long_download_is_no_hang():
     assert "a wait for other runs" in watchdog.describe_hang()
 
 
-def test_members_on_the_progress_line():
+def test_progress_line_shows_members():
     status = gasloc_jax.Status(
         "0" * 16, "ada", 0.0, phase="training", round=7, loss=2.5, tokens_per_sec=4100.0
     )
@@ -248,7 +248,7 @@ def test_a_run_joins_and_all_end_with_one_model(corpus, tmp_path, processes):
 
 
 @long
-def test_table_export_kill_and_resume(corpus, tmp_path):
+def test_swarm_can_be_listed_exported_killed_and_resumed(corpus, tmp_path):
     config = member(corpus, run__folder="run", run__steps=10**5, checkpoint__every=10, swarm__round_secs=0.2)
     address, named = config.swarm.join, lambda name: [*options(config), "--swarm.name", name]
 

@@ -146,7 +146,7 @@ def test_bytes_are_the_sum_over_the_steps(whole):
     assert whole.outcome.summary["dense_bytes_total"] == sum(s.dense_total_bytes for s in sent)
 
 
-def test_losses_are_those_of_the_bare_step(whole):
+def test_losses_match_the_bare_step(whole):
     """The trainer adds nothing: the same batches through the step alone give the same bits."""
     state, losses = start(whole.setup), []
     for _ in range(10):
@@ -263,7 +263,7 @@ def test_parameters_of_another_model_are_refused_by_the_models_settings(whole):
     assert "optimizer" not in told and "mesh.data" not in told
 
 
-def test_abstract_state_is_that_of_a_real_one(whole):
+def test_abstract_state_matches_a_real_one(whole):
     state = start(whole.setup)
     for got, want in zip(abstract_state(whole.setup), (state.params, state.opt_state), strict=True):
         jax.tree.map(lambda a, b: None, got, want)  # one structure
@@ -404,12 +404,12 @@ def test_one_worker_sends_nothing(corpus, tmp_path):
     assert math.isfinite(outcome.summary["validation_loss"])
 
 
-def test_vocabulary_too_small_for_the_data(corpus):
+def test_vocabulary_too_small_for_the_data_is_refused(corpus):
     with pytest.raises(ValueError, match=r"vocabulary must cover .* got 50 ids in the model and 61"):
         build(tiny(corpus, model__vocab_size=50))
 
 
-def test_training_and_validation_of_two_tokenizers(tmp_path):
+def test_training_and_validation_of_two_tokenizers_are_refused(tmp_path):
     write_corpus(tmp_path, tokenizer="one")
     (tmp_path / "train.tokens").rename(tmp_path / "kept")
     write_corpus(tmp_path, tokenizer="two")
@@ -423,7 +423,7 @@ def test_folder_of_another_run_is_not_overwritten(whole):
         runs.new_folder(settings.update(whole.setup.config, {"run.folder": str(whole.folder)}))
 
 
-def test_a_runs_folder_that_is_none(tmp_path):
+def test_invalid_run_folder_is_refused(tmp_path):
     (tmp_path / "file").touch()
     (tmp_path / "link").symlink_to("gone")
     (tmp_path / "other" / "tokenizer").mkdir(parents=True)
@@ -458,7 +458,7 @@ def test_newest_run_is_the_one_saved_last(tmp_path, monkeypatch):
     assert told == ["runs/c is newer and has no checkpoint: taking runs/a"]
 
 
-def test_nothing_to_resume(tmp_path, monkeypatch):
+def test_resuming_without_a_checkpoint_is_refused(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ValueError, match="no run in runs/ has a checkpoint"):
         runs.latest()
@@ -497,7 +497,7 @@ def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_pat
 
 
 @long
-def test_a_run_goes_back_and_on_without_the_data_that_spoilt_it(corpus, tmp_path):
+def test_rollback_skips_the_bad_data(corpus, tmp_path):
     """From batch 6 on three are bad: back to the checkpoint of step 6, and on with the first batch after the trouble."""
     config = tiny(
         corpus, run__steps=12, optimizer__name="adams", run__most_skipped=3, run__rollbacks=1, mesh__data=2,
@@ -526,7 +526,7 @@ def test_a_run_goes_back_and_on_without_the_data_that_spoilt_it(corpus, tmp_path
 
 
 @long
-def test_a_run_goes_back_only_so_often(corpus, tmp_path):
+def test_rollbacks_are_limited(corpus, tmp_path):
     config = tiny(
         corpus, run__steps=30, optimizer__name="adams", run__most_skipped=2, run__rollbacks=2, mesh__data=1,
         checkpoint__every=2,
@@ -558,7 +558,7 @@ def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, m
 
 
 @long
-def test_a_mixture_of_texts_whose_documents_are_kept_apart(tmp_path):
+def test_mixture_trains_with_document_masking(tmp_path):
     for name in ("a", "b"):
         write_corpus(tmp_path / name, vocab_size=257, tokenizer="byte", tokens=5_000)
     sources = [str(tmp_path / name) for name in ("a", "b")]

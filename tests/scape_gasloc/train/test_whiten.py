@@ -42,7 +42,7 @@ def test_the_state_of_llama500m_is_smaller_than_adamws_and_the_estimate_knows_it
     assert 0 < whitening_secs(DEVICES["h100"], model) < 0.1 * compute_secs
 
 
-def test_it_has_the_state_and_the_bytes_of_the_chain():
+def test_whitening_has_the_state_and_bytes_of_the_chain():
     plain = settings.preset("tiny")
     txs = [
         make_optimizer(config, lambda _: 0.0, "data") for config in (plain, settings.update(plain, WHITEN))
@@ -67,7 +67,7 @@ def losses_of(config, folder, resume=False):
 
 @long
 @pytest.mark.parametrize("fsdp", [1, 2])
-def test_a_run_learns_and_resumes_with_other_workers_unless_they_are_divided(tmp_path, fsdp):
+def test_a_run_learns_and_resumes_with_other_workers_unless_they_are_sharded(tmp_path, fsdp):
     changes = {"optimizer.name": "onebit", "optimizer.density": 1.0, "mesh.fsdp": fsdp, "mesh.data": 2}
     config = tiny(write_corpus(tmp_path), **WHITEN, **changes)
     losses = losses_of(config, tmp_path / "run")

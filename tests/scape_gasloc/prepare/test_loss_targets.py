@@ -123,7 +123,7 @@ LOST = _documents.LOST
         (CHATML, {"content": "<think>Hm.</think>Yes.", "train": True}, {"id": "a b"}, None, ""),
     ],
 )
-def test_what_does_not_reach_the_tokens_is_told(tmp_path, capsys, template, turn, beside, reason, shown):
+def test_what_does_not_reach_the_tokens_is_reported(tmp_path, capsys, template, turn, beside, reason, shown):
     records = [
         {"messages": [*chat(f"{i}?"), {"role": "assistant", "content": "Yes."} | turn]} | beside
         for i in range(20)
@@ -154,7 +154,7 @@ def test_a_broken_chat_names_its_cause(tmp_path, value, cause):
     assert cause in notes["broken chat"]["first"][0]
 
 
-def test_the_end_marker_is_not_spelled_without_a_word(tmp_path):
+def test_the_end_marker_is_not_spelled_silently(tmp_path):
     records = [{"text": f"Line {i}.<|im_end|>\n"} for i in range(20)] + [{"text": "one<|im_end|>two"}]
     assert prepared(tmp_path, records, template=None)["notes"][_documents.SPELLED]["first"] == [
         "a.jsonl:21: <|im_end|>"
@@ -194,7 +194,7 @@ def test_files_are_used_as_they_are_named(tmp_path, form):
 
 
 @pytest.mark.parametrize("name", [*FORMS, "keys"])
-def test_so_are_splits_inside_a_file(tmp_path, name):
+def test_splits_inside_a_file_are_respected(tmp_path, name):
     splits = {word: texts(word) for word in ("train", "validation", "test")}
     if name == "keys":
         (tmp_path / "a.json").write_text(json.dumps(splits))
@@ -237,7 +237,7 @@ def test_so_are_splits_inside_a_file(tmp_path, name):
         {"a.txt": "train", "test/b.txt": "test", "validation.txt.gz": "validation"},
     ],
 )
-def test_which_names_hold_a_file_out(expected):
+def test_validation_file_names_are_recognized(expected):
     assert infer_splits([*expected], is_records, is_code_or_docs) == expected
 
 

@@ -81,7 +81,7 @@ def test_whoever_meets_the_slow_link_comes_earlier():
     assert resumed.get_state()["next_round"] == 20
 
 
-def test_step_s_time_is_that_of_the_process_s_own_workers():
+def test_step_s_time_matches_the_process_s_own_workers():
     """Its two workers took 2 steps and 1 while others took 4; by all workers' most its steps would look twice as fast."""
     pace = make_pace(own=slice(2, 4))
     for number in range(2):

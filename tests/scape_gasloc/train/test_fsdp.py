@@ -39,7 +39,7 @@ def advance(setup, state, steps=2):
 
 
 @long
-def test_losses_and_validation_of_whole_workers(corpus):
+def test_sharded_workers_match_unsharded_losses(corpus):
     """And a checkpoint of dense AdamS may go on with its workers divided in another way."""
     dense = {"optimizer.name": "adams", "run.steps": 4}
     found = []
@@ -53,7 +53,7 @@ def test_losses_and_validation_of_whole_workers(corpus):
 
 
 @long
-def test_sharded_parameters_of_divided_workers(corpus, tmp_path):
+def test_sharded_scape_with_fsdp_resumes_exactly(corpus, tmp_path):
     """SCAPE with owners on divided workers: resumed to the bit, refused elsewhere, exact in an export and an evaluation."""
     changes = DIVIDED | {"optimizer.sharded": True, "run.steps": 4}
     setup, folder = setup_of(corpus, **changes), tmp_path / "run"
@@ -79,7 +79,7 @@ def test_sharded_parameters_of_divided_workers(corpus, tmp_path):
 
 
 @long
-def test_islands_of_divided_workers(corpus):
+def test_sharded_islands_match_unsharded_losses(corpus):
     """Rounds of GASLoC between islands: losses, distance and validation of whole workers, with dense AdamS inside."""
     found = []
     for mesh in ({}, {"mesh.fsdp": 2}):
@@ -93,7 +93,7 @@ def test_islands_of_divided_workers(corpus):
 
 
 @long
-def test_islands_of_divided_workers_go_on(corpus, tmp_path):
+def test_sharded_islands_resume_exactly(corpus, tmp_path):
     """With SCAPE inside, from a checkpoint, to the bit."""
     setup = setup_of(corpus, **ROUNDS, **{"mesh.fsdp": 2})
     state = start(setup)
@@ -117,7 +117,7 @@ def round_of(setup, state):
     return [float(told[name]) for name in ("loss", "grad_norm", "loss_worker_max")]
 
 
-def test_settings_that_do_not_divide(corpus):
+def test_settings_that_do_not_divide_are_refused(corpus):
     with pytest.raises(ValueError, match=r"mesh.data x mesh.fsdp x data.accumulate = 2 x 3 x 1, got 8"):
         setup_of(corpus, mesh__data=2, mesh__fsdp=3)
     with pytest.raises(

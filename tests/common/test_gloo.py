@@ -39,7 +39,7 @@ def assert_same_bits(found, expected):
 @pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [2, 4, 6, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
-def test_all_to_all(monkeypatch, num_workers, dtype, shape):
+def test_all_to_all_matches_lax(monkeypatch, num_workers, dtype, shape):
     monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 0)
     x = values(num_workers, num_workers, *shape, dtype=dtype)
     found = over_workers(lambda x: gloo.all_to_all(x, "w", num_workers), num_workers, x)
@@ -63,7 +63,7 @@ def test_a_tournament_lets_everyone_meet_once(num_workers):
         (((2, 0),), ((0, 2), (1, 0), (2, 1)), ((0, 1),)),
     ],
 )
-def test_permutations_in_turn(messages):
+def test_sequential_permutes_match_lax(messages):
     tree = {"a": values(3, 2, 3), "b": (values(3, 5, dtype="int8"), values(3, 1, dtype="uint16"))}
     found = over_workers(lambda tree: gloo.permute_sequentially(tree, "w", messages), 3, tree)
     plain = lambda tree: tuple(  # noqa: E731
@@ -72,7 +72,7 @@ def test_permutations_in_turn(messages):
     assert_same_bits(found, over_workers(plain, 3, tree))
 
 
-def test_swaps_in_turn():
+def test_sequential_swaps_match_permutes():
     """A ring of four: both neighbours at once, each by the matching that holds the pair."""
     tree, ring = (values(4, 3), values(4, 5, dtype="int8")), [(0, 2), (2, 1), (1, 3), (3, 0)]
     messages = (tuple(ring), tuple((b, a) for a, b in ring))

@@ -20,7 +20,7 @@ from scripts.gpu import check as gpu_check
         (["--out", f"{__file__}/x.json"], "cannot be written ("),
     ],
 )
-def test_wrong_settings(arguments, message, capsys):
+def test_wrong_settings_are_refused(arguments, message, capsys):
     with pytest.raises(SystemExit) as ended:
         _gpu_settings.parse(arguments)
     assert ended.value.code == 2
@@ -55,13 +55,13 @@ def telling(*told, then=lambda: None):
         ([], 1),
     ],
 )
-def test_exit_codes(told, code, tmp_path, capsys):
+def test_exit_code_follows_the_results(told, code, tmp_path, capsys):
     settings = _gpu_settings.Settings(quick=True, out=tmp_path / "out.json")
     assert gpu_check.main(settings, telling(DEVICE, *told))[0] == code
     assert ("No kernel was checked." in capsys.readouterr().out) == (EQUAL not in told)
 
 
-def test_interrupted(tmp_path, capsys):
+def test_interrupt_exits_with_130(tmp_path, capsys):
     def interrupt():
         raise KeyboardInterrupt
 

@@ -37,7 +37,7 @@ def test_flags_take_what_a_file_takes(tmp_path):
         pretrain.parse(["--config", "tiny", "--run.steps", "1.5"])
 
 
-def test_other_commands_take_them_too(monkeypatch):
+def test_other_commands_accept_the_same_flag_values(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["generate", "--tokens", "1e3", "--prompt", "null", "--chat", "1"])
     found = _cli.run(lambda found: found, generate.Settings, None)
     assert (found.tokens, found.prompt, found.chat, str(found.folder)) == (1000, "null", True, "1")
@@ -59,12 +59,12 @@ def test_other_commands_take_them_too(monkeypatch):
         ("no_decay", ["norm", "bias", "scale", "embed"], None),
     ],
 )
-def test_words_that_match_no_parameter(key, words, said):
+def test_patterns_that_match_no_parameter_warn(key, words, said):
     found = idle_words(settings.update(settings.preset("tiny"), {f"optimizer.{key}": words}))
     assert [said in warning for warning in found] == ([True] if said else [])
 
 
-def test_settings_of_prepare_that_match_nothing(tmp_path):
+def test_unused_prepare_settings_warn(tmp_path):
     (tmp_path / "notes").mkdir()
     for i in range(9):
         (tmp_path / f"notes/{i}.txt").write_text(f"Note {i}.")

@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from _scape_common.collectives import gloo, low_latency
-from tests.pallas_kernels.test_gloo import assert_same_bits, over_workers, values
+from tests.common.test_gloo import assert_same_bits, over_workers, values
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def collectives(program):
     [((3,), [4, 1, 0]), ((2,), [2, 1, 1]), pytest.param((2, 2), [4, 1, 0], marks=pytest.mark.long)],
     ids=["3 workers", "2 workers", "two axes"],
 )
-def test_sums_and_gathers(between_processes, monkeypatch, shape, expected):
+def test_psum_and_all_gather_match_lax(between_processes, monkeypatch, shape, expected):
     monkeypatch.setattr(low_latency, "_MAX_BUCKETED_BYTES", 400)
     monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 200)
     monkeypatch.setattr(low_latency, "_SPARE_BYTES", 8)

@@ -71,14 +71,14 @@ MEANS = {
 
 @pytest.mark.parametrize("accumulate", [1, pytest.param(2, marks=long)])
 @pytest.mark.parametrize("name", marked_long(MEANS, *list(MEANS)[6:]))
-def test_a_masked_mean_is_that_of_the_whole_batch(name, accumulate):
+def test_a_masked_mean_matches_the_global_batch(name, accumulate):
     with jax.set_mesh(mesh_of()):
         sent = assert_as_jax(masked(MEANS[name]), W, BATCH, accumulate=accumulate)
     assert sent["data"] <= (6 if name.startswith("for each row") else 48), "the loss, and the counts"
 
 
 @pytest.mark.parametrize("kind", marked_long(["auto", "explicit"], "explicit"))
-def test_in_a_model_whose_annotations_name_the_workers_axis(kind):
+def test_masked_mean_works_with_sharding_annotations(kind):
     constrain = jax.reshard if kind == "explicit" else jax.lax.with_sharding_constraint
     with jax.set_mesh(mesh_of(kind, data=4, model=2)):
         batch = jax.device_put(BATCH, P("data"))
@@ -86,7 +86,7 @@ def test_in_a_model_whose_annotations_name_the_workers_axis(kind):
 
 
 @pytest.mark.parametrize("check_vma", [False, True])
-def test_inside_a_worker(check_vma):
+def test_masked_mean_works_inside_shard_map(check_vma):
     def of_worker(w, batch):
         loss, grad = ours(masked(plain))(w, batch)
         return loss, jax.lax.pmean(grad, "data")
@@ -98,7 +98,7 @@ def test_inside_a_worker(check_vma):
 
 
 @long
-def test_a_mask_that_each_worker_draws():
+def test_masked_mean_works_with_per_worker_random_masks():
     def loss_fn(model, rngs, batch):
         chosen = rngs.bernoulli(0.5, batch["mask"].shape) & batch["mask"]
         return plain(model(batch["x"])[..., 0] ** 2, chosen), chosen
@@ -136,7 +136,7 @@ def of_each_worker(fn):
     return jax.tree.map(lambda x: x.mean(0), jax.vmap(lambda part: fn(W, part))(parts))
 
 
-def test_batch_statistics_with_a_mask_stay_each_workers_own():
+def test_batch_statistics_with_a_mask_stay_local():
     def loss_fn(w, batch):
         e, m = errors(w, batch) + 30, batch["mask"]
         return jnp.mean(jnp.cos((e - plain(e, m)) / jnp.sqrt(plain(e**2, m) - plain(e, m) ** 2)))
@@ -146,7 +146,7 @@ def test_batch_statistics_with_a_mask_stay_each_workers_own():
     assert_close(loss, of_each_worker(loss_fn), "bf16")
 
 
-def test_so_do_logged_functions_of_a_masked_mean():
+def test_logged_functions_of_a_masked_mean_stay_local():
     def loss_fn(w, batch):
         e = errors(w, batch)
         loss = plain(e, batch["mask"])
@@ -191,14 +191,14 @@ def test_the_advice_works_and_sums_stay_sums():
         assert_as_jax(loss_fn, W, BATCH, has_aux=True)
 
 
-def test_a_ready_made_step_is_told():
+def test_make_train_step_warns_of_a_masked_mean():
     step = scape_jax.make_train_step(masked(plain), scape_jax.adams(1e-3, axis_name="data"), mesh_of())
     with pytest.warns(UserWarning, match="loss_fn.batch_weight = "):
         step.lower(W, step.abstract_state(W), BATCH)
 
 
 @pytest.mark.parametrize("accumulate", [1, pytest.param(2, marks=long)])
-def test_sums_are_told_from_means(accumulate):
+def test_sums_are_distinguished_from_means(accumulate):
     def loss_fn(w, batch):
         e, m = errors(w, batch), batch["mask"].astype(jnp.float32)
         loss = plain(e, m)
@@ -236,7 +236,7 @@ WEIGHTS = {
 
 
 @pytest.mark.parametrize("name", [*WEIGHTS, "too few"])
-def test_the_arguments_of_batch_weight(name):
+def test_batch_weight_receives_none_arguments(name):
     def loss_fn(w, x, positions, mask):
         return jax.checkpoint(plain)(errors(w, {"x": x}), mask)
 

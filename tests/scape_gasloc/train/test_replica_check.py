@@ -41,7 +41,7 @@ X = np.arange(12, dtype=np.float32).reshape(3, 4)
 
 
 @pytest.mark.parametrize(("dtype", "bit"), [(np.float32, 0), (np.uint8, 7), (jnp.bfloat16, 7)])
-def test_a_bit_on_one_device_is_named(dtype, bit):
+def test_flipped_bit_on_one_device_is_named(dtype, bit):
     mesh, x = mesh_of((4,), ("data",)), X.astype(dtype)
     same = placed(mesh, (), lambda i: x)
     other = placed(mesh, (), lambda i: flipped(x, bit) if i == 2 else x)
@@ -51,13 +51,13 @@ def test_a_bit_on_one_device_is_named(dtype, bit):
     assert guard.difference({"a": other, "layers": {"w": same}}) == "a differs on data 2"
 
 
-def test_two_that_changed_places_are_found():
+def test_swapped_entries_are_detected():
     mesh = mesh_of((4,), ("data",))
     tree = {"w": placed(mesh, (), lambda i: X[::-1].copy() if i == 0 else X)}
     assert ReplicaChecker(mesh).difference(tree) == "w differs on data 0"
 
 
-def test_each_worker_may_have_its_own_but_an_island_is_one():
+def test_replicas_are_compared_within_islands_only():
     mesh = mesh_of(*ISLANDS)
     own = lambda i: X[None] + i // 3  # noqa: E731
     parts = placed(mesh, ("worker", "data"), lambda i: np.full((1, 1, 4), i, np.float32))

@@ -87,12 +87,12 @@ BY_THE_COMPILER = [2 * 1.5 * N, 2 * 1.5 * N, 4 * N]
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_programs_of_known_size(name):
+def test_bytes_of_known_programs_match_hand_counts(name):
     body, *expected = KNOWN[name]
     assert figures(traffic(lowered(body, shuffled_mesh()).compile())) == expected
 
 
-def test_collectives_that_the_compiler_chose():
+def test_compiler_inserted_collectives_are_counted():
     assert figures(traffic(by_the_compiler(shuffled_mesh()))) == BY_THE_COMPILER
 
 
@@ -108,7 +108,7 @@ def main():
 
 
 @long
-def test_programs_for_gpus():
+def test_gpu_programs_are_counted():
     """There collectives are asynchronous, a switch of two has a true and a false branch, and int4 travels packed."""
     from scape_gasloc.simulate import gpu_compiler
 
@@ -116,10 +116,10 @@ def test_programs_for_gpus():
         pytest.skip("the GPU compiler is not complete: make gpu-compile")
     expected = {name: list(case[1:]) for name, case in KNOWN.items()}
     expected |= {"compiler": BY_THE_COMPILER, "int4": [6 * N / 8, 6 * N / 8, 0]}
-    assert gpu_compiler.run("tests.pallas_kernels.test_traffic") == [expected]
+    assert gpu_compiler.run("tests.common.test_traffic") == [expected]
 
 
-def test_list_and_table():
+def test_report_lists_each_collective():
     def body(x):
         x = lax.fori_loop(0, 5, lambda _, x: lax.psum(x, "model") * 2, x)
         return lax.switch(number(x), [dense, shift], x)
@@ -159,7 +159,7 @@ def test_the_mesh_of_the_argument_then_of_the_context_then_of_the_program():
         assert traffic(compiled, mesh)["data"] == traffic(compiled, mesh.abstract_mesh)["data"] == 3 * N
 
 
-def test_a_step_of_nnx():
+def test_nnx_step_is_counted():
     mesh = make_mesh(4)
     model = nnx.Linear(64, 32, rngs=nnx.Rngs(0))
     step = nnx.jit(nnx.grad(lambda model, x: jnp.sum(model(x) ** 2)))
@@ -197,14 +197,14 @@ def test_errors_say_what_to_pass():
         ("mesh['a'=8] {'a':(2)2}", [[0, 2], [1, 3], [4, 6], [5, 7]]),
     ],
 )
-def test_spellings_of_groups(spelling, groups):
+def test_replica_group_formats_are_parsed(spelling, groups):
     found = hlo_parser.parse_replica_groups(
         f"%x), channel_id=1, replica_groups={spelling}, dimensions={{0}}", 8
     )
     assert list(map(list, found)) == groups
 
 
-def test_bytes_of_types():
+def test_hlo_types_have_the_right_sizes():
     sizes = {
         "s4[7]{0:E(4)}": 4, "s4[7]{0}": 7, "pred[3]": 3, "f8e4m3fn[2,3]{1,0}": 6, "c64[]": 8, "token[]": 0,
         "(bf16[8,2]{1,0:T(8,128)(2,1)}, /*index=1*/(u32[], f4e2m1fn[8]{0:E(4)}))": 40,
@@ -243,7 +243,7 @@ def test_train_steps_send_their_wire_bytes(name, final):
 @long
 @pytest.mark.parametrize("final", [False, True])
 @pytest.mark.parametrize("name", ["scape", "onebit", "adamw"])
-def test_train_steps_with_sharded_parameters(name, final):
+def test_sharded_train_steps_send_their_wire_bytes(name, final):
     mesh = Mesh(np.array(jax.devices()[:4]).reshape(2, 2), ("data", "model"))
     specs = {"w": P(None, "model"), "v": P("model"), "b": P()}
     step, t = of_train_step(name, mesh, final, param_specs=specs)

@@ -42,7 +42,7 @@ def traced(tx, step=None):
 
 
 @pytest.mark.parametrize("how", marked_long(["in_shardings", "arrays", "eager"], "arrays", "eager"))
-def test_summed_gradients_without_an_axis(how):
+def test_summed_gradients_without_an_axis_warn(how):
     tx, whole = optax.chain(scape(axis_name=None)), NamedSharding(mesh_of(), P())
     step, params = functools.partial(dense_step, tx), jax.device_put(tree(), whole)
     with pytest.warns(UserWarning, match=TWO_LINES) as told:
@@ -66,7 +66,7 @@ def test_summed_gradients_with_an_axis_warn_and_train_as_one_worker():
 
 
 @pytest.mark.parametrize(("axis_name", "words"), [(None, "drift apart"), ("data", "Leave out their pmean")])
-def test_the_two_slips_under_pmap(axis_name, words):
+def test_mistakes_under_pmap_warn(axis_name, words):
     tx = scape(axis_name=axis_name)
 
     def step(params, batch):
@@ -102,7 +102,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_cannot_work_says_what_to_write(name):
+def test_unsupported_use_is_refused_with_advice(name):
     make, advice = REFUSED[name]
     with pytest.raises(ValueError, match=advice):
         traced(make())
@@ -116,7 +116,7 @@ def test_clipping_is_refused_outside_jit_too():
 
 
 @pytest.mark.long
-def test_what_treats_each_worker_by_itself_passes():
+def test_per_worker_transformations_are_accepted():
     def make():
         return optax.chain(optax.scale(0.5), optax.clip(1e-3), scape(), optax.clip_by_global_norm(0.01))
 
@@ -133,7 +133,7 @@ def test_what_treats_each_worker_by_itself_passes():
     assert np.isfinite(norms).all()
 
 
-def test_a_mask_that_is_computed_from_the_gradients():
+def test_a_mask_that_is_computed_from_the_gradients_warns():
     def frozen(mask):
         return optax.chain(optax.masked(optax.set_to_zero(), mask), scape_jax.adams(1e-3, axis_name="data"))
 
@@ -143,7 +143,7 @@ def test_a_mask_that_is_computed_from_the_gradients():
     traced(frozen(by_rank(tree())))
 
 
-def test_out_shardings_that_replicate_the_state():
+def test_out_shardings_that_replicate_the_state_warn():
     with jax.set_mesh(mesh_of()):
         tx = optax.chain(scape_jax.onebit(1e-3, axis_name="data"))
         step, state = tree_step(tx).__wrapped__, tx.init(tree())
@@ -156,7 +156,7 @@ def test_out_shardings_that_replicate_the_state():
         jax.jit(with_twins, out_shardings=((P(), advised, P()), P())).lower(tree(), state, batch_of(0))
 
 
-def test_a_state_that_pmap_does_not_map():
+def test_a_state_that_pmap_does_not_map_warns():
     tx, batch = scape_jax.topk(1e-3, axis_name="data"), {k: x[:, None] for k, x in batch_of(0, 4).items()}
 
     def lowered(axis):
@@ -168,7 +168,7 @@ def test_a_state_that_pmap_does_not_map():
     lowered(0)
 
 
-def test_a_state_of_other_workers():
+def test_a_state_of_other_workers_is_refused():
     with jax.set_mesh(mesh_of(data=2)):
         state = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), jax.eval_shape(scape().init, tree()))
     with jax.set_mesh(mesh_of()), pytest.raises(ValueError, match=r"resize_workers\(opt_state, 4\)"):
@@ -176,7 +176,7 @@ def test_a_state_of_other_workers():
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_an_array_that_stands_twice(workers):
+def test_aliased_arrays_train_like_copies(workers):
     """Among the parameters, as a view of the same memory, and in the part that is not trained."""
 
     def model(same):
@@ -196,20 +196,20 @@ def test_an_array_that_stands_twice(workers):
 
 
 @pytest.mark.long
-def test_a_cloned_layer():
+def test_cloned_layers_train_separately():
     layer = nnx.Linear(64, 64, rngs=nnx.Rngs(0))
     model, *_ = by_make_train_step(module_loss, scape(), nnx.Sequential(layer, nnx.clone(layer)), 2)
     assert not np.array_equal(*(x.kernel[...] for x in model.layers))
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_no_array_stands_twice_in_a_state(name):
+def test_state_has_no_aliased_arrays(name):
     leaves = jax.tree.leaves(getattr(scape_jax, name)(1e-3).init(tree()))
     assert len(set(map(id, leaves))) == len(leaves)
 
 
 @pytest.mark.parametrize("name", marked_long(FACTORIES, *FACTORIES[2:], "scape"))
-def test_injected_decays_that_bfloat16_rounds_to_one(name):
+def test_injected_decays_that_bfloat16_rounds_to_one_are_detected(name):
     factory = getattr(scape_jax, name)
     known = inspect.signature(factory).parameters
     decays = {key: 0.999 for key in ("b1", "b2", "momentum_decay") if key in known}
@@ -236,7 +236,7 @@ def test_a_leaf_of_2_to_the_31_entries_is_traced_or_named(name):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["scape", "onebit"])
-def test_such_a_leaf_is_traced_in_parts(name):
+def test_huge_leaf_is_traced_in_shards(name):
     tx = getattr(scape_jax, name)(1e-3, axis_name="data")
     step = scape_jax.make_train_step(
         lambda p, x: p["e"][x].sum(), tx, mesh_of(data=2, model=4), param_specs=P("model")
@@ -244,7 +244,7 @@ def test_such_a_leaf_is_traced_in_parts(name):
     assert step.abstract_state({"e": jax.ShapeDtypeStruct((1 << 15, 1 << 16), jnp.float32)})
 
 
-def test_bfloat16_parameters_that_cannot_take_a_step():
+def test_bfloat16_parameters_that_lose_updates_warn():
     params = {"scale": jnp.ones(8, jnp.bfloat16), "w": jnp.full((8, 8), 0.02, jnp.bfloat16)}
     schedule = optax.warmup_cosine_decay_schedule(0.0, 1e-3, 10, 100)
     lost = functools.partial(pytest.warns, UserWarning, match="'scale' is stored in bfloat16.* float32")
@@ -262,7 +262,7 @@ def test_bfloat16_parameters_that_cannot_take_a_step():
 
 
 @pytest.mark.parametrize("accumulate", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_whole_numbers_that_are_left_out_by_the_advice(accumulate):
+def test_integer_leaves_can_be_excluded_as_advised(accumulate):
     params = lambda: tree() | {"order": (1 << 30) + jnp.arange(64)}  # noqa: E731
     loss_fn = lambda p, batch: tree_loss(p, batch | {"x": batch["x"][:, p["order"] % 64]})  # noqa: E731
     with pytest.raises(

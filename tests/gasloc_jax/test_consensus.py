@@ -60,7 +60,7 @@ def test_growth_equals_the_reference(topology, workers, rtol, momentum):
 @pytest.mark.parametrize(
     ("momentum", "gamma"), [("mixed", 0.5), ("mixed", 0.9), ("local", 0.5), ("local", 0.9)]
 )
-def test_growth_of_the_explicit_forms(momentum, gamma):
+def test_growth_of_the_explicit_forms_matches_reference(momentum, gamma):
     """The mean over many runs of the reference: expectations of squares are dominated by rare runs, so few rounds."""
     outer, runs, rounds = gj.nesterov_gossip(0.7, gamma, momentum), 3000, 12
     pool, rng = outer.pool(4), np.random.default_rng(2)
@@ -114,7 +114,7 @@ def growth_by_powers(one_round, pool, momentum):
     ("topology", "workers"),
     [*((gj.exponential(), n) for n in (4, 5, 6, 8, 16)), (gj.ring(), 8), (gj.complete(), 4), (gj.random_pairs(), 2)],
 )  # fmt: skip
-def test_growth_in_turn_is_that_of_the_whole_cycle(topology, workers, momentum):
+def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     pool = topology.build(workers)
     for one_round, recursion in (
         (nesterov_step, nesterov_recursion(momentum)),
@@ -124,14 +124,14 @@ def test_growth_in_turn_is_that_of_the_whole_cycle(topology, workers, momentum):
         np.testing.assert_allclose(pool.growth(*recursion), expected, rtol=1e-4)
 
 
-def test_growth_of_a_matrix_that_is_not_symmetric():
+def test_growth_of_a_matrix_that_is_not_symmetric_matches_reference():
     """Messages one way round: eigenvalues are complex, and one matrix of second moments would be an estimate."""
     pool = gj.mixing_matrix(0.6 * np.eye(5) + 0.4 * np.roll(np.eye(5), 1, axis=0)).build(5)
     expected = growth_by_powers(nesterov_step, pool, 0.9)
     np.testing.assert_allclose(pool.growth(*nesterov_recursion(0.9)), expected, rtol=1e-4)
 
 
-def test_documented_figures():
+def test_documented_growth_factors_hold():
     """Of 8 workers in random pairs, and of Algorithm 1 on exponential graphs."""
     outers = [gj.noloco(), gj.noloco(pull=1.0), gj.noloco(momentum=0.9), gj.nesterov_gossip()]
     figures = [outer.growth(8) for outer in (*outers, gj.nesterov_gossip(momentum="local"))]
@@ -140,7 +140,7 @@ def test_documented_figures():
     np.testing.assert_allclose(figures, [0.61, 1.008, 1.20], atol=0.005)
 
 
-def test_without_momentum_it_is_the_gap():
+def test_growth_without_momentum_is_the_spectral_gap():
     for topology in (gj.random_pairs(), gj.random_ring(), gj.ring(), gj.complete(), gj.exponential()):
         pool = topology.build(6)
         np.testing.assert_allclose(pool.growth([[1]], [[-1]]), 1 - pool.expected_gap(), atol=1e-9)
@@ -157,7 +157,7 @@ def test_describe_gives_the_growth_where_it_is_known():
     assert gj.gasloc().describe(params, 1) == "random_pairs, 1 worker: nobody to exchange with"
 
 
-def test_growth_with_schedules():
+def test_growth_is_independent_of_the_rate_schedule():
     """Without drift no rate matters, so that one which changes leaves it known; the pull does."""
     params, halved = {"w": np.zeros(3, np.float32)}, lambda count: 0.7 / (1 + count)
     assert gj.nesterov_gossip(halved).growth(8) == gj.nesterov_gossip(0.1).growth(8)
