@@ -106,6 +106,7 @@ MOVES = (
     ("gasloc_jax", "gasloc_jax._outer", "_baselines=baselines _gasloc=gasloc"),
     ("gasloc_jax", "gasloc_jax._round", "_adapt=adapt _local_step=local_step _worker_round=worker_round"),
     ("gasloc_jax._round", ".", "adapt=adaptive_steps"),
+    ("scape_gasloc.models", ".", "_tokens=_token_checks"),
     ("gasloc_jax._with_gossip", ".", "carried=state_args"),
 )  # fmt: skip
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import jax
 
+from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import _arrays, _integrity, _master_weights, _parameters, _shared_fs
@@ -147,8 +148,8 @@ class Checkpoints:
     def save(
         self,
         step: int,
-        params: Any,
-        opt_state: Any,
+        params: Params,
+        opt_state: OptState,
         *,
         config: Config,
         data_state: Mapping[str, Any],
@@ -199,8 +200,8 @@ class Checkpoints:
 
     def resume(
         self,
-        params: Any,
-        opt_state: Any,
+        params: Params,
+        opt_state: OptState,
         config: Config,
         resize: Resize | None = None,
         note: Callable[[str], Any] = print,
@@ -211,8 +212,8 @@ class Checkpoints:
 
     def restore(
         self,
-        params: Any,
-        opt_state: Any,
+        params: Params,
+        opt_state: OptState,
         config: Config,
         step: int | None = None,
         resize: Resize | None = None,
@@ -246,8 +247,8 @@ class Checkpoints:
 
     def check(
         self,
-        params: Any,
-        opt_state: Any,
+        params: Params,
+        opt_state: OptState,
         config: Config,
         step: int | None = None,
         resize: Resize | None = None,
@@ -270,7 +271,7 @@ class Checkpoints:
         saved.check_settings(config)
         return saved, to_resize
 
-    def restore_params(self, params: Any, config: Config, step: int | None = None) -> Any:
+    def restore_params(self, params: Params, config: Config, step: int | None = None) -> Any:
         """Restores only the parameters, with the shapes and shardings of `params`; see `_parameters.restore`."""
         saved = self._load_metadata(step)
         read = lambda item, leaves: self._read_items(saved.step, {item: leaves})[item]  # noqa: E731

@@ -7,16 +7,18 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.typing import PyTree
+
 _SHOWN = 4  # leaves listed per kind of difference
 
 
-def by_path(tree: Any) -> dict[str, Any]:
+def by_path(tree: PyTree) -> dict[str, Any]:
     """Flattens a tree into a dict keyed by slash-separated paths."""
     leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
     return {"/".join(map(_key_name, path)): leaf for path, leaf in leaves}
 
 
-def like(tree: Any, leaves: Mapping[str, Any]) -> Any:
+def like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
     """Unflattens path-keyed `leaves` into the structure of `tree`."""
     return jax.tree.unflatten(jax.tree.structure(tree), [leaves[path] for path in by_path(tree)])
 

@@ -7,13 +7,14 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.typing import Params
 from scape_gasloc.checkpoint import _master_weights
 from scape_gasloc.checkpoint._leaves import by_path, like
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.config import Config
 
 
-def restore(saved: Saved, read: _master_weights.Read, params: Any, config: Config) -> Any:
+def restore(saved: Saved, read: _master_weights.Read, params: Params, config: Config) -> Any:
     """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
     workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
     saved.check_worker(worker)

@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> int:
         try:
             if not command:
                 raise ValueError(
-                    "a command must follow --, got none. Write: launch_local.py --workers 4 -- COMMAND"
+                    "a command must follow --, got none. Write: scape-gasloc launch --workers 4 -- COMMAND"
                 )
             if shutil.which(command[0]) is None:
                 raise ValueError(f"there is no program {command[0]!r} in PATH. Check its name.")

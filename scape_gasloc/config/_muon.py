@@ -9,6 +9,7 @@ import optax
 from jax.typing import DTypeLike
 
 import scape_jax
+from _scape_common.typing import Params
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters
 
@@ -57,7 +58,7 @@ def make_muon(
 muon = functools.partial(make_muon, 0.95, True)
 
 
-def _muon_dimension_numbers(params: Any) -> Any:
+def _muon_dimension_numbers(params: Params) -> Any:
     """Selects the stacked layer matrices for Muon. They are the only leaves with three axes: (layer, input, output)."""
     of_layers = optax.contrib.MuonDimensionNumbers(reduction_axis=1, output_axis=2)
     return jax.tree.map(lambda x: of_layers if x.ndim == 3 else None, params)

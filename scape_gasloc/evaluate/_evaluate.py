@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import SharedMesh, Workers, device_mesh
+from _scape_common.typing import Params
 from scape_gasloc import models
 
 
@@ -81,7 +82,7 @@ def _replicated(mesh: Workers) -> NamedSharding:
 
 def evaluate(
     config: models.Config,
-    params: Any,
+    params: Params,
     batches: Iterable[dict[str, np.ndarray]],
     mesh: Workers,
     axis_name: str | tuple[str, ...],
@@ -107,7 +108,7 @@ def evaluate(
 
 def evaluate_each(
     config: models.Config,
-    params: Any,
+    params: Params,
     batches: Iterable[dict[str, np.ndarray]],
     mesh: Workers,
     worker_axis: str,

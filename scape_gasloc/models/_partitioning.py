@@ -16,6 +16,7 @@ from jax import Array
 from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import path_name
+from _scape_common.typing import PyTree
 
 # Path suffix -> the parameter's logical axes, without the layer axis. All others are small and replicated.
 _AXES = {
@@ -82,7 +83,7 @@ class Partitioning:
                 )
         return PartitionSpec(*[None] * (len(shape) - 2), *entries)
 
-    def gathered(self, tree: Any) -> Any:
+    def gathered(self, tree: PyTree) -> Any:
         """All-gathers weights along the `batch` mesh axis, for use in a layer."""
 
         def gather(path: Any, x: Array) -> Array:

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.typing import Batch
 from scape_gasloc.models._targets import IGNORED, in_vocab, invalid_targets, target_weights
 
 
@@ -30,7 +31,7 @@ def _out_of_vocab_error(tokens: np.ndarray, where: Sequence[int], vocab_size: in
     )
 
 
-def check_is_batch(batch: Any) -> None:
+def check_is_batch(batch: Batch) -> None:
     """Raises ValueError unless `batch` is a dict with tokens."""
     if not isinstance(batch, Mapping) or "tokens" not in batch:
         content = ", ".join(map(repr, batch)) if isinstance(batch, Mapping) else type(batch).__name__

@@ -11,6 +11,7 @@ from jax.typing import DTypeLike
 
 import gasloc_jax
 import scape_jax
+from _scape_common.typing import Params
 from gasloc_jax._round.fragments import Fragments
 from scape_gasloc.config._validation_errors import did_you_mean
 
@@ -66,7 +67,7 @@ class Exchange:
 ROUNDS = 16  # to simulate by default
 
 
-def exchange_of(method: Method, params: Any, workers: int) -> Exchange:
+def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
     """Computes the traffic of `method` among W workers. `params` may be abstract, and nothing runs on a device."""
     optimizer = method.optimizer
     if not method.in_rounds:

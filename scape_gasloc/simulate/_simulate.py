@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from _scape_common.typing import Params
 from scape_gasloc.launch._network_namespaces import MTU_BYTES
 from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import ROUNDS, Method, exchange_of, resolve_method
@@ -58,7 +59,7 @@ class Prediction:
 
 def simulate(
     method: str | Method,
-    params: Any,
+    params: Params,
     workers: int,
     network: Network,
     machine: Machine,
@@ -122,7 +123,7 @@ def simulate(
 
 def predict(
     method: str | Method,
-    params: Any,
+    params: Params,
     workers: int,
     network: Network,
     machine: Machine,
@@ -175,7 +176,7 @@ WITHOUT_OVERLAP = Machine(overlap=False)
 
 def compare(
     cells: Iterable[Mapping[str, Any]],
-    params: Any,
+    params: Params,
     workers: int,
     *,
     network: Network = SOCKETS,

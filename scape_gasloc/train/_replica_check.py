@@ -12,6 +12,7 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from _scape_common.arrays.digest import digest
+from _scape_common.typing import PyTree
 from scape_gasloc.checkpoint._leaves import by_path
 
 
@@ -22,7 +23,7 @@ class ReplicaChecker:
         self._mesh = mesh
         self._program: Any = None
 
-    def difference(self, tree: Any) -> str | None:
+    def difference(self, tree: PyTree) -> str | None:
         """Names the first leaf whose replicas differ and its devices, or returns None. Sends 4 bytes per leaf and device."""
         leaves = by_path(tree)
         specs = {path: getattr(x.sharding, "spec", PartitionSpec()) for path, x in leaves.items()}

@@ -14,6 +14,7 @@ import numpy as np
 import gasloc_jax
 import scape_jax
 from _scape_common.memory.heap import trim_heap
+from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc.config import to_dict
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.report.members import as_record
@@ -50,12 +51,12 @@ class MemberRounds(Rounds):
         self._secs: dict[str, float] = {}
         self.on_wait: Callable[[], Any] = lambda: None
 
-    def begin(self, params: Any) -> tuple[Any, Any]:
+    def begin(self, params: Params) -> tuple[Any, Any]:
         self._metrics.start()
         return split(gasloc_jax.Round.init(self._round, params))  # which does not join yet
 
     def enter(
-        self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
+        self, params: Params, opt_state: OptState, note: Callable[[str], Any], on_wait: Callable[[], Any]
     ) -> None:
         """Joins the swarm; see `SwarmRound.join`."""
         self.on_wait = on_wait
@@ -82,7 +83,7 @@ class MemberRounds(Rounds):
         ]
 
     def _run_round(
-        self, state: gasloc_jax.RoundState, batch: Any, counts: list[int]
+        self, state: gasloc_jax.RoundState, batch: Batch, counts: list[int]
     ) -> tuple[Any, dict[str, Any], list[int]]:
         began = time.perf_counter()
         state, measured = self._round.local(state, batch, counts)
@@ -100,7 +101,7 @@ class MemberRounds(Rounds):
         """Leaves out the count of updates, so that the logged learning rate goes by the step."""
         return [{k: x for k, x in record.items() if k != "updates"} for record in super().collect(window)]
 
-    def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
+    def between_advances(self, params: Params, opt_state: OptState, step: int) -> tuple[Any, Any, int]:
         """Takes the swarm's model if it is ahead; returns the state and its step."""
         self.on_wait()
         before = self._swarm.round
@@ -108,7 +109,7 @@ class MemberRounds(Rounds):
         step += (self._swarm.round - before) * self._outer.steps_per_round
         return *split(state), min(step, self._config.run.steps)
 
-    def finish(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+    def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         """Gives all workers the mean over the members."""
         self.on_wait()
         return split(self._round.finish(opt_state._replace(params=params)))

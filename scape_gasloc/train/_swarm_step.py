@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import gasloc_jax
 import scape_jax
 from _scape_common.mesh.shared_mesh import Workers
+from _scape_common.typing import Params
 from scape_gasloc.config import AXIS_NAME, Config, dotted
 from scape_gasloc.train.optimizers import make_optimizer, with_methods
 from scape_gasloc.train.schedules import Schedule
@@ -72,7 +73,7 @@ def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gas
     plain = step_of(tx)
 
     @functools.wraps(plain.step)
-    def step(params: Any, state: Any, batch: dict[str, Any], *share: Any) -> Any:
+    def step(params: Params, state: Any, batch: dict[str, Any], *share: Any) -> Any:
         batch = dict(batch)
         now = batch.pop(CLOCK)[0]
         bound = with_methods(tx, *(f and functools.partial(f, now=now) for f in (tx.update, tx.apply)))

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import jax
 
 import scape_jax
+from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.data import BatchLoader
@@ -49,13 +50,13 @@ class Method(Protocol):
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         """Raises ValueError if a run cannot resume from `step`. From now on `note` gets messages for the user."""
 
-    def begin(self, params: Any) -> tuple[Any, Any]:
+    def begin(self, params: Params) -> tuple[Any, Any]:
         """Returns (params, opt_state) before the first step, from the parameters of one model."""
 
     def abstract(self) -> tuple[Any, Any]:
         """Returns the shapes and shardings of `begin`'s result, without allocating."""
 
-    def resize(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+    def resize(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         """Converts the state of another number of workers to that of this run; traced by JAX."""
 
     def steps_ahead(self, step: int) -> int:
@@ -64,13 +65,15 @@ class Method(Protocol):
     def read(self, loader: BatchLoader, steps: int) -> Any:
         """Reads the batches of the next `steps` steps and places them on the devices."""
 
-    def advance(self, params: Any, opt_state: Any, batch: Any, steps: int) -> tuple[Any, Any, dict[str, Any]]:
+    def advance(
+        self, params: Params, opt_state: OptState, batch: Batch, steps: int
+    ) -> tuple[Any, Any, dict[str, Any]]:
         """Takes the steps. Returns params, opt_state and measurements for `collect`; the old arrays are donated.
 
         The first call after `check` begins with `before_first`.
         """
 
-    def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
+    def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         """Tells the user what is compiled, and compiles programs for the `left` remaining steps that are needed later."""
 
     def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -85,23 +88,23 @@ class Method(Protocol):
     def sent_per_step(self, step: int) -> Sent:
         """Returns the bytes sent in step `step`, or that step's share of its round."""
 
-    def skipped(self, opt_state: Any) -> int:
+    def skipped(self, opt_state: OptState) -> int:
         """Returns the number of steps that all workers skipped together, or 0 if each counts its own."""
 
-    def failure(self, step: int, opt_state: Any) -> str | None:
+    def failure(self, step: int, opt_state: OptState) -> str | None:
         """Returns an error message if all `step` steps were skipped. All processes must call it."""
 
-    def telemetry(self, opt_state: Any) -> dict[str, Any]:
+    def telemetry(self, opt_state: OptState) -> dict[str, Any]:
         """Returns metrics of the optimizer state for metrics.jsonl."""
 
     def times(self) -> dict[str, Any]:
         """Returns the latest advance's timings for metrics.jsonl. All processes call it after the same step."""
 
-    def model(self, params: Any, opt_state: Any) -> Any:
+    def model(self, params: Params, opt_state: OptState) -> Any:
         """Returns the parameters to evaluate, on every device."""
 
     def disagreement(
-        self, params: Any, opt_state: Any, batches: Any, should_stop: Callable[[], bool]
+        self, params: Params, opt_state: OptState, batches: Batch, should_stop: Callable[[], bool]
     ) -> dict[str, float] | None:
         """Measures how far the workers' models are apart; None if `should_stop` interrupted it."""
 
@@ -114,16 +117,16 @@ class Method(Protocol):
     # The rest is for workers who train with others that come and go.
 
     def enter(
-        self, params: Any, opt_state: Any, note: Callable[[str], Any], on_wait: Callable[[], Any]
+        self, params: Params, opt_state: OptState, note: Callable[[str], Any], on_wait: Callable[[], Any]
     ) -> None:
         """Joins the other members before the first advance. `on_wait` must be called before each wait for them."""
         return None
 
-    def between_advances(self, params: Any, opt_state: Any, step: int) -> tuple[Any, Any, int]:
+    def between_advances(self, params: Params, opt_state: OptState, step: int) -> tuple[Any, Any, int]:
         """Returns the state and step to continue from, which may be later after catching up."""
         return params, opt_state, step
 
-    def finish(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+    def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         """Returns the state to save and evaluate once all steps are taken."""
         return params, opt_state
 
@@ -147,7 +150,7 @@ class DataParallel(Method):
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
 
-    def begin(self, params: Any) -> tuple[Any, Any]:
+    def begin(self, params: Params) -> tuple[Any, Any]:
         opt_state = self._setup.step.init(params)
         return self._setup.step.place(params), opt_state
 
@@ -155,7 +158,7 @@ class DataParallel(Method):
         step, params = self._setup.step, models.abstract_params(self._setup.model)
         return step.abstract_params(params), step.abstract_state(params)
 
-    def resize(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+    def resize(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         mesh, optimizer = self._setup.config.mesh, self._setup.config.optimizer
         return params, resize_workers(opt_state, mesh.data, optimizer)
 
@@ -165,7 +168,9 @@ class DataParallel(Method):
     def read(self, loader: BatchLoader, steps: int) -> Any:
         return place(next(loader), self._setup.mesh, self._setup.batch_axes)
 
-    def advance(self, params: Any, opt_state: Any, batch: Any, steps: int) -> tuple[Any, Any, dict[str, Any]]:
+    def advance(
+        self, params: Params, opt_state: OptState, batch: Batch, steps: int
+    ) -> tuple[Any, Any, dict[str, Any]]:
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
         if left and self._can_defer_compile(left):
             self._note("compiling the step ...")
@@ -177,7 +182,7 @@ class DataParallel(Method):
             self._steps_after_first = 0
         return self._setup.step(params, opt_state, batch)
 
-    def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
+    def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         two = self._precompile_final_step(params, opt_state, batch, left)
         what = "two programs, for the first steps and for the final density" if two else "the step"
         self._note(f"compiling {what} ...")
@@ -188,7 +193,7 @@ class DataParallel(Method):
         warm_up = density_warmup_steps(config) - (config.run.steps - left)
         return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
 
-    def _precompile_final_step(self, params: Any, opt_state: Any, batch: Any, left: int) -> bool:
+    def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
         # While the density falls, the steps need another program than afterwards. Compiled in the background, the second
         # program does not interrupt the run.
         return self._setup.step.compile_ahead(
@@ -210,10 +215,10 @@ class DataParallel(Method):
     def sent_per_step(self, step: int) -> Sent:
         return self.sent(step, 1)
 
-    def skipped(self, opt_state: Any) -> int:
+    def skipped(self, opt_state: OptState) -> int:
         return int(step_stats(opt_state).skipped)
 
-    def failure(self, step: int, opt_state: Any) -> str | None:
+    def failure(self, step: int, opt_state: OptState) -> str | None:
         if self.skipped(opt_state) < step:
             return None
         return (
@@ -221,17 +226,17 @@ class DataParallel(Method):
             "and look at the data."
         )
 
-    def telemetry(self, opt_state: Any) -> dict[str, Any]:
+    def telemetry(self, opt_state: OptState) -> dict[str, Any]:
         return self._setup.step.telemetry(opt_state)
 
     def times(self) -> dict[str, Any]:
         return {}
 
-    def model(self, params: Any, opt_state: Any) -> Any:
+    def model(self, params: Params, opt_state: OptState) -> Any:
         return self._setup.step.weights(params, opt_state)
 
     def disagreement(
-        self, params: Any, opt_state: Any, batches: Any, should_stop: Callable[[], bool]
+        self, params: Params, opt_state: OptState, batches: Batch, should_stop: Callable[[], bool]
     ) -> dict[str, float] | None:
         return {}
 
@@ -242,7 +247,7 @@ class DataParallel(Method):
         pass
 
 
-def resize_workers(opt_state: Any, num_workers: int, optimizer: OptimizerConfig) -> Any:
+def resize_workers(opt_state: OptState, num_workers: int, optimizer: OptimizerConfig) -> Any:
     """Converts the state of the optimizer that the settings describe to another number of workers."""
     return scape_jax.resize_workers(
         opt_state, num_workers, block_size=optimizer.block_size, selection=optimizer.selection

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 import scape_jax
+from _scape_common.typing import Grads, OptState, Params
 from scape_gasloc.config import Config, OptimizerConfig, path_predicate
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train.schedules import Schedule
@@ -44,14 +45,14 @@ def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any])
 def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
     """Scales the embedding's updates by `factor` after `tx`, since the kernels accept only one learning rate."""
 
-    def update(grads: Any, state: Any, params: Any = None, **extra: Any) -> tuple[Any, Any]:
+    def update(grads: Grads, state: OptState, params: Params = None, **extra: Any) -> tuple[Any, Any]:
         updates, state = tx.update(grads, state, params, **extra)
         return updates | {"embed": optax.tree.scale(factor, updates["embed"])}, state
 
     def scale_step(old: jax.Array, new: jax.Array) -> jax.Array:
         return jnp.where(new == old, old, old + factor * (new - old))  # a skipped step keeps every bit
 
-    def apply(grads: Any, state: Any, params: Any, **extra: Any) -> tuple[Any, Any]:
+    def apply(grads: Grads, state: OptState, params: Params, **extra: Any) -> tuple[Any, Any]:
         new, state = tx.apply(grads, state, params, **extra)
         return new | {"embed": jax.tree.map(scale_step, params["embed"], new["embed"])}, state
 

@@ -19,6 +19,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 import gasloc_jax
 import scape_jax
 from _scape_common.mesh.shard_map import shard_map_any_mesh
+from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader
@@ -79,14 +80,14 @@ class Rounds(Method):
         if problem and step < self._config.run.steps:
             raise ValueError(problem)
 
-    def begin(self, params: Any) -> tuple[Any, Any]:
+    def begin(self, params: Params) -> tuple[Any, Any]:
         self._metrics.start()
         return split(self._round.init(params))
 
     def abstract(self) -> tuple[Any, Any]:
         return split(self._round.abstract_state(self._params))
 
-    def resize(self, params: Any, opt_state: Any) -> tuple[Any, Any]:
+    def resize(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         # Both numbers may change: first the devices in each island, then the islands.
         devices, optimizer = self._config.mesh.data, self._config.optimizer
         state = opt_state._replace(params=params)
@@ -117,7 +118,9 @@ class Rounds(Method):
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
         return [next(loader) for _ in range(count)]
 
-    def advance(self, params: Any, opt_state: Any, batch: Any, steps: int) -> tuple[Any, Any, dict[str, Any]]:
+    def advance(
+        self, params: Params, opt_state: OptState, batch: Batch, steps: int
+    ) -> tuple[Any, Any, dict[str, Any]]:
         if self._compiles:
             self.before_first(params, opt_state, batch, steps)
             self._compiles = False
@@ -129,16 +132,18 @@ class Rounds(Method):
         tokens = sum(counts) * rows * self._config.data.length
         return *split(state), {"figures": metrics, "local_steps": counts, "tokens": tokens}
 
-    def before_first(self, params: Any, opt_state: Any, batch: Any, left: int) -> None:
+    def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         self._note("compiling the round ...")
 
-    def _run_round(self, state: Any, batch: Any, counts: list[int]) -> tuple[Any, dict[str, Any], list[int]]:
+    def _run_round(
+        self, state: Any, batch: Batch, counts: list[int]
+    ) -> tuple[Any, dict[str, Any], list[int]]:
         """Returns the new state, the round's metrics, and the steps that each worker took."""
         run_round = self._timed_round if self._outer.measures else self._round
         return *run_round(state, batch, counts), counts
 
     def _timed_round(
-        self, state: gasloc_jax.RoundState, batch: Any, counts: list[int]
+        self, state: gasloc_jax.RoundState, batch: Batch, counts: list[int]
     ) -> tuple[gasloc_jax.RoundState, dict[str, Any]]:
         """Runs a round in its two halves and waits for the end of each, so that this process can time them."""
         jax.block_until_ready(state)
@@ -159,10 +164,10 @@ class Rounds(Method):
         known = [{name: x for name, x in measured.items() if name != "figures"} for measured in window]
         return [record | more for record, more in zip(records, known, strict=True)]
 
-    def skipped(self, opt_state: Any) -> int:
+    def skipped(self, opt_state: OptState) -> int:
         return 0  # each worker counts its own, which `collect` adds up
 
-    def failure(self, step: int, opt_state: Any) -> str | None:
+    def failure(self, step: int, opt_state: OptState) -> str | None:
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
         rounds, dropped, steps, skipped = gathered(np.stack([own_bits(x) for x in counts], axis=1)).T
         if np.any((dropped < rounds) & (skipped < steps)):
@@ -188,7 +193,7 @@ class Rounds(Method):
     def sent_per_step(self, step: int) -> Sent:
         return Sent(self._round_bytes / self._last_steps, self._dense_bytes, {})
 
-    def telemetry(self, opt_state: Any) -> dict[str, Any]:
+    def telemetry(self, opt_state: OptState) -> dict[str, Any]:
         """Returns SCAPE's metrics averaged over the islands, and the largest max_age. Communicates a few scalars."""
         if self._telemetry is None:
             replica = self._round.replica
@@ -206,12 +211,12 @@ class Rounds(Method):
     def times(self) -> dict[str, Any]:
         return self._pace.line()
 
-    def model(self, params: Any, opt_state: Any) -> Any:
+    def model(self, params: Params, opt_state: OptState) -> Any:
         """Returns the mean of the workers' parameters, using one all-reduce."""
         return self._round.mean_params(opt_state._replace(params=params))
 
     def disagreement(
-        self, params: Any, opt_state: Any, batches: Any, should_stop: Callable[[], bool]
+        self, params: Params, opt_state: OptState, batches: Batch, should_stop: Callable[[], bool]
     ) -> dict[str, float] | None:
         state = opt_state._replace(params=params)
         spread = {"consensus_distance": float(self._round.consensus_distance(state))}

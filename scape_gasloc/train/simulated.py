@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from _scape_common.mesh.shared_map import shared_map
+from _scape_common.typing import Batch, OptState, Params
 
 
 class Simulated(NamedTuple):
@@ -22,12 +23,12 @@ class Simulated(NamedTuple):
     opt_state: Any
 
 
-def state_bytes(opt_state: Any, num_workers: int, axis_name: str) -> float:
+def state_bytes(opt_state: OptState, num_workers: int, axis_name: str) -> float:
     """Returns the bytes of optimizer state per worker."""
     return sum(x.nbytes for x in jax.tree.leaves(_map_local(lambda x: x[0], opt_state, axis_name)))
 
 
-def begin(tx: optax.GradientTransformation, params: Any, num_workers: int, axis_name: str) -> Simulated:
+def begin(tx: optax.GradientTransformation, params: Params, num_workers: int, axis_name: str) -> Simulated:
     """Returns the state before the first step."""
     init = functools.partial(shared_map, tx.init, _one_device_mesh(num_workers, axis_name), PartitionSpec())
     specs = scape_jax.state_specs(jax.eval_shape(init(PartitionSpec()), params), axis_name)
@@ -39,7 +40,7 @@ def make_steps(
 ) -> Callable[[Simulated, Any], tuple[Simulated, jax.Array]]:
     """Compiles a function from (state, global batches along a first axis) to (state, mean loss of each step)."""
 
-    def worker_step(state: Simulated, batch: Any) -> tuple[Simulated, jax.Array]:
+    def worker_step(state: Simulated, batch: Batch) -> tuple[Simulated, jax.Array]:
         loss, grads = jax.value_and_grad(loss_fn)(state.params, batch)
         updates, local = tx.update(
             grads, _map_local(lambda x: x[0], state.opt_state, axis_name), state.params, value=loss
@@ -47,7 +48,7 @@ def make_steps(
         local = _map_local(lambda x: jnp.expand_dims(x, 0), local, axis_name)
         return Simulated(optax.apply_updates(state.params, updates), local), jax.lax.pmean(loss, axis_name)
 
-    def step(state: Simulated, batch: Any) -> tuple[Simulated, jax.Array]:
+    def step(state: Simulated, batch: Batch) -> tuple[Simulated, jax.Array]:
         mesh, specs = _one_device_mesh(num_workers, axis_name), scape_jax.state_specs(state, axis_name)
         return shared_map(worker_step, mesh, (specs, PartitionSpec(axis_name)), (specs, PartitionSpec()))(
             state, batch
@@ -60,7 +61,7 @@ def _one_device_mesh(num_workers: int, axis_name: str) -> scape_jax.SharedMesh:
     return scape_jax.shared_mesh({axis_name: num_workers}, jax.local_devices()[:1])
 
 
-def _map_local(fn: Callable, opt_state: Any, axis_name: str) -> Any:
+def _map_local(fn: Callable, opt_state: OptState, axis_name: str) -> Any:
     """Applies `fn` to the per-worker leaves of an optimizer state."""
     specs = scape_jax.state_specs(opt_state, axis_name)
     return jax.tree.map(lambda x, spec: fn(x) if axis_name in spec else x, opt_state, specs)
