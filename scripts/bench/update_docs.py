@@ -154,7 +154,10 @@ def _of(file: str, name: str) -> Callable[[], Iterable[Row]]:
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
-    **{table.__name__: table for table in (loss_for_bytes, memory, update)},
+    **{table.__name__: table for table in (loss_for_bytes, update)},
+    "memory": lambda: (
+        row for row in memory() if re.match("llama500m|llama1p8b|gasloc", row["configuration or model"])
+    ),
     "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
     "compress_limits": _of("compress/tables.json", "limits"),
