@@ -39,11 +39,8 @@ def main() -> None:
         commands.run(name)
     else:
         near = difflib.get_close_matches(name, _SUMMARIES, 1) or ["train"]
-        known = ", ".join(_SUMMARIES)
-        print(
-            f"error: there is no command {name!r}. Did you mean {near[0]}? The commands are {known}.",
-            file=sys.stderr,
-        )
+        hint = f"Did you mean {near[0]}? The commands are {', '.join(_SUMMARIES)}."
+        print(f"error: there is no command {name!r}. {hint}", file=sys.stderr)
         sys.exit(2)
 
 

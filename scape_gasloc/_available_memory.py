@@ -51,7 +51,7 @@ def room_in_groups(mounted: Path = _GROUPS, own: Path = _OWN_GROUPS) -> list[int
         lines = own.read_text().splitlines()
     except OSError:
         return []
-    rooms = []
+    free = []
     for line in lines:  # number:controllers:path, with neither number nor controllers in version 2
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
@@ -59,8 +59,8 @@ def room_in_groups(mounted: Path = _GROUPS, own: Path = _OWN_GROUPS) -> list[int
         top, files = (mounted / "memory", _VERSION_1) if controllers else (mounted, _VERSION_2)
         # A container may see the path as its host does, while its own group is mounted at the top.
         group = Path(path.strip("/"))
-        rooms += [_cgroup_free_bytes(top / folder, files) for folder in (group, *group.parents)]
-    return [room for room in rooms if room is not None]
+        free += [_cgroup_free_bytes(top / folder, files) for folder in (group, *group.parents)]
+    return [size for size in free if size is not None]
 
 
 def _cgroup_free_bytes(group: Path, files: _CgroupFiles) -> int | None:

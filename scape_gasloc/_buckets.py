@@ -104,18 +104,14 @@ class BucketPath:
         """Lists the objects below this folder recursively, by relative name."""
         prefix, found = self._prefix, (name.decode() for name in self.tried(self._list_keys))
         # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
-        return sorted(
-            name[len(prefix) :] for name in found if name.startswith(prefix) and not name.endswith("/")
-        )
+        return sorted(x[len(prefix) :] for x in found if x.startswith(prefix) and not x.endswith("/"))
 
     def _list_keys(self) -> list[bytes]:
         import tensorstore
 
         # "0" comes after "/".
-        below, before = (
-            tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0"),
-            _http_counts(),
-        )
+        below = tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0")
+        before = _http_counts()
         found = self._kvstore().list(below).result()
         # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
         got = _http_counts() - before
@@ -194,7 +190,7 @@ class BucketPath:
             else:
                 if bucket in _unreachable:
                     _unreachable.discard(bucket)
-                    _print_to_stderr(f"{bucket} answers again")
+                    print(f"{bucket} answers again", file=sys.stderr, flush=True)
                 return result
             _open_kvstore.cache_clear()  # a store remembers its keys, and that it did not find its region
             code, _, reason = text.partition(": ")  # TensorStore's errors begin with a code
@@ -213,7 +209,7 @@ class BucketPath:
                 continue
             if bucket not in _unreachable:
                 _unreachable.add(bucket)
-                _print_to_stderr(f"{bucket} does not answer, trying again: {reason}")
+                print(f"{bucket} does not answer, trying again: {reason}", file=sys.stderr, flush=True)
             secs = time.monotonic() - began
             if secs >= (self.patience() if self.patience else PATIENCE_SECS):
                 raise BucketError(errno.ETIMEDOUT, f"{bucket} did not answer for {secs:.0f} s ({reason})")
@@ -235,7 +231,7 @@ class BucketPath:
 def _open_kvstore(spec: str) -> Any:
     import tensorstore  # commands without buckets or checkpoints save the time
 
-    # A queue of its own. Listings that fail to look up the region miscount the shared one, which then admits nothing.
+    # The queue is private. Listings that fail to look up the region miscount the shared one, which then admits nothing.
     context = tensorstore.Context({"s3_request_concurrency": {"limit": 32}})
     return tensorstore.KvStore.open(json.loads(spec), context=context).result()
 
@@ -253,7 +249,3 @@ def _set_timeouts() -> None:
     os.environ.setdefault("TENSORSTORE_CURL_CONNECT_TIMEOUT_SECONDS", _STALL_SECS)
     os.environ.setdefault("TENSORSTORE_CURL_LOW_SPEED_TIME_SECONDS", _STALL_SECS)
     os.environ.setdefault("TENSORSTORE_CURL_LOW_SPEED_LIMIT_BYTES", "1")
-
-
-def _print_to_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

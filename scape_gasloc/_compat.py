@@ -4,7 +4,7 @@ Names are looked up lazily, so this module imports no library, and a removed API
 """
 
 import functools
-import importlib
+import importlib.metadata
 import inspect
 import sys
 import threading
@@ -22,9 +22,21 @@ def _try_import(name: str, *needed: str) -> Any:
     return module if all(hasattr(module, x) for x in needed) else None
 
 
+def _warn_api_changed(library: str, what: str) -> None:
+    warnings.warn(_api_error(library, what), stacklevel=3)
+
+
 def _api_error(library: str, what: str) -> str:
     """Formats the message for a private API that a library has removed."""
     return f"This version of {library} has changed inside, so {what}. constraints.txt names a version that works."
+
+
+def package_version(name: str) -> str | None:
+    """Returns the version of a distribution, or None if it is not installed, as when it is run from its source."""
+    try:
+        return importlib.metadata.version(name)
+    except importlib.metadata.PackageNotFoundError:
+        return None
 
 
 def coordination() -> tuple[Any, int, int] | None:
@@ -44,9 +56,7 @@ def set_gloo_address(address: str) -> None:
     """Makes gloo listen at this address, for which JAX has no setting."""
     jaxlib = getattr(_try_import("jax._src.lib"), "_jax", None)
     if jaxlib is None or not hasattr(jaxlib, "make_gloo_tcp_collectives"):
-        warnings.warn(
-            _api_error("JAX", "hosts reach each other only by what their names resolve to"), stacklevel=2
-        )
+        _warn_api_changed("JAX", "hosts reach each other only by what their names resolve to")
         return
     jaxlib.make_gloo_tcp_collectives = functools.partial(jaxlib.make_gloo_tcp_collectives, hostname=address)
 
@@ -62,7 +72,7 @@ def set_cache_key_processor(processor: str) -> bytes | None:
     compiler = _try_import("jax._src.compiler", "_cache_read")
     taken = set(inspect.signature(compiler._cache_read).parameters) if compiler else set()
     if not (keys and cache and {"cache_key", "backend", "executable_devices"} <= taken):
-        warnings.warn(_api_error("JAX", "each process compiles for itself, at every start"), stacklevel=2)
+        _warn_api_changed("JAX", "each process compiles for itself, at every start")
         return None
 
     def hash_processor(digest: Any, devices: Any) -> None:
@@ -99,10 +109,7 @@ def cpu_features() -> Mapping[str, bool]:
     """Returns the CPU's instruction set flags, or {} if unknown. NumPy's public API returns only some of them."""
     if numpy := _try_import("numpy._core._multiarray_umath", "__cpu_features__"):
         return numpy.__cpu_features__
-    warnings.warn(
-        _api_error("NumPy", "hosts share no programs, and unlike processors may round differently"),
-        stacklevel=2,
-    )
+    _warn_api_changed("NumPy", "hosts share no programs, and unlike processors may round differently")
     return {}
 
 
@@ -140,8 +147,5 @@ def writing_thread(board: Any) -> threading.Thread | None:
     """Returns a SummaryWriter's background thread, whose exit is the only sign of a write failure."""
     thread = getattr(getattr(getattr(board, "file_writer", None), "event_writer", None), "_worker", None)
     if thread is None:
-        warnings.warn(
-            _api_error("tensorboardX", "a full disk can stall a run with --log.tensorboard True"),
-            stacklevel=2,
-        )
+        _warn_api_changed("tensorboardX", "a full disk can stall a run with --log.tensorboard True")
     return thread

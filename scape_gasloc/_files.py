@@ -14,7 +14,7 @@ Place = pathlib.Path | BucketPath
 """A file or folder, on a disk or in a bucket."""
 
 ABOUT = "about"
-"""The part of a run's config.json that is no setting: what made the run."""
+"""The key in a run's config.json that holds its provenance rather than settings."""
 
 # `pathlib.Path` makes one slash of two, so the schemes that people are likely to type count with one, too.
 _URL = re.compile(

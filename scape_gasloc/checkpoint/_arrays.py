@@ -49,12 +49,8 @@ def _read_array(item: Place, database: ts.KvStore, path: str, leaf: Any) -> jax.
         key_data = _read_array(item, database, path, like)
         return jax.random.wrap_key_data(key_data, dtype=leaf.dtype)
     spec = {"driver": "zarr", "fill_missing_data_reads": False}  # what is missing would be zeros
-    options: dict[str, Any] = {
-        "kvstore": database + f"{path}/",
-        "shape": leaf.shape,
-        "dtype": np.dtype(leaf.dtype),
-    }
-    stored = _retry(item, lambda: ts.open(spec, open=True, read=True, **options).result())
+    options: dict[str, Any] = {"kvstore": database + f"{path}/", "dtype": np.dtype(leaf.dtype)}
+    stored = _retry(item, lambda: ts.open(spec, open=True, read=True, shape=leaf.shape, **options).result())
 
     @functools.cache  # replicas on several devices are read once
     def read_block(bounds: tuple[tuple[int, int], ...]) -> np.ndarray:
@@ -69,10 +65,10 @@ def _read_array(item: Place, database: ts.KvStore, path: str, leaf: Any) -> jax.
 
 def index_files(item: Place, names: Iterable[str]) -> dict[str, bytes]:
     """Builds the merged OCDBT index over the per-process files `names`, and returns its files by name."""
-    parts = _db_names(names)
+    databases = _db_names(names)
 
     def make() -> dict[str, bytes]:
-        _, files = _merge_databases(spec, parts)
+        _, files = _merge_databases(spec, databases)
         return {name.decode(): files.read(name).result().value for name in files.list().result()}
 
     with _kvstore_spec(item) as spec:
@@ -83,10 +79,10 @@ def _db_names(names: Iterable[str]) -> list[str]:
     return sorted({name.partition("/")[0] for name in names if name.startswith(PART)})
 
 
-def _merge_databases(spec: Mapping[str, Any], parts: Iterable[str]) -> tuple[ts.KvStore, ts.KvStore]:
+def _merge_databases(spec: Mapping[str, Any], names: Iterable[str]) -> tuple[ts.KvStore, ts.KvStore]:
     """Returns the union of the per-process databases and its in-memory index files. No array is read or copied."""
     context, memory = ts.Context(), {"driver": "memory"}
-    layers = [{"base": {**spec, "path": f"{spec['path']}{part}/"}, "prefix": f"{part}/"} for part in parts]
+    layers = [{"base": {**spec, "path": f"{spec['path']}{name}/"}, "prefix": f"{name}/"} for name in names]
 
     def database(path: str, **options: Any) -> ts.KvStore:
         base = {"driver": "kvstack", "layers": [{"base": memory}, *layers], "path": path}

@@ -45,7 +45,7 @@ class Restored:
     opt_state: Any
     data_state: dict[str, Any]
     totals: dict[str, float]
-    told: str = ""  # what was changed for another number of workers
+    told: str = ""  # a note on how the state was resized for another number of workers
     config: Config = dataclasses.field(default_factory=Config)  # of the run that saved it
 
 
@@ -57,8 +57,8 @@ class Checkpoints:
     Args:
       folder: of the run, on a disk or in a bucket.
       keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
-      own: this run alone writes there, and removes what is left of an unfinished save.
-      held: what `runs.held` gave for the folder.
+      own: whether this run is the only writer, and so removes what is left of an unfinished save.
+      held: the folder's lock, from `runs.held`.
     """
 
     def __init__(
@@ -110,9 +110,8 @@ class Checkpoints:
         if isinstance(self.folder, BucketPath):
             found = newest_intact(self.folder, steps, lambda saved: _verify_in_bucket(saved, parameters_only))
         else:
-            found = json.loads(
-                from_first(lambda: json.dumps(newest_intact(self.folder, steps, _integrity.damaged)))
-            )
+            reply = from_first(lambda: json.dumps(newest_intact(self.folder, steps, _integrity.damaged)))
+            found = json.loads(reply)
         step, *problems = found
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
@@ -306,9 +305,7 @@ class Checkpoints:
         """Reads each checkpoint item with the shapes and shardings of its tree in `wanted`."""
         folder = self.folder / str(step)
         with self._explain_read_errors(step):
-            return {
-                name: like(tree, _arrays.read(folder / name, by_path(tree))) for name, tree in wanted.items()
-            }
+            return {item: like(x, _arrays.read(folder / item, by_path(x))) for item, x in wanted.items()}
 
     @contextlib.contextmanager
     def _explain_read_errors(self, step: int) -> Iterator[None]:

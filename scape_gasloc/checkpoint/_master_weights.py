@@ -26,26 +26,24 @@ def are_sharded(meta: Mapping[str, Any]) -> bool:
     return bool(meta["config"].get("optimizer.sharded", False))
 
 
-def with_saved_dtypes(meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+def _with_saved_dtypes(meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     """Returns the abstract parameters, in bfloat16 wherever the checkpoint stores them so."""
     saved = meta["leaves"]["params"]
-    copies = {
-        path: jax.ShapeDtypeStruct(x.shape, "bfloat16", sharding=x.sharding) for path, x in params.items()
-    }
+    copies = {p: jax.ShapeDtypeStruct(x.shape, "bfloat16", sharding=x.sharding) for p, x in params.items()}
     texts = shapes(copies)
     return {path: copies[path] if texts[path] == saved.get(path) else x for path, x in params.items()}
 
 
-def restore(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
+def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
     """Reads the float32 master weights by path, with the shapes and shardings of `params`."""
     saved = meta["leaves"]["opt_state"]
     paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
     if not paths:
         return {}
     (scale,) = (name for name in saved if name.split("/")[-1] == "scale" and "float32[]" == saved[name])
-    like = next(iter(params.values()))
+    first = next(iter(params.values()))
     wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
-    wanted[scale] = parse_leaf(like, saved[scale])
+    wanted[scale] = parse_leaf(first, saved[scale])
     found = read("opt_state", wanted)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
@@ -85,11 +83,11 @@ def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, S
 
 def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:
     """Reassembles a parameter from its sharded rows, of shape (W, devices * rows per owner)."""
-    parts, local = [n for _, n in splits], list(shape)
+    shards, local = [n for _, n in splits], list(shape)
     for axis, n in splits:
         local[axis] //= n
-    x = jnp.moveaxis(rows.reshape(rows.shape[0], *parts, -1), 0, -2).reshape(*parts, -1)
-    x = x[..., : math.prod(local)].reshape(*parts, *local)
+    x = jnp.moveaxis(rows.reshape(rows.shape[0], *shards, -1), 0, -2).reshape(*shards, -1)
+    x = x[..., : math.prod(local)].reshape(*shards, *local)
     order: list[int] = []
     for axis in range(len(shape)):
         order += [number for number, (cut, _) in enumerate(splits) if cut == axis] + [len(splits) + axis]

@@ -22,20 +22,20 @@ def restore(saved: Saved, read: _master_weights.Read, params: Params, config: Co
         wanted = {path: _add_worker_axis(x, workers) for path, x in wanted.items()}
     sharded = _master_weights.are_sharded(saved.meta)
     if sharded:
-        wanted = _master_weights.with_saved_dtypes(saved.meta, wanted)
+        wanted = _master_weights._with_saved_dtypes(saved.meta, wanted)
     saved.check_leaves({"params": wanted}, config)
     found = read("params", wanted)
     if workers:
         shardings = {path: x.sharding for path, x in by_path(params).items()}
-        of_one = _mean_over_workers if worker is None else functools.partial(_select_worker, worker)
-        found = jax.jit(of_one, out_shardings=shardings)(found)
+        select = _mean_over_workers if worker is None else functools.partial(_select_worker, worker)
+        found = jax.jit(select, out_shardings=shardings)(found)
     if sharded:
-        found |= _master_weights.restore(read, saved.meta, by_path(params))
+        found |= _master_weights._restore_masters(read, saved.meta, by_path(params))
     return like(params, found)
 
 
 def describe_source(saved: Saved, config: Config) -> str:
-    """Describes the run, step and worker whose parameters `restore` reads."""
+    """Describes the run, step and worker whose parameters `_restore_masters` reads."""
     workers, worker = saved.workers, config.checkpoint.parameters_worker
     source = f"step {saved.step} of {saved.run}"
     if not workers:

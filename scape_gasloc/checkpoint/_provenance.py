@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 
+from scape_gasloc._compat import package_version
 from scape_gasloc.config import Config
 
 CPU_DEVICES = "virtual devices"
@@ -20,25 +21,17 @@ _PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 def about(config: Config) -> dict[str, Any]:
     """Returns the provenance section of config.json. The devices must be initialized."""
     device, processes = jax.devices()[0], jax.process_count()
-    devices = f"{jax.device_count()} x {device.device_kind}" + (
-        f" in {processes} processes" if processes > 1 else ""
-    )
+    devices = f"{jax.device_count()} x {device.device_kind}"
+    devices += f" in {processes} processes" if processes > 1 else ""
+    versions = {name: package_version(name) or "not installed" for name in _PACKAGES}
     return {
         "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
         "commit": _git_commit(),
-        "versions": {"Python": platform.python_version()}
-        | {name: _package_version(name) for name in _PACKAGES},
+        "versions": {"Python": platform.python_version()} | versions,
         "machine": f"{platform.platform()}, {devices}",
         **({CPU_DEVICES: jax.device_count()} if device.platform == "cpu" else {}),
         "model": config.model.build().to_dict(),
     }
-
-
-def _package_version(package: str) -> str:
-    try:
-        return importlib.metadata.version(package)
-    except importlib.metadata.PackageNotFoundError:  # run from its source
-        return "not installed"
 
 
 def _git_commit() -> str:

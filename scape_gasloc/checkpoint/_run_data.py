@@ -10,7 +10,7 @@ from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.data.token_file import open_tokens
 
 
-def find(folder: Place, source: str | tuple[str, ...]) -> str | tuple[str, ...]:
+def _locate_sources(folder: Place, source: str | tuple[str, ...]) -> str | tuple[str, ...]:
     """Returns `data.source` of the run in `folder`, with the right path for sources that are not in the working folder.
 
     Searches the run's parent folders for the checkpoint's checksum, or without one for a unique match. Others keep their
@@ -29,15 +29,12 @@ def _locate_source(folder: Path, source: str, checksums: set[str]) -> str:
         return source
     above = [*folder.absolute().parents, *folder.resolve().parents]
     there = {(x / source).resolve() for x in above if (x / source / "train.tokens").is_file()}
-    here = Path(source)
     if checksums:
-        there = (
-            set()
-            if _read_checksum(here) in checksums
-            else {x for x in there if _read_checksum(x) in checksums}
-        )
-    elif (here / "train.tokens").is_file() or len(there) > 1:
-        there = set()
+        if _read_checksum(Path(source)) in checksums:
+            return source
+        there = {x for x in there if _read_checksum(x) in checksums}
+    elif Path(source, "train.tokens").is_file() or len(there) > 1:
+        return source
     return str(min(there)) if there else source
 
 

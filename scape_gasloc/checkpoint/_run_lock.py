@@ -134,12 +134,10 @@ class _Lease:
                 raise _already_locked_error(self._folder, now.partition("\n")[0])
             before = now
         self._lock.write_bytes(self.holder.encode())
-        own = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
-        beats = itertools.count()
-        stack.callback(_release_lock, own)
-        stack.enter_context(
-            _run_every(_HEARTBEAT_SECS, lambda: own.write_bytes(f"{self.holder}{next(beats)}\n".encode()))
-        )
+        lock = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
+        beats = (f"{self.holder}{number}\n".encode() for number in itertools.count())
+        stack.callback(_release_lock, lock)
+        stack.enter_context(_run_every(_HEARTBEAT_SECS, lambda: lock.write_bytes(next(beats))))
         return self.holder
 
     def confirm(self, changed: BucketPath) -> None:

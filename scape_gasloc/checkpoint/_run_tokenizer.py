@@ -62,7 +62,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
             tokenizer = source_tokenizer(chats or files[0])
         else:
             tokenizer = get_tokenizer(origin) if origin and files else None
-            if tokenizer is not None and made_by(files[0], tokenizer):  # Runs may go on with other tokens.
+            if tokenizer is not None and made_by(files[0], tokenizer):  # A run may train on other tokens.
                 return False
     except (ValueError, ImportError) as error:
         note(f"the run does not record how its model is prompted: {error}")

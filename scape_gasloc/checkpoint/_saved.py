@@ -116,9 +116,8 @@ class Saved:
         configs = update(Config(), self.settings), config
         warmups = [round(c.optimizer.density_warmup_fraction * c.run.steps) for c in configs]
         if warmups[0] != warmups[1] and self.step < max(warmups):
-            found.append(
-                f"steps of density warm-up: {warmups[0]} -> {warmups[1]}, not over at step {self.step}"
-            )
+            before, now = warmups
+            found.append(f"steps of density warm-up: {before} -> {now}, not over at step {self.step}")
         if found:
             raise ValueError(
                 f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_indent_lines(found)}\n"
@@ -150,6 +149,5 @@ def _is_valid_metadata(meta: Any) -> bool:
         return False
     if not all(isinstance(meta.get(name), Mapping) for name in ("config", "leaves", "data", "totals")):
         return False
-    return all(isinstance(meta["leaves"].get(name), Mapping) for name in _ITEMS) and all(
-        isinstance(x, int | float) for x in meta["totals"].values()
-    )
+    has_leaves = all(isinstance(meta["leaves"].get(name), Mapping) for name in _ITEMS)
+    return has_leaves and all(isinstance(x, int | float) for x in meta["totals"].values())

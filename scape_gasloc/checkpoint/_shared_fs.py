@@ -77,9 +77,9 @@ def _probe_shared_folder(folder: Place, name: str) -> str:
             is_seen = wait_for_files(folder, {name: 0}, secs) is None
         if not is_seen:
             return "a file that process 0 wrote there does not appear"
-        own = folder / f"{name}-{jax.process_index()}"
-        write_whole(own, b"")
-        own.unlink()
+        probe = folder / f"{name}-{jax.process_index()}"
+        write_whole(probe, b"")
+        probe.unlink()
     except OSError as error:
         return f"it cannot be written ({error})"
     return ""

@@ -1,4 +1,4 @@
-"""Copies the state to host memory, so that the run can go on and reuse its buffers while a checkpoint is written."""
+"""Copies the state to host memory, so that the run can continue and reuse its buffers while a checkpoint is written."""
 
 import collections
 import functools
@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, Sharding
 
+from _scape_common.mesh.replica import axes_in
 from scape_gasloc._available_memory import available_bytes
 from scape_gasloc.distributed._kv_store import of_all
 
@@ -49,7 +50,7 @@ class Snapshot:
     def _compile_refills(
         self, copies: dict[str, jax.ShapeDtypeStruct], sources: Mapping[str, jax.ShapeDtypeStruct]
     ) -> None:
-        """Compiles the programs that refill the copies, while the run goes on."""
+        """Compiles the programs that refill the copies, in the background."""
         groups: dict[frozenset[jax.Device], list[str]] = {}
         for path, copy in copies.items():
             groups.setdefault(frozenset(copy.sharding.device_set), []).append(path)
@@ -72,7 +73,7 @@ def has_room_for_copies(arrays: Collection[jax.Array]) -> bool:
     """Returns whether a copy of CPU arrays fits in half the free memory of every host. It is True on accelerators.
 
     The other half is for the next step, which may have given back its working memory. All processes call it, and get the
-    same answer: one that went on would take those that wait for their writing to be hanging.
+    same answer: one that kept training would mistake those that wait for their writes for hung.
     """
     if any(device.platform != "cpu" for array in arrays for device in array.devices()):
         return True  # they pass through the host's memory in any case
@@ -108,14 +109,14 @@ def _pinned_host_sharding(sharding: Sharding) -> Sharding:
 
 def _dedupe(array: jax.Array) -> jax.Array:
     """Returns a view of the array without duplicate replicas within a process."""
-    cut = _deduplicate_sharding(array.sharding)
-    if cut == array.sharding:
+    deduped = _deduplicate_sharding(array.sharding)
+    if deduped == array.sharding:
         return array
     if array.is_fully_replicated:
         kept = [array.addressable_data(0)]
     else:
-        kept = [shard.data for shard in array.addressable_shards if shard.device in cut.device_set]
-    return jax.make_array_from_single_device_arrays(array.shape, cut, kept, dtype=array.dtype)
+        kept = [shard.data for shard in array.addressable_shards if shard.device in deduped.device_set]
+    return jax.make_array_from_single_device_arrays(array.shape, deduped, kept, dtype=array.dtype)
 
 
 @functools.cache
@@ -124,7 +125,7 @@ def _deduplicate_sharding(sharding: Sharding) -> Sharding:
     if not isinstance(sharding, NamedSharding):
         return sharding
     devices, names = sharding.mesh.devices, sharding.mesh.axis_names
-    split = {name for part in sharding.spec for name in (part if isinstance(part, tuple) else (part,))}
+    split = axes_in(sharding.spec)
     for axis in (axis for axis, name in enumerate(names) if name not in split):
         kept: list[int] = []
         served: set[int] = set()

@@ -50,18 +50,18 @@ class FolderStore:
     def deliver(self, step: int, process: int, sums: Sums) -> None:
         """Makes a process's staged files available to rank 0."""
 
-    def commit(self, step: int, parts: Sequence[Sums]) -> None:
+    def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
         """Merges the files of all processes into a committed checkpoint. It runs on rank 0."""
         target = self.staging_dir(step, 0)
-        for process, sums in list(enumerate(parts))[1:]:
-            part = self.staging_dir(step, process)
-            missing = _shared_fs.wait_for_files(part, {name: size for name, (size, _) in sums.items()})
+        for process, sums in list(enumerate(sums_by_rank))[1:]:
+            staged = self.staging_dir(step, process)
+            missing = _shared_fs.wait_for_files(staged, {name: size for name, (size, _) in sums.items()})
             if missing is not None:
                 raise FileNotFoundError(f"process {process} wrote {missing}, which process 0 does not see")
             for database in {"/".join(name.split("/")[:2]) for name in sums}:
-                (part / database).rename(target / database)
-            shutil.rmtree(part, ignore_errors=True)
-        _finalize(target, parts)
+                (staged / database).rename(target / database)
+            shutil.rmtree(staged, ignore_errors=True)
+        _finalize(target, sums_by_rank)
         target.rename(self.folder / str(step))
 
     def remove(self, step: int) -> None:
@@ -111,22 +111,22 @@ class BucketStore:
         return Path(self._scratch.name) / f"{_UNFINISHED}{step}-{process}"
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
-        part, target = self.staging_dir(step, process), self.folder / str(step)
+        staged, target = self.staging_dir(step, process), self.folder / str(step)
         names = [name for name in sums if name != ORBAX_DONE]
         with ThreadPoolExecutor(_PARALLEL_UPLOADS) as pool:
-            list(pool.map(lambda name: (target / name).write_bytes((part / name).read_bytes()), names))
+            list(pool.map(lambda name: (target / name).write_bytes((staged / name).read_bytes()), names))
         if process:
-            shutil.rmtree(part)
+            shutil.rmtree(staged)
 
-    def commit(self, step: int, parts: Sequence[Sums]) -> None:
-        part = self.staging_dir(step, 0)
-        last = {name: (part / name).read_bytes() for name in parts[0] if name == ORBAX_DONE}
-        shutil.rmtree(part)
+    def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
+        staged = self.staging_dir(step, 0)
+        last = {name: (staged / name).read_bytes() for name in sums_by_rank[0] if name == ORBAX_DONE}
+        shutil.rmtree(staged)
         target = self.folder / str(step)
-        missing = {name for sums in parts for name in sums} - {*target.names(), *last}
+        missing = {name for sums in sums_by_rank for name in sums} - {*target.names(), *last}
         if missing:
             raise FileNotFoundError(f"{target / min(missing)} was uploaded, and is gone")
-        _finalize(target, parts, last)
+        _finalize(target, sums_by_rank, last)
 
     def remove(self, step: int) -> None:
         folder = self.folder / str(step)
@@ -151,9 +151,9 @@ def open_store(folder: Place, attempt: str = "") -> FolderStore | BucketStore:
     return BucketStore(folder) if isinstance(folder, BucketPath) else FolderStore(folder, attempt)
 
 
-def _finalize(folder: Place, parts: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:
+def _finalize(folder: Place, sums_by_rank: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:
     """Adds the index of each item, then the files `last`, then the checksums of everything."""
-    sums = {name: pair for part in parts for name, pair in part.items()}
+    sums = {name: pair for rank_sums in sums_by_rank for name, pair in rank_sums.items()}
     files: dict[str, bytes] = {}
     for item in sorted({name.partition("/")[0] for name in sums if f"/{_arrays.PART}" in name}):
         inside = [name.removeprefix(f"{item}/") for name in sums if name.startswith(f"{item}/")]

@@ -34,6 +34,7 @@ from scape_gasloc.distributed._kv_store import broadcast_text, gather_text
 from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
 _POLL_SECS = 0.05
+Arrays = Mapping[str, Mapping[str, jax.Array]]  # by item, and then by path
 
 
 class NotWritten(OSError):
@@ -109,12 +110,8 @@ _ERRORS = _OrbaxErrorFilter()
 class Writer:
     """Writes the checkpoints of one run.
 
-    Args:
-      folder: RUN/checkpoints.
-      steps: returns the saved steps; the one that is being written comes last.
-      keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
-      own: this run alone writes there.
-      held: the run's folder, if this run holds it.
+    `folder` is RUN/checkpoints. `steps` returns the saved steps, with the one that is being written last. The other
+    arguments are those of `Checkpoints`.
     """
 
     def __init__(
@@ -151,11 +148,7 @@ class Writer:
         return self._thread is not None and self._thread.is_alive()
 
     def begin(
-        self,
-        step: int,
-        arrays: Mapping[str, Mapping[str, jax.Array]],
-        meta: Mapping[str, Any],
-        also_keep: Collection[int] = (),
+        self, step: int, arrays: Arrays, meta: Mapping[str, Any], also_keep: Collection[int] = ()
     ) -> None:
         """Starts to write the arrays of each item by their paths, and `meta` as JSON.
 
@@ -168,33 +161,27 @@ class Writer:
         )
         self._thread.start()
 
-    def _save(
-        self,
-        step: int,
-        arrays: Mapping[str, Mapping[str, jax.Array]],
-        meta: Mapping[str, Any],
-        also_keep: Collection[int],
-    ) -> None:
+    def _save(self, step: int, arrays: Arrays, meta: Mapping[str, Any], also_keep: Collection[int]) -> None:
         """Writes this process's shards in the background thread. Rank 0 then commits them and prunes old checkpoints."""
         store, process = self._store, jax.process_index()
         try:
-            part = store.staging_dir(step, process)
-            _local_shards.write(part, arrays, meta)
-            names = (name for name in names_below(part) if not process or f"/{PART}" in name)
-            sums = _integrity.checksum_files(part, names)
+            staged = store.staging_dir(step, process)
+            _local_shards.write(staged, arrays, meta)
+            names = (name for name in names_below(staged) if not process or f"/{PART}" in name)
+            sums = _integrity.checksum_files(staged, names)
             store.deliver(step, process, sums)
-            parts = [json.loads(text) for text in gather_text("checkpoint", json.dumps(sums))]
+            sums_by_rank = [json.loads(text) for text in gather_text("checkpoint", json.dumps(sums))]
             if is_first():
                 if self._held is not None:  # a run that resumes from here finds its metrics up to this step
                     self._held.publish(self._retry_timeout)
-                store.commit(step, parts)
+                store.commit(step, sums_by_rank)
                 self._unfinished = None
                 for old in store.committed_steps()[: -self._keep]:
                     if old not in also_keep and (not self._keep_every or old % self._keep_every):
                         store.remove(old)
             broadcast_text("checkpoint", "counts")
             self._unfinished = None
-        except BaseException as error:  # `check` raises it in the run's own thread
+        except BaseException as error:  # `check` raises it in the training thread
             self._error = error
 
     def check(self) -> None:
@@ -228,11 +215,8 @@ class Writer:
             yield
         except Exception as error:
             unknown = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
-            intact = [
-                step
-                for step in self._steps()
-                if step != self._unfinished and (unknown or (self._folder / str(step)).is_dir())
-            ]
+            finished = (step for step in self._steps() if step != self._unfinished)
+            intact = [step for step in finished if unknown or (self._folder / str(step)).is_dir()]
             raise explain_save_error(self._folder.parent, intact, error) from error
 
     def close(self) -> None:

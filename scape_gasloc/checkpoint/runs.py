@@ -37,8 +37,9 @@ def new_folder(config: Config) -> Place:
                 f"{quoted(folder)} to continue it, or another folder."
             )
         if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
+            found = f"a link to {folder.readlink()}, which is not there" if folder.is_symlink() else "a file"
             raise ValueError(
-                f"run.folder must be a folder, but {folder} is {_describe_non_folder(folder)}. Name another, or remove it."
+                f"run.folder must be a folder, but {folder} is {found}. Name another, or remove it."
             )
         if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
             raise ValueError(
@@ -66,19 +67,15 @@ def discard(folder: Place) -> None:
             path.rmdir()
 
 
-def _describe_non_folder(path: Path) -> str:
-    return f"a link to {path.readlink()}, which is not there" if path.is_symlink() else "a file"
-
-
 def save_config(config: Config, folder: Place) -> None:
-    """Writes config.json without the run's folder, which is where the file is, and with what made the run.
+    """Writes config.json without the run's folder, which is where the file is, and with its provenance.
 
     Sources that were found from the run's folder keep their names in the file, so that a project can be moved.
     """
     path = folder / CONFIG_FILE
     if path.is_file():
         typed = Config.load(path).data.source
-        if config.data.source == _run_data.find(folder, typed):
+        if config.data.source == _run_data._locate_sources(folder, typed):
             config = update(config, {"data.source": typed})
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
     write_whole(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
@@ -104,7 +101,7 @@ def _create_numbered_folder(name: str) -> Path:
 
 
 def latest(note: Callable[[str], Any] = print) -> Path:
-    """Returns the most recently checkpointed folder in runs/. `note` is told of newer runs without a checkpoint."""
+    """Returns the most recently checkpointed folder in runs/. `note` is called for each newer run without a checkpoint."""
     saved = (path for path in ROOT.glob(f"*/{CHECKPOINT_FOLDER}/*") if path.name.isdecimal())
     found = sorted(saved, key=lambda path: path.stat().st_mtime)
     if not found:
@@ -129,5 +126,5 @@ def load_config(folder: str | Place) -> Config:
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     config = _stored_settings.read(folder / CONFIG_FILE)
-    source = _run_data.find(folder, config.data.source)
+    source = _run_data._locate_sources(folder, config.data.source)
     return update(config, {"run.folder": str(folder), "data.source": source})

@@ -69,7 +69,7 @@ def set_up_data(
         except ValueError as error:
             if chosen is not None or trained.is_hf(source):
                 raise
-            print(f"WARNING: {error}", flush=True)  # Runs could always go on with other tokens.
+            print(f"WARNING: {error}", flush=True)  # Earlier releases allowed other tokens too.
     return config if chosen is None else update(config, _autoconfig.pick_workers(config, chosen, processes))
 
 
@@ -87,9 +87,8 @@ def fit_to_devices(config: Config, chosen: Collection[str] | None, gpu: Device |
         raise ValueError(problem)
     # Hosts may differ in cores and free memory.
     with announced("picking the settings", _print_on_rank_zero):
-        picked: dict[str, Any] = json.loads(
-            from_first(lambda: json.dumps(_autoconfig.pick_settings(config, chosen, gpu)))
-        )
+        reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, chosen, gpu)))
+        picked: dict[str, Any] = json.loads(reply)
     config = update(config, picked)
     if is_first():
         workers = {"mesh.data" if config.outer.name == "none" else "mesh.worker"}

@@ -29,13 +29,13 @@ def advice(
 ) -> str:
     """Suggests flags for a run that needs more than `room` bytes per device.
 
-    run_with: gives the run that further flags make, with its own picks, and all the flags that `train` needs for it.
+    run_with: returns the config that further flags give, with its automatic settings, and all flags that `train` needs.
     """
     # After the same run come the methods of docs/choosing.md that have less state, and then more devices.
     methods = [_ONEBIT if config.optimizer.bits else {"optimizer.name": "adams"}]
     methods += [_ONEBIT | _OFFLOADED] * bool(config.optimizer.bits)
-    divided = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
-    for changes in (*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *divided):
+    sharded = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
+    for changes in (*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *sharded):
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
             if _needed_bytes(run, gpu) > room:

@@ -65,9 +65,8 @@ def tune_defaults(
     """Tunes the settings that the user left unset for the run's optimizer, model size and rounds."""
     chosen = explicit_keys(arguments, in_file)
     if config.data.global_batch == _PLACEHOLDER_BATCH:
-        batch = math.lcm(
-            settings.preset(name).data.global_batch, config.mesh.batch_parts * config.data.accumulate
-        )
+        shards = config.mesh.batch_parts * config.data.accumulate
+        batch = math.lcm(settings.preset(name).data.global_batch, shards)
         return settings.update(config, {"data.global_batch": batch})
     if name == FINETUNE or in_file.keys() >= _RUN_SECTIONS:
         return config

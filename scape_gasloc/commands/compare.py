@@ -42,11 +42,7 @@ def main(arguments: list[str] | None = None) -> int:
         description=here(__doc__), formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("runs", nargs="+", metavar="RUN", help="folder of a run")
-    parser.add_argument(
-        "--out",
-        default="compare.png",
-        help="the picture; an HTML page of the same name is written next to it",
-    )
+    parser.add_argument("--out", default="compare.png", help="the plot; NAME.html is written next to it")
     print_anywhere()
     options = parser.parse_args(arguments)
     try:

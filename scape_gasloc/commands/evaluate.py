@@ -138,11 +138,10 @@ def _score_models(settings: Settings, results: dict[str, Any]) -> None:
             if tasks is not None:
                 scores |= tasks.score(model, mesh)
             if settings.out is not None:
-                whole = {"models": results, "examples": settings.examples, "limit": settings.limit}
-                write_whole(settings.out, (_json.dumps(whole, indent=1) + "\n").encode())
-            console.print(
-                f"{model.told}: {time.perf_counter() - began:.0f} s", highlight=False, soft_wrap=True
-            )
+                record = {"models": results, "examples": settings.examples, "limit": settings.limit}
+                write_whole(settings.out, (_json.dumps(record, indent=1) + "\n").encode())
+            secs = time.perf_counter() - began
+            console.print(f"{model.told}: {secs:.0f} s", highlight=False, soft_wrap=True)
 
 
 class _Tasks:
@@ -194,18 +193,13 @@ class _Tasks:
 
         def task_metrics(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
             for name in names:
-                scores: dict[str, Any] = {
-                    metric.removesuffix(",none"): value
-                    for metric, value in results["results"][name].items()
-                    if isinstance(value, numbers.Real)
-                }
+                found = ((k, v) for k, v in results["results"][name].items() if isinstance(v, numbers.Real))
+                scores: dict[str, Any] = {metric.removesuffix(",none"): value for metric, value in found}
                 is_heading = members.get(name) and not main_metric(scores)
                 yield from task_metrics(members[name]) if is_heading else [(name, scores)]
 
         tops = results["results"].keys() - {name for names in members.values() for name in names}
-        return dict(
-            task_metrics([name for name in self.names if name in tops] + sorted(tops - {*self.names}))
-        )
+        return dict(task_metrics([x for x in self.names if x in tops] + sorted(tops - {*self.names})))
 
 
 def main_metric(scores: dict[str, float]) -> str:

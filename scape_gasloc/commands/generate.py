@@ -108,7 +108,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
         worker=settings.worker,
         tokenizer=settings.tokenizer,
         dtype=settings.dtype,
-        note=_print_to_stderr,
+        note=_log,
     )
     tokenizer, stops = model.tokenizer, model._stop_tokens
     prompt = settings.prompt
@@ -117,7 +117,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     context = (
         _encode_chat(model, prompt) if settings.chat else model._encode(prompt) or [tokenizer.end_of_text]
     )
-    _print_to_stderr(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
+    _log(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
     printer = TokenPrinter(tokenizer, out)
     printer.add([] if settings.chat else model._encode(prompt, begin=False))
     started, times = time.perf_counter(), []
@@ -134,9 +134,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     out.write("\n")
     if len(times) > 1:
         rate = (len(times) - 1) / (times[-1] - times[0])
-        _print_to_stderr(
-            f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second"
-        )
+        _log(f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
     return printer.text
 
 
@@ -157,7 +155,7 @@ def _encode_chat(model: trained.Trained, prompt: str) -> list[int]:
     return model._encode(text, begin=False)
 
 
-def _print_to_stderr(text: str) -> None:
+def _log(text: str) -> None:
     """Prints on standard error, since the generated text may go to a file."""
     print(text, file=sys.stderr, flush=True)
 

@@ -1,4 +1,4 @@
-"""Checks a Hugging Face model, and prints the command that continues its training.
+"""Checks a Hugging Face model, and prints the command that fine-tunes it.
 
     scape-gasloc import MODEL
     scape-gasloc train --config finetune --checkpoint.parameters_from MODEL --data.source TEXT
@@ -13,11 +13,11 @@ import dataclasses
 from pathlib import Path
 from typing import Annotated, ClassVar
 
-import jax
 import numpy as np
 import tyro
 from rich.table import Table
 
+from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quoted
@@ -40,11 +40,7 @@ class Settings:
 def main(settings: Settings) -> None:
     folder, files = place(settings.folder), trained.hf_here(settings.folder)
     config, params = models.import_hf(files)
-    broken = [
-        jax.tree_util.keystr(path, simple=True, separator="/")
-        for path, x in jax.tree_util.tree_leaves_with_path(params)
-        if not np.isfinite(np.asarray(x)).all()
-    ]
+    broken = [name for name, x in named_leaves(params) if not np.isfinite(np.asarray(x)).all()]
     if broken:
         raise ValueError(
             f"all numbers of {folder} must be finite, got others in {', '.join(broken[:4])}. Save it again."
@@ -63,7 +59,7 @@ def main(settings: Settings) -> None:
         table.add_row("tokenizer", f"cannot be read: {error}")
     console = console_on()
     console.print(table)
-    console.print("To continue its training, on a file or folder of text or chats:")
+    console.print("To fine-tune it on a file or folder of text or chats:")
     train = f"scape-gasloc train --config finetune {trained.FLAG} {quoted(folder)} --data.source TEXT"
     console.print(f"    {here(train)}", soft_wrap=True, highlight=False)
 

@@ -1,4 +1,4 @@
-"""Predicts the step time and the memory of a run, with its own method and with others, and recommends one.
+"""Predicts the step time and the memory of a run, with its configured method and with others, and recommends one.
 
     scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 400gbit
     scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 25gbit --tokens-per-sec 9000 --optimizer.density 0.01
@@ -67,7 +67,7 @@ class Settings:
     tokens_per_sec: float | None = None
     """Measured speed of one worker alone, including the optimizer."""
     step_secs: float | None = None
-    """Measured time of one worker alone for its part of the global batch, including the optimizer."""
+    """Measured time of one worker alone for its shard of the global batch, including the optimizer."""
     device: str = "gh200"
     """The card: a name, a memory as in 12gb, or both as in a100-80gb. A memory alone has the speed of an rtx4090."""
     utilisation: float = UTILISATION
@@ -104,7 +104,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.curve:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
-        own, alternatives = plan.predict_configured(), [plan.predict(method) for method in methods]
+        planned, alternatives = plan.predict_configured(), [plan.predict(method) for method in methods]
         memory = list(_memory_text(arguments, options, config, added))
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)
@@ -124,15 +124,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         f"Take {chosen.method}, {reason}. Times do not show the loss: with fewer entries or exchanges, more steps are "
         "needed.",
     )
-    show(text[0], report.COLUMNS, report.plan_rows([own, *alternatives]), console)
-    for line in (*text[1:], *planning.swarm_advice(plan, own), *memory):
+    show(text[0], report.COLUMNS, report.plan_rows([planned, *alternatives]), console)
+    for line in (*text[1:], *planning.swarm_advice(plan, planned), *memory):
         console.print(line, soft_wrap=True)
     if options.paper:
         show(report.PAPER, report.PAPER_COLUMNS, report.paper_rows(), console)
         console.print(paper.explanation())
     if options.curve:
         report.write_scaling(
-            options.out, plan, [own, *alternatives], text, workers=sorted(options.curve_workers),
+            options.out, plan, [planned, *alternatives], text, workers=sorted(options.curve_workers),
             title=f"{name}, {options.bandwidth} links (predicted)", with_paper=options.paper,
             command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
         )  # fmt: skip
@@ -202,15 +202,14 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
         workers = options.workers or now(key)
         wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
         # The workers of a configuration without rounds would each become an island of that size.
-        is_island = (
-            options.workers and key == "mesh.worker" and base.outer.name == "none" and other not in chosen
-        )
+        adds_rounds = key == "mesh.worker" and base.outer.name == "none"
+        is_island = options.workers and adds_rounds and other not in chosen
         wanted[other] = 1 if is_island else now(other)
-        parts = max(1, workers * wanted[other] * now("mesh.fsdp"))
-        parts *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
-        rows = -(-now("data.global_batch") // parts)
+        shards = max(1, workers * wanted[other] * now("mesh.fsdp"))
+        shards *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
+        rows = -(-now("data.global_batch") // shards)
         if rows > 0 and now("data.global_batch") != _settings._PLACEHOLDER_BATCH:
-            wanted["data.global_batch"] = rows * parts
+            wanted["data.global_batch"] = rows * shards
         if "data.accumulate" not in chosen:
             wanted["data.accumulate"] = largest_divisor(max(rows, 1), base.data.accumulate)
         added.update({name: value for name, value in wanted.items() if value != now(name)})
@@ -325,14 +324,7 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
 
 def show(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], console: Console) -> None:
     """Prints a table; all columns but the first are aligned to the right."""
-    table = Table(
-        title=title,
-        title_justify="left",
-        box=box.SIMPLE_HEAD,
-        show_edge=False,
-        padding=(0, 1),
-        pad_edge=False,
-    )
+    table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     for number, name in enumerate(columns):
         table.add_column(name.replace(" ", "\n") if number else name, justify="right" if number else "left")
     for row in rows:

@@ -8,7 +8,7 @@
     scape-gasloc prepare --source nanoGPT/data/openwebtext --tokenizer gpt2 --out data/converted
     scape-gasloc train --config demo --data.source data/notes --model.vocab_size 257
 
-After Ctrl-C, a kill or a crash, the same command continues and repeats a few seconds of work at most. The files have the
+After Ctrl-C, a kill or a crash, the same command resumes and repeats a few seconds of work at most. The files have the
 same bytes as without a break, with any number of --workers. Input that is no text is replaced or left out, counted, and
 reported with file and line. The folder then holds train.tokens and validation.tokens, the starts of their documents
 (.documents), the tokenizer (for transformers and scape_gasloc.data.tokenizer.get_tokenizer), and manifest.json with
@@ -138,7 +138,7 @@ def main(settings: Settings) -> int:
     console.print(here(train), soft_wrap=True)
     if is_hub_name(settings.tokenizer) or Path(settings.tokenizer or "byte", "config.json").is_file():
         start = f"--checkpoint.parameters_from {quoted(settings.tokenizer)} --data.source {source}"
-        console.print("Or continue the model that the tokenizer belongs to:")
+        console.print("Or fine-tune the model that the tokenizer belongs to:")
         console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True)
     return 0
 

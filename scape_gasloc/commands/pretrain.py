@@ -10,7 +10,7 @@
 listed below, override both. The results go to a new folder in runs/.
 
 Ctrl-C or SIGTERM saves a checkpoint after the current step and ends the run; a second one ends it at once. --resume FOLDER
-resumes a run from its newest checkpoint with its own settings, and --resume alone resumes the newest run. --run.folder,
+resumes a run from its newest checkpoint with its saved settings, and --resume alone resumes the newest run. --run.folder,
 --resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
 
 To train on several machines, start the same command on each, with a --run.folder that all of them see. Under srun and mpirun

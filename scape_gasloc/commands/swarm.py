@@ -64,10 +64,8 @@ def main(settings: Settings) -> None:
         return be_relay(settings)
     if settings.export is not None:
         check_out(settings.export, "--export")
-    password, console = read_password(settings.password_file), console_on(highlight=False)
-    with gasloc_jax.Onlooker(
-        settings.address, password=password, certificates=settings.certificates
-    ) as swarm:
+    secret, console = read_password(settings.password_file), console_on(highlight=False)
+    with gasloc_jax.Onlooker(settings.address, password=secret, certificates=settings.certificates) as swarm:
 
         def table() -> Table:
             found = members.table(list(map(members.as_record, swarm.members())))

@@ -14,7 +14,7 @@ import json
 from pathlib import Path
 
 from scape_gasloc import models
-from scape_gasloc._files import Place, replace_atomically
+from scape_gasloc._files import Place, write_whole
 from scape_gasloc.config._fields import Settings, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
@@ -105,16 +105,16 @@ class Config(Settings):
 
     def _check_batch(self) -> None:
         batch, accumulate = self.data.global_batch, self.data.accumulate
-        parts = self.mesh.batch_parts * accumulate
-        if min(parts, accumulate, batch) < 1:  # noted by their sections
+        shards = self.mesh.batch_parts * accumulate
+        if min(shards, accumulate, batch) < 1:  # noted by their sections
             return
         factors = {f"mesh.{key}": getattr(self.mesh, key) for key in ("worker", "data", "fsdp")}
         factors = {key: n for key, n in factors.items() if n > 1 or key == "mesh.data"}
         factors["data.accumulate"] = accumulate
         require(
-            batch % parts == 0,
+            batch % shards == 0,
             f"data.global_batch must be divisible by {' x '.join(factors)} = {' x '.join(map(str, factors.values()))}, got "
-            f"{batch}. Use {max(parts, round(batch / parts) * parts)}, or factors that divide {batch}.",
+            f"{batch}. Use {max(shards, round(batch / shards) * shards)}, or factors that divide {batch}.",
         )
 
     def _check_without_rounds(self) -> None:
@@ -172,8 +172,7 @@ class Config(Settings):
         return self.data.global_batch * self.data.length
 
     def save(self, path: str | Path) -> None:
-        with replace_atomically(Path(path)) as file:
-            file.write((json.dumps(to_dict(self), indent=2) + "\n").encode())
+        write_whole(Path(path), (json.dumps(to_dict(self), indent=2) + "\n").encode())
 
     @classmethod
     def load(cls, path: str | Place) -> Config:

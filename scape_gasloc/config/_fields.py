@@ -47,21 +47,19 @@ def coerce(value: Any, annotation: Any, name: str) -> Any:
         if value in allowed:
             return value
         hint = did_you_mean(value, allowed) or " Use one of these."
-        raise ValueError(
-            f"{name} must be one of {', '.join(map(str, allowed))}, got {_short_repr(value)}.{hint}"
-        )
+        raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {_brief(value)}.{hint}")
     if origin is tuple:
         item_type = typing.get_args(annotation)[0]
         if isinstance(value, str) or not isinstance(value, Sequence):
             raise ValueError(
-                f"{name} must be a list of {item_type.__name__}, got {_short_repr(value)}. Write it as [a, b]."
+                f"{name} must be a list of {item_type.__name__}, got {_brief(value)}. Write it as [a, b]."
             )
         return tuple(coerce(item, item_type, f"{name}[{i}]") for i, item in enumerate(value))
     if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
         if isinstance(value, annotation):
             return value
         raise ValueError(
-            f"{name} must be a section of settings, got {_short_repr(value)}. Write its keys under it."
+            f"{name} must be a section of settings, got {_brief(value)}. Write its keys under it."
         )
     if annotation is bool:
         return _coerce_bool(value, name)
@@ -69,21 +67,22 @@ def coerce(value: Any, annotation: Any, name: str) -> Any:
         return _coerce_int(value, name)
     if annotation is float:
         if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-            raise ValueError(f"{name} must be a number, got {_short_repr(value)}. Write one such as 3e-4.")
+            raise ValueError(f"{name} must be a number, got {_brief(value)}. Write one such as 3e-4.")
         try:
             return float(value)
         except (ValueError, OverflowError):
             raise ValueError(
-                f"{name} must be a number such as 3e-4, got the text {_short_repr(value)}. Write digits."
+                f"{name} must be a number such as 3e-4, got the text {_brief(value)}. Write digits."
             ) from None
     if annotation is str:
         if isinstance(value, str):
             return value
-        raise ValueError(f"{name} must be text, got {_short_repr(value)}. Put it in quotes.")
+        raise ValueError(f"{name} must be text, got {_brief(value)}. Put it in quotes.")
     raise TypeError(f"{name} is annotated {annotation}, which settings do not support.")
 
 
-def _short_repr(value: Any) -> str:
+def _brief(value: Any) -> str:
+    """Returns the repr of a value, truncated for an error message."""
     text = repr(value)
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."
 
@@ -94,7 +93,7 @@ def _coerce_bool(value: Any, name: str) -> bool:
     text = str(value).lower() if isinstance(value, (str, int)) else ""
     if text in _TRUE or text in _FALSE:
         return text in _TRUE
-    raise ValueError(f"{name} must be True or False, got {_short_repr(value)}. Write one of the two.")
+    raise ValueError(f"{name} must be True or False, got {_brief(value)}. Write one of the two.")
 
 
 def _coerce_int(value: Any, name: str) -> int:
@@ -106,12 +105,10 @@ def _coerce_int(value: Any, name: str) -> int:
                 value = float(value)
             except ValueError:
                 raise ValueError(
-                    f"{name} must be a whole number, got the text {_short_repr(value)}. Write digits."
+                    f"{name} must be a whole number, got the text {_brief(value)}. Write digits."
                 ) from None
     if isinstance(value, bool) or not isinstance(value, (int, float)) or value % 1 != 0:  # inf % 1 is NaN
-        raise ValueError(
-            f"{name} must be a whole number, got {_short_repr(value)}. Write one without a fraction."
-        )
+        raise ValueError(f"{name} must be a whole number, got {_brief(value)}. Write one without a fraction.")
     return int(value)
 
 
@@ -207,7 +204,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
     known = known or tuple(dotted(settings))  # type: ignore[arg-type]
     if not isinstance(values, Mapping):
         raise ValueError(
-            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {_short_repr(values)}. Write key: value."
+            f"{prefix.rstrip('.') or 'the file'} must hold keys and values, got {_brief(values)}. Write key: value."
         )
     names = {field.name for field in dataclasses.fields(settings)}  # type: ignore[arg-type]
     sections: dict[str, dict[str, Any]] = {}
@@ -216,9 +213,8 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
         for key, value in values.items():
             head, _, tail = str(key).partition(".")
             if head not in names:
-                record_problem(
-                    f"unknown setting {prefix + str(key)!r}. {_suggest_key(f'{prefix}{key}', known)}"
-                )
+                hint = _suggest_key(f"{prefix}{key}", known)
+                record_problem(f"unknown setting {prefix + str(key)!r}. {hint}")
             elif isinstance(getattr(settings, head), Settings):
                 entries = {tail: value} if tail else value
                 if entries is None:  # a section whose lines are all comments
@@ -227,7 +223,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
                     sections.setdefault(head, {}).update(entries)
                 else:
                     record_problem(
-                        f"{prefix}{head} is a section, got {_short_repr(entries)}. Write its keys under it."
+                        f"{prefix}{head} is a section, got {_brief(entries)}. Write its keys under it."
                     )
             elif tail:
                 full = f"{prefix}{head}"

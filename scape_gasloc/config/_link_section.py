@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 from typing import ClassVar
 
 from scape_gasloc.config._fields import Settings
@@ -22,7 +21,7 @@ class LinkConfig(Settings):
     latency: str = "0s"
     """Time that a message travels, such as 20ms."""
     step_secs: float = 0.0
-    """Seconds of one worker's step on a device of its own. 0 measures them in the run."""
+    """Seconds of one worker's step on a dedicated device. 0 measures them in the run."""
 
     @property
     def rates(self) -> tuple[str, ...]:
@@ -43,10 +42,7 @@ class LinkConfig(Settings):
                 getattr(self, parsed)
             except ValueError as error:
                 require(False, f"link.{name}: {error}")
-        require(
-            0 <= self.step_secs < math.inf,
-            f"link.step_secs must be finite and at least 0, got {self.step_secs}. 0 measures them.",
-        )
+        self._require_min(0, step_secs="0 measures them.")
         require(
             bool(self.rates) or (self.latency, self.step_secs) == ("0s", 0),
             "link.bandwidth must be given with link.latency or link.step_secs, got none. Set one such as 100mbit.",

@@ -38,9 +38,9 @@ class ModelConfig(Settings):
     n_kv_heads: int | None = None
     """Key/value heads (not for GPT)."""
     ff_width: int | None = None
-    """Width of the feed-forward part."""
+    """Width of the feed-forward layers."""
     head_dim: int | None = None
-    """Size of a head. None: width / n_heads, or the preset's own if it also has these two."""
+    """Size of a head. The default is width / n_heads, or the preset's size if neither of those is overridden."""
     norm_eps: float | None = None
     """Added to the variance in every norm."""
     rope_theta: float | None = None
@@ -111,7 +111,7 @@ class ModelConfig(Settings):
         # which the slow steps of a wide model repay sooner.
         max_unrolled = 32 if model.width >= 512 else 12 if model.width >= 128 else 0
         unrolls = model.dtype == "float32" and not model.remat and model.n_layers <= max_unrolled
-        # Never in part, as demo's four layers would have it: with layers left over, XLA holds all activations twice.
+        # Never unroll partially, as demo's setting would: with layers left over, XLA holds all activations twice.
         return dataclasses.replace(model, scan_unroll=model.n_layers if unrolls else 1)
 
     def shape(self) -> models.Config | None:

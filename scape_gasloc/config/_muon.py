@@ -49,10 +49,8 @@ def make_muon(
         consistent_rms=_UPDATE_RMS,
     )
     mean = scape_jax.all_reduce_gradients(axis_name, clip_norm, payload_dtype, skip_nonfinite, skip_spike)
-    rates = learning_rate, weight_decay, weight_decay_mask
-    return make_optimizer(
-        optax.chain(mean, direction), *rates, method="all_reduce", payload_dtype=payload_dtype
-    )
+    tx, rates = optax.chain(mean, direction), (learning_rate, weight_decay, weight_decay_mask)
+    return make_optimizer(tx, *rates, method="all_reduce", payload_dtype=payload_dtype)
 
 
 muon = functools.partial(make_muon, 0.95, True)

@@ -40,7 +40,7 @@ class OptimizerConfig(Settings):
     weight_decay: float = 0.1
     """Decoupled weight decay, multiplied by the learning rate."""
     clip_norm: float = 1.0
-    """Largest global norm of the gradient: of the workers' mean, or of each worker's own for onebit, demo, sparseloco and
+    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco and
     distributed_lion. 0 disables clipping."""
     clip_order: Literal["before", "paper"] = "before"
     """before clips the gradient for both of SCAPE's moments, as the authors' code does. paper clips it only for the second
@@ -48,7 +48,7 @@ class OptimizerConfig(Settings):
     bias_correction: Literal["both", "none", "momentum"] = "both"
     """Which moments are bias-corrected."""
     selection: Literal["block", "leaf"] = "block"
-    """Whether SCAPE selects the top entries in each block, or in each worker's share of a parameter array as the paper
+    """Whether SCAPE selects the top entries in each block, or in each worker's shard of a parameter array as the paper
     does."""
     block_size: int = 4096
     """Entries in a block, the unit in which entries are selected or rotated. Smaller parameter arrays are sent dense."""
@@ -81,7 +81,7 @@ class OptimizerConfig(Settings):
     sharded: bool = False
     """Shard SCAPE's float32 parameters and moments over the workers, and give every worker a bfloat16 copy."""
     offload: Literal["off", "auto", "on"] = "off"
-    """Keep each worker's own optimizer state in host memory between steps, and the outer optimizer's state during local
+    """Keep each worker's local optimizer state in host memory between steps, and the outer optimizer's state during local
     steps. auto does so if the devices support it."""
     dense: tuple[str, ...] = ("norm", "bias", "scale")
     """Parameters whose path contains one of these words are always sent uncompressed."""
@@ -90,13 +90,13 @@ class OptimizerConfig(Settings):
     linger: int = 0
     """For how many steps after its last gradient onebit still updates a row or column of a matrix. 3 helps rare tokens."""
     embedding_factor: float = 1.0
-    """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. With a head of
-    its own, width / 8 is usual, and no decay for the embedding."""
+    """Multiplies the learning rate, and so the weight decay, of the token embedding and of a tied head. With an untied
+    head, width / 8 is typical, with no decay for the embedding."""
     whiten: bool = False
-    """Each worker whitens its own gradients before the optimizer compresses them. That lowers the loss of scape and onebit
+    """Each worker whitens its local gradients before the optimizer compresses them. That lowers the loss of scape and onebit
     and sends no more bytes, for about 2.5 bytes of state per parameter."""
     bits: int = 0
-    """adamw, adams and muon average their gradients in about this many bits an entry: 1, 2 or 4, by `scape_jax.compress`.
+    """adamw, adams and muon quantize their gradients to about this many bits an entry: 1, 2 or 4, by `scape_jax.compress`.
     Their other settings stay as they are. That takes about 4.2 bytes of state per parameter. 0 disables it."""
 
     @property
@@ -114,11 +114,8 @@ class OptimizerConfig(Settings):
     @property
     def _title(self) -> str:
         """Returns the optimizer's display name, such as "whitened adamw in 2 bits"."""
-        return (
-            "whitened " * self.whiten
-            + self.name
-            + f" in {self.bits} bit{'s' * (self.bits > 1)}" * bool(self.bits)
-        )
+        bits = f" in {self.bits} bit{'s' * (self.bits > 1)}" if self.bits else ""
+        return "whitened " * self.whiten + self.name + bits
 
     @property
     def _depends_on_sharding(self) -> bool:
@@ -132,11 +129,8 @@ class OptimizerConfig(Settings):
 
     def decay_warning(self) -> str | None:
         """Returns a warning if the embedding's higher learning rate also speeds up its weight decay, or None."""
-        if (
-            self.embedding_factor <= 1
-            or not self.weight_decay
-            or path_predicate(self.no_decay)("embed/embedding")
-        ):
+        decays = self.weight_decay and not path_predicate(self.no_decay)("embed/embedding")
+        if self.embedding_factor <= 1 or not decays:
             return None
         return (
             f"optimizer.embedding_factor also makes the embedding decay {self.embedding_factor:g} times as fast. "
@@ -146,9 +140,9 @@ class OptimizerConfig(Settings):
     def check(self) -> None:
         # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
         keys, takes = ("b1", "b2", "mask_every", "density"), self._spec.takes
-        own = filter(takes, (*keys, "block_size", "staleness_power"))
+        accepted = filter(takes, (*keys, "block_size", "staleness_power"))
         when = "" if self._spec.build is scape_jax.scape else f" with optimizer.name {self.name}"
-        self._validate_with(functools.partial(self._spec.build, 0.0), *own, when=when)
+        self._validate_with(functools.partial(self._spec.build, 0.0), *accepted, when=when)
         self._validate_with(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
         if not self._spec.has_rows:
             self._require_min(32, block_size="4096 is usual.")
@@ -166,14 +160,9 @@ class OptimizerConfig(Settings):
             clip_norm="0 disables clipping.",
             skip_spike="0 disables skipping for that.",
         )
-        require(
-            0 < self.eps < math.inf,
-            f"optimizer.eps must be positive and finite, got {self.eps}. 1e-8 is usual.",
-        )
-        require(
-            0 < self.embedding_factor < math.inf,
-            f"optimizer.embedding_factor must be positive and finite, got {self.embedding_factor}. 1 disables it.",
-        )
+        for key, hint in (("eps", "1e-8 is usual."), ("embedding_factor", "1 disables it.")):
+            value = getattr(self, key)
+            require(0 < value < math.inf, f"optimizer.{key} must be positive and finite, got {value}. {hint}")
         require(
             self.embedding_factor == 1 or not self.sharded,
             f"optimizer.embedding_factor must be 1 with optimizer.sharded, got {self.embedding_factor}. Leave one of the "
@@ -219,9 +208,7 @@ def allows_bits(chosen: Collection[str]) -> bool:
     """Returns whether AdamW with `optimizer.bits` supports all the `chosen` settings."""
     keys = {key.removeprefix("optimizer.") for key in chosen if key.startswith("optimizer.")}
     of_trainer = ("bits", "offload", "no_decay", "embedding_factor")
-    return "payload_dtype" not in keys and all(
-        key in of_trainer or OPTIMIZERS["adamw"].takes(key) for key in keys
-    )
+    return "payload_dtype" not in keys and all(k in of_trainer or OPTIMIZERS["adamw"].takes(k) for k in keys)
 
 
 def path_predicate(words: tuple[str, ...]) -> Callable[[str], bool]:

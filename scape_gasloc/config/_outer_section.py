@@ -46,7 +46,7 @@ class OuterConfig(Settings):
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"
     """Type in which values are sent. All but float32 use error feedback. int4, int2 and int1 need the complete topology."""
     fragments: int = 1
-    """Divide the model by layer into this many parts, and exchange one of them in a round."""
+    """Split the model by layer into this many fragments, and exchange one of them in a round."""
     delay: int = 0
     """Apply an exchange this many steps into the next round. 0 applies it at once."""
     drift_weight: Literal["uniform", "steps"] = "uniform"

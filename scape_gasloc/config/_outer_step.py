@@ -8,7 +8,7 @@ _MAX_MOMENTUM = {1: 0.3, 2: 0.5, 4: 0.7, 10: 0.8, 30: 0.9}
 def momentum_for(local_steps: int, steps: int) -> float:
     """Returns the highest outer momentum that suits the round length and decays within the run.
 
-    A momentum m lasts 1 / (1 - m) rounds, and goes on pushing when the inner rate has fallen. It also makes each step that
+    A momentum m lasts 1 / (1 - m) rounds, and keeps pushing when the inner rate has fallen. It also makes each step that
     much longer, which a run with a short warm-up does not bear.
     """
     highest = max(momentum for fewest, momentum in _MAX_MOMENTUM.items() if local_steps >= fewest)

@@ -37,7 +37,7 @@ class RunConfig(Settings):
     data after those steps."""
     hang_secs: float = 120.0
     """End a run with exit code 75, and print its threads' stacks, if it makes no progress for this many seconds and for 20
-    of its own longest recent steps. 0 disables this."""
+    of its longest recent steps. 0 disables this."""
     keep_heap: bool = True
     """On CPUs, keep freed memory for the next step instead of giving it back to the system: faster, and larger."""
 
@@ -203,10 +203,9 @@ class MeshConfig(Settings):
         return self.worker * self.data * self.fsdp
 
     def check(self) -> None:
-        whole = "1 leaves a worker's parameters unsharded."
-        self._require_min(
-            1, data="1 is a single worker.", worker="1 is a single island.", fsdp=whole, tensor=whole
-        )
+        hint = "1 leaves a worker's parameters unsharded."
+        self._require_min(1, data="1 is a single worker.", worker="1 is a single island.")
+        self._require_min(1, fsdp=hint, tensor=hint)
         self._require_min(0, workers_per_device="0 chooses by the devices at hand.")
 
 
@@ -224,10 +223,8 @@ class EvalConfig(Settings):
     """The same for the evaluation at the end."""
 
     def check(self) -> None:
-        everything = "0 takes all held-out text."
-        self._require_min(
-            0, every="0 evaluates only at the end.", batches=everything, final_batches=everything
-        )
+        hint = "0 takes all held-out text."
+        self._require_min(0, every="0 evaluates only at the end.", batches=hint, final_batches=hint)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -250,9 +247,8 @@ class CheckpointConfig(Settings):
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 
     def check(self) -> None:
-        self._require_min(
-            0, every="0 saves only at the end and on a signal.", keep_every="0 keeps only the newest."
-        )
+        self._require_min(0, every="0 saves only at the end and on a signal.")
+        self._require_min(0, keep_every="0 keeps only the newest.")
         self._require_min(1, keep="1 keeps only the newest.")
         worker = self.parameters_worker
         if worker is not None:
@@ -277,7 +273,7 @@ class LogConfig(Settings):
     tensorboard: bool = True
     """Write TensorBoard files next to metrics.jsonl."""
     trackers: tuple[str, ...] = ()
-    """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for one of your own."""
+    """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for a user-defined one."""
 
     def check(self) -> None:
         self._require_min(1, every="1 writes a record for each step.")

@@ -16,12 +16,8 @@ _LEGACY_DEFAULTS = {"optimizer.revision": 1, "mesh.workers_per_device": 1}
 
 def completed(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Fills in the dotted settings that a legacy checkpoint lacks."""
-    return {
-        **dotted(Config()),
-        **_LEGACY_DEFAULTS,
-        **stored,
-        **_migrate_outer_name(stored.get("outer.name"), "outer.peers" in stored),
-    }
+    migrated = _migrate_outer_name(stored.get("outer.name"), "outer.peers" in stored)
+    return {**dotted(Config()), **_LEGACY_DEFAULTS, **stored, **migrated}
 
 
 def read(path: Place) -> Config:

@@ -22,7 +22,7 @@ _OUTERS = ("gasloc", "diloco", "local_sgd", "local_gossip")
 class SwarmConfig(Settings):
     """Trains with other runs, which join and leave at any time (docs/swarm.md). `join` or `listen` turns this on.
 
-    The run with all its workers is one member. data.global_batch is its own batch, and run.steps counts the swarm's steps.
+    The run with all its workers is one member. data.global_batch is its local batch, and run.steps counts the swarm's steps.
     """
 
     section: ClassVar[str] = "swarm"
@@ -31,11 +31,11 @@ class SwarmConfig(Settings):
     join: str | tuple[str, ...] = ""
     """HOST:PORT of a member, or of several. On loopback the first run that names it listens there."""
     listen: str = ""
-    """This member's own HOST:PORT, such as 0.0.0.0:7447. Empty: loopback, or nowhere if `join` is another machine."""
+    """Where this member listens, such as 0.0.0.0:7447. The default is loopback, or nowhere if `join` is another machine."""
     name: str = ""
-    """What the others call this member. Empty: the machine's name with a random ending."""
+    """What the others call this member. The default is the machine's name with a random ending."""
     password_file: str = ""
-    """File with the swarm's password. Empty: the variable SWARM_PASSWORD, if it is set."""
+    """File with the swarm's password. The default is the variable SWARM_PASSWORD, if it is set."""
     certificates: str = ""
     """Folder with authority.pem, certificate.pem and key.pem, for encrypted connections."""
     wait_for: int = 1
@@ -105,9 +105,8 @@ def read_password(file: str | Path | None) -> str | None:
     try:
         data = Path(file).read_bytes()
         # Windows' PowerShell writes UTF-16, and its editors may add a mark.
-        if password := data.decode(
-            "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-        ).strip():
+        encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+        if password := data.decode(encoding).strip():
             return password
         reason: str | None = "it is empty"
     except (OSError, UnicodeError) as error:

@@ -24,9 +24,8 @@ def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
     """
     optimizer = config.optimizer
     is_scape = optimizer.name == "scape" and optimizer.rule == "paper" and not optimizer.staleness_power
-    if not (is_scape or optimizer.name == "onebit") or (
-        "optimizer.whiten" in chosen and not optimizer.whiten
-    ):
+    opted_out = "optimizer.whiten" in chosen and not optimizer.whiten
+    if opted_out or not (is_scape or optimizer.name == "onebit"):
         return config
     values = {"optimizer.whiten": True} | ({} if is_scape else _onebit_defaults(config))
     # Rounds want other rates, and a trained model far lower ones.
@@ -43,11 +42,8 @@ def tune_gossip(config: Config, chosen: Collection[str] = ()) -> Config:
     outer = config.outer
     if outer.name == "none":
         return config
-    values: dict[str, Any] = {
-        _PEAK: 0.0028,
-        "schedule.warmup_fraction": _WARMUP,
-        "outer.payload_dtype": "int8",
-    }
+    values: dict[str, Any] = {_PEAK: 0.0028, "schedule.warmup_fraction": _WARMUP}
+    values["outer.payload_dtype"] = "int8"
     if config.optimizer.name == "adamw":
         values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
     if not outer.delay and outer.fewest_steps <= _SHORT_ROUND:

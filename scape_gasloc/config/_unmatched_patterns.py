@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 
-import jax
-
+from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
@@ -14,8 +13,7 @@ from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predica
 
 def idle_words(config: Config) -> list[str]:
     """Returns warnings about words that match no parameter. They are not errors, since stored runs must resume."""
-    leaves = jax.tree.leaves_with_path(models.abstract_params(config.model.build()))
-    paths = [jax.tree_util.keystr(path, simple=True, separator="/") for path, _ in leaves]
+    paths = [path for path, _ in named_leaves(models.abstract_params(config.model.build()))]
     warnings = []
     for key in ("no_decay", "dense"):
         words, defaults = getattr(config.optimizer, key), getattr(OptimizerConfig, key)
@@ -40,9 +38,7 @@ def _suggest_patterns(key: str, words: tuple[str, ...], unmatched: list[str], pa
         return [x for x in re.findall(r"[\w/]+", word.lower()) if any(map(path_predicate((x,)), paths))]
 
     if all(map(matching_parts, unmatched)):
-        meant = dict.fromkeys(
-            x for word in words for x in (matching_parts(word) if word in unmatched else [word])
-        )
+        meant = dict.fromkeys(x for w in words for x in (matching_parts(w) if w in unmatched else [w]))
         return f"Did you mean --optimizer.{key} {shlex.join(meant)}?"
     names = sorted({name for path in paths for name in path.split("/") if not name.isdecimal()})
     return f"The paths of this model consist of {', '.join(names)}."

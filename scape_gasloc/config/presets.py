@@ -77,14 +77,9 @@ def _untuned_demo() -> Config:
 
 
 def _untuned_scape_demo() -> Config:
-    return update(
-        _untuned_demo(),
-        {
-            "run.name": "scape-demo",
-            "optimizer": {"name": "scape", "density": 0.1, "density_warmup_fraction": 0.1},
-            "schedule": {"learning_rate": 1e-3, "end_learning_rate": 1e-4},
-        },
-    )
+    optimizer = {"name": "scape", "density": 0.1, "density_warmup_fraction": 0.1}
+    schedule = {"learning_rate": 1e-3, "end_learning_rate": 1e-4}
+    return update(_untuned_demo(), {"run.name": "scape-demo", "optimizer": optimizer, "schedule": schedule})
 
 
 def tiny() -> Config:
@@ -115,13 +110,9 @@ def finetune() -> Config:
 def gpt345m() -> Config:
     """Trains GPT-2 medium on OpenWebText."""
     data = DataConfig(source="data/openwebtext-gpt2", global_batch=512, accumulate=8, length=1024)
-    return update(
-        _scape_paper_config("gpt345m", data),
-        {
-            "optimizer": {"b2": 0.999, "weight_decay": 0.01},
-            "schedule": {"learning_rate": 1.5e-4, "end_learning_rate": 1e-5, "warmup_fraction": 0.05},
-        },
-    )
+    optimizer = {"b2": 0.999, "weight_decay": 0.01}
+    schedule = {"learning_rate": 1.5e-4, "end_learning_rate": 1e-5, "warmup_fraction": 0.05}
+    return update(_scape_paper_config("gpt345m", data), {"optimizer": optimizer, "schedule": schedule})
 
 
 def llama500m() -> Config:
@@ -150,14 +141,9 @@ def _untuned_llama500m_whitened() -> Config:
 
 
 def _untuned_llama500m_onebit() -> Config:
-    return update(
-        llama500m(),
-        {
-            "run.name": "llama500m-onebit",
-            "optimizer": {"name": "onebit", "density": 1.0, "b1": 0.95, "density_warmup_fraction": 0.0},
-            "schedule": {"learning_rate": 1.5e-4, "end_learning_rate": 1.5e-5},  # half of AdamW's
-        },
-    )
+    optimizer = {"name": "onebit", "density": 1.0, "b1": 0.95, "density_warmup_fraction": 0.0}
+    schedule = {"learning_rate": 1.5e-4, "end_learning_rate": 1.5e-5}  # half of AdamW's
+    return update(llama500m(), {"run.name": "llama500m-onebit", "optimizer": optimizer, "schedule": schedule})
 
 
 def llama1p8b() -> Config:
@@ -229,22 +215,10 @@ def _large_run_config(name: str, data: DataConfig) -> Config:
     )
 
 
-_ALL = (
-    *(
-        demo,
-        scape_demo,
-        gasloc_demo,
-        tiny,
-        finetune,
-        gpt345m,
-        llama500m,
-        llama500m_compressed,
-        llama500m_whitened,
-        llama500m_onebit,
-    ),
-    *(llama1p8b, llama134m, llama551m, gasloc134m, gasloc551m),
-)
-PRESETS = {f.__name__.replace("_", "-"): f for f in _ALL}
+_STARTERS = (demo, scape_demo, gasloc_demo, tiny, finetune)
+_SCAPE_MODELS = (gpt345m, llama500m, llama500m_compressed, llama500m_whitened, llama500m_onebit, llama1p8b)
+_FINEWEB_MODELS = (llama134m, llama551m, gasloc134m, gasloc551m)
+PRESETS = {f.__name__.replace("_", "-"): f for f in (*_STARTERS, *_SCAPE_MODELS, *_FINEWEB_MODELS)}
 # The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,

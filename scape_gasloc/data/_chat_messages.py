@@ -7,10 +7,8 @@ Message = Mapping[str, Any]
 
 REASONING = ("reasoning_content", "thinking", "reasoning")
 # As OpenAI, axolotl, ms-swift, torchtune and others write them: key -> the value for a turn without loss.
-_MARKS = dict.fromkeys(
-    ("weight", "train", "training", "trainable", "loss", "loss_mask", "step_loss_mask"), False
-)
-_MARKS["masked"] = True
+_LOSS_KEYS = ("weight", "train", "training", "trainable", "loss", "loss_mask", "step_loss_mask")
+_MARKS = dict.fromkeys(_LOSS_KEYS, False) | {"masked": True}
 _TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 
 

@@ -23,6 +23,7 @@ _BLANK = "\ud802"  # A lone surrogate, which no text has by the time it is rende
 _EXCHANGE = ({"role": "user", "content": _BLANK}, {"role": "assistant", "content": _BLANK})
 # For training, so that a text has the same tokens on any day. Llama's templates take this one if they have no clock.
 _DATE = datetime.datetime(2024, 7, 26)
+_DEFAULTS = {"tools": None, "documents": None, "add_generation_prompt": False, "strftime_now": _DATE.strftime}
 
 
 class ChatTemplate:
@@ -156,27 +157,18 @@ class ChatTemplate:
         """Returns the generation prompt that the template puts before an answer."""
         question = [{"role": "user", "content": "?"}]
         try:
-            without, whole = (
-                self._render({}, question),
-                self._render({"add_generation_prompt": True}, question),
-            )
+            without = self._render({}, question)
+            prompted = self._render({"add_generation_prompt": True}, question)
         except Unfit:
             return ""
-        return whole[len(without) :] if whole.startswith(without) else ""
+        return prompted[len(without) :] if prompted.startswith(without) else ""
 
     def _render(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
         return _strip_markers(self._render_marked(values, messages))
 
     def _render_marked(self, values: Mapping[str, Any], messages: Sequence[Message]) -> str:
-        usual = {
-            "tools": None,
-            "documents": None,
-            "add_generation_prompt": False,
-            "strftime_now": _DATE.strftime,
-        }
-        return self._program(
-            {**usual, **self._names, **values, "messages": [*map(self._normalize_turn, messages)]}
-        )
+        turns = [*map(self._normalize_turn, messages)]
+        return self._program({**_DEFAULTS, **self._names, **values, "messages": turns})
 
     def _normalize_turn(self, message: Message) -> Message:
         """Serializes a structured tool result as JSON unless the template can render it, and normalizes reasoning keys."""
@@ -196,9 +188,8 @@ class ChatTemplate:
                 {"role": "tool", "tool_call_id": id, "name": "f", "content": content},
             ]
             try:
-                self._supported_types[kind] = _template_probe.SENTINEL in self._render(
-                    {}, [_EXCHANGE[0], *turns, _EXCHANGE[1]]
-                )
+                text = self._render({}, [_EXCHANGE[0], *turns, _EXCHANGE[1]])
+                self._supported_types[kind] = _template_probe.SENTINEL in text
             except Unfit:
                 self._supported_types[kind] = False
         return self._supported_types[kind]
@@ -234,6 +225,4 @@ def _diff_span(text: str, other: str) -> Span:
 
 
 def _common_prefix_length(one: str, other: str) -> int:
-    return bisect.bisect(
-        range(1, len(other) + 1), False, key=lambda length: not one.startswith(other[:length])
-    )
+    return bisect.bisect(range(1, len(other) + 1), False, key=lambda n: not one.startswith(other[:n]))

@@ -36,9 +36,7 @@ def tokens_here(source: str, cache: str = "") -> str:
     folder = place(source)
     if not isinstance(folder, BucketPath):
         return source
-    return str(
-        copy_of(folder, lambda name: bool(_TOKEN_FILE.fullmatch(name)) or is_of_tokenizer(name), cache)
-    )
+    return str(copy_of(folder, lambda x: bool(_TOKEN_FILE.fullmatch(x)) or is_of_tokenizer(x), cache))
 
 
 def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:

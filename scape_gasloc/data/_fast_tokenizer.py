@@ -71,9 +71,7 @@ class FastTokenizer:
         self.name = str(names.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
         self._files.setdefault(CONFIG, config_of(end))
         # tokenizer_config.json comes last: it overrides the others.
-        settings = {
-            k: v for name in SIDECARS[::-1] for k, v in json.loads(self._files.get(name, b"{}")).items()
-        }
+        settings = {k: v for x in SIDECARS[::-1] for k, v in json.loads(self._files.get(x, b"{}")).items()}
         template = _decode_template(self._files.get(TEMPLATE, b""))
         self._special = SpecialTokens(self._tokenizer, settings, template, end, source)
 
@@ -248,9 +246,7 @@ def config_of(end: str, **more: Any) -> bytes:
 def load(path: pathlib.Path) -> FastTokenizer:
     """Loads the tokenizer of a folder, or of a tokenizer.json and the settings next to it."""
     folder = path if path.is_dir() else path.parent
-    settings = {
-        name: (folder / name).read_bytes() for name in (*SIDECARS, TEMPLATE) if (folder / name).is_file()
-    }
+    settings = {x: (folder / x).read_bytes() for x in (*SIDECARS, TEMPLATE) if (folder / x).is_file()}
     if TEMPLATE in settings and (folder / TOOL_USE).is_file():
         settings[TEMPLATE] = _merge_template_files(settings[TEMPLATE], (folder / TOOL_USE).read_bytes())
     file = folder / FILE if path.is_dir() else path

@@ -76,9 +76,8 @@ def fetch(name: str, *, weights: bool) -> Path:
     # Not the copies of the weights in other layouts and formats.
     wanted = ["*.json", "*.jinja", "merges.txt", *["model*.safetensors"] * weights]
     try:
-        folder = Path(
-            snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=DelayedBar)
-        )
+        path = snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=DelayedBar)
+        folder = Path(path)
         if (folder / "chat_template.jinja").is_file():
             snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=DelayedBar)
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.

@@ -58,7 +58,7 @@ def make_loader(
       start_step: skips this many batches.
       vocab_size: the size of the model's vocabulary. If given, it must cover that of the tokens.
       process_index: the number of this process. It reads only the `process_index`-th of `process_count` equal blocks of
-        rows, those of its own workers.
+        rows, those of its local workers.
       process_count: the number of processes that share the workers.
       shuffle_near: shuffles windows within groups of this many neighbours, for a disk or network that is slow to read out of
         order. 0 shuffles all of them.
@@ -182,11 +182,8 @@ class BatchLoader(Iterator[Batch]):
             )
         if saved != self._identity:
             names = sorted(saved.keys() | self._identity.keys())
-            changed = [
-                f"{name} was {saved.get(name)!r}, is {self._identity.get(name)!r}"
-                for name in names
-                if saved.get(name) != self._identity.get(name)
-            ]
+            values = ((name, saved.get(name), self._identity.get(name)) for name in names)
+            changed = [f"{name} was {old!r}, is {new!r}" for name, old, new in values if old != new]
             raise ValueError(
                 "a data position is valid only for the data and settings it was saved with; "
                 f"{'; '.join(changed)}. Resume with the saved settings, or start a new run."

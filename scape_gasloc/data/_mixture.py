@@ -14,9 +14,7 @@ from scape_gasloc.data.token_file import TokenFile
 class Mixture:
     """Holds one or more token files that share a tokenizer, with their sampling weights.
 
-    Attributes:
-      files: the token files.
-      shares: the share of the sequences that comes from each file. They add up to 1.
+    `shares` has the fraction of the sequences that comes from each file. They add up to 1.
     """
 
     files: tuple[TokenFile, ...]
@@ -42,9 +40,7 @@ class Mixture:
     def __str__(self) -> str:
         if len(self.files) == 1:
             return str(self.files[0].path)
-        return ", ".join(
-            f"{share:.3g} {file.path}" for file, share in zip(self.files, self.shares, strict=True)
-        )
+        return ", ".join(f"{share:.3g} {x.path}" for x, share in zip(self.files, self.shares, strict=True))
 
     def read_windows(
         self, files: NDArray[np.integer], starts: NDArray[np.integer], length: int

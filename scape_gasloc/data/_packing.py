@@ -26,8 +26,8 @@ def has_prompts(tokens: TokenFile) -> bool:
     if path.is_file():
         return True
     try:
-        part = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
-        is_lost = "answer_tokens" in part and part["blake2b"]["tokens"] == tokens.header.checksum
+        split = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
+        is_lost = "answer_tokens" in split and split["blake2b"]["tokens"] == tokens.header.checksum
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return False
     if is_lost:
@@ -72,11 +72,8 @@ class RowLayout:
 
     def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
         self._files, self._length, self._end_of_text = files, length, end_of_text
-        self._chats = {
-            i: (chat_rows(file, length), _open_index(file.path, PROMPTS))
-            for i, file in enumerate(files)
-            if has_prompts(file)
-        }
+        chats = ((i, file) for i, file in enumerate(files) if has_prompts(file))
+        self._chats = {i: (chat_rows(file, length), _open_index(file.path, PROMPTS)) for i, file in chats}
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
         self._documents = {i: _open_index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files):

@@ -24,9 +24,8 @@ def example(source: str) -> str:
         tokenizer, end = tokenizer_of(source), int(open_documents(file)[1])
     except (ValueError, ImportError, FileNotFoundError) as error:  # Training needs neither.
         return f"No example of the text can be shown: {error}"
-    changes = (
-        open_documents(file, file.path.with_suffix(PROMPTS)) if has_prompts(file) else np.zeros(1, np.uint64)
-    )
+    prompts = file.path.with_suffix(PROMPTS)
+    changes = open_documents(file, prompts) if has_prompts(file) else np.zeros(1, np.uint64)
     borders = [*changes[: np.searchsorted(changes, end)][: 2 * _PIECES].tolist(), end]
     # The pieces alternate, and the first has a loss.
     pieces = [(i % 2, *piece) for i, piece in enumerate(itertools.pairwise(borders)) if piece[0] < piece[1]]

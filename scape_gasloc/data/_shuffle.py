@@ -18,13 +18,8 @@ _PERIOD = 2**20
 class Order:
     """Maps the number of a batch to its windows.
 
-    Args:
-      sizes: the number of windows in each file.
-      shares: the share of the sequences that comes from each file. They add up to 1.
-      global_batch: the number of sequences in a batch.
-      seed: any non-negative integer.
-      near: shuffles windows within groups of this many neighbours, for files that are slow to read out of order. 0 shuffles
-        all of them.
+    `sizes` has the number of windows in each file, and `shares` are those of the `Mixture`. The other arguments are those
+    of `make_loader`, where `near` is called `shuffle_near`.
     """
 
     def __init__(

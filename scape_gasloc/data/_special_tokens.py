@@ -58,9 +58,8 @@ class SpecialTokens:
         if isinstance(source, list):
             by_name = {entry["name"]: entry["template"] for entry in source}
             source = by_name.get("default")
-            source = (
-                merge_templates(source, by_name["tool_use"]) if source and "tool_use" in by_name else source
-            )
+            if source and "tool_use" in by_name:
+                source = merge_templates(source, by_name["tool_use"])
         named = {key: token_string(value) for key, value in self._settings.items() if key.endswith("_token")}
         names = {"eos_token": self._end} | {key: x for key, x in named.items() if isinstance(x, str)}
         return ChatTemplate(source, names, self._all, self._origin) if source else None

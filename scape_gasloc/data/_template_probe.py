@@ -103,11 +103,8 @@ def find_dropped(
         seen = {int(x[1]) for x in _TRACER.finditer(text)}
     except ChatRejected:  # It checks a text that has a tracer, so the texts themselves are looked for.
         text = render(values, messages)
-        seen = {
-            i
-            for i, (_, x) in enumerate(expected)
-            if x in text or json.dumps(x, ensure_ascii=False)[1:-1] in text
-        }
+        escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in expected)
+        seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}
     found = dict[Kind, DroppedContent]()
     for i, (loss, _) in enumerate(expected):
         if i not in seen:

@@ -25,14 +25,10 @@ def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
     start, done, end = 0, 0, WINDOW
     tokens = encode_range(start, end)
     while end < len(text):
-        begin, middle = (
-            int(between(tokens, start, end - _OVERLAP)[1].max(initial=start)),
-            end - _OVERLAP // 2,
-        )
+        begin = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start))
+        middle, margin = end - _OVERLAP // 2, _OVERLAP // 4
         following = encode_range(begin, begin + WINDOW)
-        ours, theirs = (
-            between(x, middle - _OVERLAP // 4, middle + _OVERLAP // 4) for x in (tokens, following)
-        )
+        ours, theirs = (between(x, middle - margin, middle + margin) for x in (tokens, following))
         if ours.size and np.array_equal(ours, theirs) and begin + WINDOW > end + _OVERLAP:
             yield between(tokens, done, middle)
             start, done, end, tokens = begin, middle, begin + WINDOW, following

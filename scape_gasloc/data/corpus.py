@@ -62,7 +62,7 @@ class Corpus:
 
 
 def split_of(relative_path: str) -> Split:
-    """Returns the part to which a document belongs. It depends only on the relative path."""
+    """Returns the split to which a document belongs. It depends only on the relative path."""
     digest = hashlib.blake2b(relative_path.encode("utf-8", "surrogateescape"), digest_size=8).digest()
     return "validation" if int.from_bytes(digest, "big") < VALIDATION_FRACTION * 2**64 else "train"
 
@@ -89,8 +89,7 @@ def stdlib_documents(
 ) -> Iterator[tuple[str, str]]:
     """Yields (relative path, text) of the Python source files of the standard library, sorted by path.
 
-    Empty files and exact copies of an earlier document are skipped and counted. Otherwise, one text could be in both parts
-    of the split.
+    Empty files and exact copies of an earlier document are skipped and counted, so that no text is in both splits.
 
     Args:
       folder: the folder of the sources. By default, the standard library of the running Python.
@@ -167,15 +166,15 @@ def prepare_stdlib(
     except ValueError as error:
         _log.warning("preparing the corpus again, because a cached file is damaged: %s", error)
 
-    parts: dict[str, int] = {}
-    for split in SPLITS:  # The text is small, so reading it once for each part is fast enough.
+    sizes: dict[str, int] = {}
+    for split in SPLITS:  # The text is small, so reading it once for each split is fast enough.
         counts = CorpusCounts()
         documents = (text for path, text in stdlib_documents(source, counts) if split_of(path) == split)
         ids = encode_documents(documents, tokenizer)
         header = write_tokens(cache / f"{split}.tokens", ids, tokenizer.vocab_size, tokenizer.name)
-        parts[f"{split}_tokens"] = header.count
+        sizes[f"{split}_tokens"] = header.count
     with replace_atomically(cache / "counts.json") as file:
-        file.write(json.dumps(dataclasses.asdict(counts) | parts, indent=1).encode())
+        file.write(json.dumps(dataclasses.asdict(counts) | sizes, indent=1).encode())
     corpus = _open_corpus(cache)
     _log.info("corpus ready: %s", corpus.counts)
     return corpus

@@ -43,11 +43,8 @@ class IndexHeader:
 def open_documents(tokens: TokenFile, path: str | os.PathLike[str] | None = None) -> NDArray[np.uint64]:
     """Returns the boundaries b: document i is `tokens.tokens[b[i] : b[i + 1]]`, including the token that ends it.
 
-    Args:
-      tokens: the open token file.
-      path: the index. By default it is the one next to the token file.
-
-    Raises FileNotFoundError if the index does not exist, and ValueError if it is damaged or belongs to other tokens.
+    `path` is the index, by default the one next to the token file. Raises FileNotFoundError if it does not exist, and
+    ValueError if it is damaged or belongs to other tokens.
     """
     path = tokens.path.with_suffix(".documents") if path is None else pathlib.Path(path)
     if not path.exists():

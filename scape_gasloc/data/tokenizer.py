@@ -89,20 +89,13 @@ class ByteTokenizer:
         documents = np.split(array, np.flatnonzero(array == self.end_of_text))
         # Every document after the first starts with the token 256 at which the array was split.
         documents = [documents[0], *(ids[1:] for ids in documents[1:])]
-        return end_of_text.join(
-            ids.astype(np.uint8).tobytes().decode("utf-8", "replace") for ids in documents
-        )
+        return end_of_text.join(x.astype(np.uint8).tobytes().decode("utf-8", "replace") for x in documents)
 
     def save(self, folder: str | pathlib.Path) -> None:
         """Writes a tokenizer.json with the same ids, which `transformers.AutoTokenizer.from_pretrained(folder)` reads."""
         end = "<|endoftext|>"
         flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
-        byte_level = {
-            "type": "ByteLevel",
-            "add_prefix_space": False,
-            "trim_offsets": True,
-            "use_regex": False,
-        }
+        byte_level = dict(type="ByteLevel", add_prefix_space=False, trim_offsets=True, use_regex=False)
         vocabulary = {character: byte for byte, character in sorted(byte_characters().items())}
         settings = {
             "version": "1.0",

@@ -1,6 +1,5 @@
 """Checks that all processes have the same settings, code, package versions and GPU model."""
 
-import contextlib
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -10,6 +9,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import jax
+
+from scape_gasloc._compat import package_version
 
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
 # Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
@@ -38,8 +39,8 @@ def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
     facts["Python"] = ".".join(platform.python_version_tuple()[:2])
     facts["kind of processor"] = platform.machine()
     for name in _VERSIONS:
-        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            facts[name] = importlib.metadata.version(name)
+        if (version := package_version(name)) is not None:
+            facts[name] = version
     if not on_cpu:
         facts["GPUs of the node"] = ", ".join(sorted(gpu_models())) or "none"
     return facts

@@ -88,11 +88,10 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     # Jobs that share a node get ports of their own, and so do the steps of a job.
     port = _FIRST_PORT + (job + 101 * int(step if step.isdecimal() else 0)) % _PORTS
     device = _local_device_ids(environment, "SLURM_LOCALID", tasks > len(hosts))
-    own_hosts = hosts if len(hosts) == tasks else ()
-    group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=own_hosts)
-    return Launcher(
-        (name, tasks), ("SLURM_PROCID", index), f"{hosts[0]}:{environment.get(PORT) or port}", group
-    )
+    nodes = hosts if len(hosts) == tasks else ()
+    group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=nodes)
+    address = f"{hosts[0]}:{environment.get(PORT) or port}"
+    return Launcher((name, tasks), ("SLURM_PROCID", index), address, group)
 
 
 def _parse_task_count(text: str) -> int:
@@ -189,14 +188,12 @@ def _local_device_ids(environment: Mapping[str, str], local: str, shared: bool) 
 
 
 def _int_variable(name: str, environment: Mapping[str, str]) -> int:
-    number = parse_int(name, environment[name])
-    assert number is not None
-    return number
+    try:
+        return int(environment[name])
+    except ValueError:
+        raise ValueError(f"{name} must be a whole number, got {environment[name]!r}. Write digits.") from None
 
 
 def parse_int(name: str, text: str | None) -> int | None:
     """Parses the value of an environment variable as an integer, or returns None if it is unset."""
-    try:
-        return None if text is None else int(text)
-    except ValueError:
-        raise ValueError(f"{name} must be a whole number, got {text!r}. Write digits.") from None
+    return None if text is None else _int_variable(name, {name: text})

@@ -74,7 +74,7 @@ class Peers:
         self._early: list[tuple[int, dict[str, Any]]] = []  # messages that came before their handler
         self._done: set[int] = set()  # processes that have said that they end
         self._lock = threading.RLock()
-        self._closing = False
+        self.is_closed = False  # whether this process has announced to the others that it is done
         self._selector = selectors.DefaultSelector()
         for number, link in self._links.items():
             link.settimeout(_SEND_SECS)
@@ -116,7 +116,7 @@ class Peers:
     def abort_run(self, text: str, code: int = EXIT_CODE) -> None:
         """Ends all processes after a loss that the run cannot survive; called in process 0, or for this process alone."""
         with self._lock:
-            if self._closing or self.lost.is_set():
+            if self.is_closed or self.lost.is_set():
                 return
             self.code = code
             self.lost.set()
@@ -128,7 +128,7 @@ class Peers:
     def stopped(self, number: int) -> bool:
         """Ends all processes after a signal outside the training loop. Returns False if this one is already exiting."""
         with self._lock:
-            if self._closing or self.lost.is_set():
+            if self.is_closed or self.lost.is_set():
                 return False
             self.lost.set()
         self._send_all({"kind": "stopped", "number": number})
@@ -148,24 +148,19 @@ class Peers:
 
     def fail(self, text: str, code: int = EXIT_CODE) -> None:
         """Tells the others why this process ends, so that they do not wait for it, and with which code they should end."""
-        if not self._closing:
+        if not self.is_closed:
             self._send_all({"kind": "failed", "text": text, "code": code})
         self.close()
         if self.index == 0:
             time.sleep(_GRACE_SECS)
             self.let_others_end()
 
-    @property
-    def is_closed(self) -> bool:
-        """Returns whether this process has told the others that it is done."""
-        return self._closing
-
     def close(self) -> None:
         """Closes the connections and tells the others that this process is done, not lost."""
         with self._lock:
-            if self._closing:
+            if self.is_closed:
                 return
-            self._closing = True
+            self.is_closed = True
         self._send_all({"kind": "goodbye"})
         for link in self._links.values():
             with contextlib.suppress(OSError):
@@ -197,10 +192,9 @@ class Peers:
                     self._selector.unregister(key.fileobj)
                     with self._lock:
                         self._links[number].close()
-                    if number not in self._done and not self._closing and not self._restarts:
-                        self.abort_run(
-                            f"{self.format_ranks([number])} was lost: it ended or cannot be reached"
-                        )
+                    if number not in self._done and not self.is_closed and not self._restarts:
+                        rank = self.format_ranks([number])
+                        self.abort_run(f"{rank} was lost: it ended or cannot be reached")
                     continue
                 while b"\n" in buffer:
                     line, _, rest = bytes(buffer).partition(b"\n")

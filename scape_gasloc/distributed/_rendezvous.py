@@ -143,9 +143,7 @@ class _RendezvousServer:
             if hello is None or not _is_valid_hello(hello):  # another program, such as one that probes ports
                 self._close_link(link)
             elif hello["group"] != self._group.name:
-                here, there = (
-                    name or "one without a scheduler" for name in (self._group.name, hello["group"])
-                )
+                here, there = (x or "one without a scheduler" for x in (self._group.name, hello["group"]))
                 text = f"{self._group.coordinator} must be a port of {there} alone, but {here} is there. Set another."
                 _send(link, {"problem": text})
                 self._close_link(link)
@@ -219,9 +217,8 @@ def _contact_coordinator(
                 link = stack.enter_context(socket.create_connection(address, min(left, _SEND_SECS)))
                 _send(link, hello)
                 link.settimeout(max(0.01, deadline - time.monotonic()))
-                with link.makefile(
-                    "rb", buffering=0
-                ) as lines:  # unbuffered, since the connection is used further
+                # It is unbuffered, since the connection is used further.
+                with link.makefile("rb", buffering=0) as lines:
                     line = lines.readline(_MAX_BYTES)
                     if _parse_message(line, _WELCOME):
                         # Process 0 may have come just now, and waits for its own time.

@@ -1,6 +1,6 @@
 """Ends a run that makes no progress: one hanging process keeps all others waiting, since an exchange has no early deadline.
 
-The deadline of a step follows from the run's own steps. Rare work (a batch of an evaluation, a checkpoint) gets at least
+The deadline of a step follows from the run's recent steps. Rare work (a batch of an evaluation, a checkpoint) gets at least
 five times as long once it was done three times; before that it gets an hour, like a compilation. At the deadline the process
 prints the stacks of all threads and ends, so that a scheduler can restart it.
 """

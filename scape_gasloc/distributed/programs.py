@@ -32,7 +32,7 @@ def keep_programs(folder: str | pathlib.Path) -> None:
 def compile_once(folder: str | pathlib.Path) -> None:
     """Compiles CPU programs on rank 0 only, and shares and caches them. Every process must call it.
 
-    Where hosts differ in their processors or in what they tell JAX and XLA, each process compiles for itself.
+    Where hosts differ in their processors or in their settings for JAX and XLA, each process compiles for itself.
 
     Args:
       folder: of compiled programs. JAX_COMPILATION_CACHE_DIR overrides it. It may be kept, and need not be shared: the key

@@ -60,7 +60,7 @@ def _jit_loss_sums(
     sums = models.loss_sums_fn(config, division)
     if division is None and not isinstance(mesh, SharedMesh):
         return jax.jit(sums)
-    # As in a training step, each worker has its own rows, and XLA shards the model over the devices of a worker.
+    # As in a training step, each worker has its local rows, and XLA shards the model over the devices of a worker.
     inner = {name for name, _ in division.sizes} if division else set()
     workers = tuple(name for name in mesh.axis_names if name not in inner)
     per_worker = shard_map_any_mesh(
@@ -95,14 +95,14 @@ def evaluate(
     `division` says how the parameters are sharded over the devices of a worker, if it has several.
     """
     sums = _jit_loss_sums(config, mesh, division)
-    parts = []
+    totals = []
     for batch in batches:
         if should_stop():
             return None
-        parts.append(sums(params, place(batch, mesh, axis_name)))
+        totals.append(sums(params, place(batch, mesh, axis_name)))
         # Several programs at once would compete for memory, and on virtual devices for cores.
-        jax.block_until_ready(parts[-1])
-    loss, weight = (math.fsum(float(part[i]) for part in parts) for i in (0, 1))
+        jax.block_until_ready(totals[-1])
+    loss, weight = (math.fsum(float(pair[i]) for pair in totals) for i in (0, 1))
     return Evaluation(loss / weight if weight else math.nan, round(weight))
 
 

@@ -96,9 +96,8 @@ class Harness(TemplateLM):
                 row = rows[index]
                 tokens[place, : len(row)] = row
                 spans[:, place] = len(row) - 1 - continuation_lengths[index], len(row) - 1
-            log_p, greedy = self.score(
-                self.model.params, *(jax.device_put(x, self.sharding) for x in (tokens, *spans))
-            )
+            inputs = (jax.device_put(x, self.sharding) for x in (tokens, *spans))
+            log_p, greedy = self.score(self.model.params, *inputs)
             for index, value, is_greedy in zip(chosen, np.asarray(log_p), np.asarray(greedy), strict=False):
                 results[index] = float(value), bool(is_greedy)
         for (key, _, _), result in zip(requests, results, strict=True):
@@ -139,9 +138,8 @@ class Harness(TemplateLM):
                 max_tokens = self.max_length // 2
             max_prompt = self.max_length - max_tokens
             # An empty context is the beginning of a document.
-            prompts = [
-                self.tok_encode(requests[i].args[0])[-max_prompt:] or [self.eot_token_id] for i in members
-            ]
+            contexts = (requests[i].args[0] for i in members)
+            prompts = [self.tok_encode(text)[-max_prompt:] or [self.eot_token_id] for text in contexts]
             temperature = float(options.get("temperature", 1.0 if options["do_sample"] else 0.0))
             sampling = models.Sampling(temperature, options.get("top_k") or 0, options.get("top_p") or 1.0)
             until = [word for word in options["until"] if word]
@@ -157,14 +155,9 @@ class Harness(TemplateLM):
         return results
 
     def _generate(
-        self,
-        prompts: list[list[int]],
-        max_tokens: int,
-        sampling: models.Sampling,
-        until: list[str],
-        seed: int,
+        self, prompts: list[list[int]], count: int, sampling: models.Sampling, until: list[str], seed: int
     ) -> list[str]:
-        """Continues each prompt until all texts have ended."""
+        """Continues each prompt until all texts have ended, by at most `count` tokens."""
         model, tokenizer, stops = self.model, self.model.tokenizer, self.model._stop_tokens
         columns: list[np.ndarray] = []
 
@@ -178,7 +171,7 @@ class Harness(TemplateLM):
                 yield text, bool(ends.size) or any(word in text for word in until)
 
         for column in models.generate(
-            model.config, model.params, prompts, max_tokens, sampling, seed=seed, sharding=self.sharding
+            model.config, model.params, prompts, count, sampling, seed=seed, sharding=self.sharding
         ):
             columns.append(column)
             if len(columns) % _CHECK_EVERY == 0 and all(ended for _, ended in texts()):

@@ -67,9 +67,8 @@ def is_hf(folder: str | Place) -> bool:
     is_path, folder = str(folder).startswith("./"), place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
-    if (folder / _hf_metadata.MODEL).is_file() and b'"model_type"' in (
-        folder / _hf_metadata.MODEL
-    ).read_bytes():
+    config = folder / _hf_metadata.MODEL
+    if config.is_file() and b'"model_type"' in config.read_bytes():
         return True
     return any(folder.glob("*.safetensors")) or (not is_path and _hub.is_hub_name(str(folder)))
 
@@ -78,9 +77,7 @@ def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
     """Returns a local folder with a Hugging Face model, downloading it from a bucket or the hub if needed."""
     folder = place(folder)
     if isinstance(folder, BucketPath):
-        return copy_of(
-            folder, lambda name: (weights and name.endswith(".safetensors")) or is_of_tokenizer(name)
-        )
+        return copy_of(folder, lambda x: (weights and x.endswith(".safetensors")) or is_of_tokenizer(x))
     if _hub.is_hub_name(name := str(folder)):
         settings = _hub.fetch(name, weights=False)
         if not (settings / _hf_metadata.MODEL).is_file():
@@ -148,15 +145,13 @@ def load(
         if origin is None and run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
             # A run of an earlier version kept only the tokenizer of its data.
             with contextlib.suppress(ValueError):
-                if (found := origin_in(start)) and (own := get_tokenizer(found)).name == text_tokenizer.name:
-                    origin, text_tokenizer = found, own
+                if (found := origin_in(start)) and (base := get_tokenizer(found)).name == text_tokenizer.name:
+                    origin, text_tokenizer = found, base
         if worker is not None:
             changes = {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker}
             run = update(run, changes)
-        shapes = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding),
-            models.abstract_params(config),
-        )
+        abstract = models.abstract_params(config)
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), abstract)
         with Checkpoints(folder) as checkpoints:
             step = checkpoints.newest_whole(note, parameters_only=True)
             params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
@@ -200,10 +195,10 @@ def start_from(folder: Place, config: Config) -> Config:
 
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
-    own = _try_load_tokenizer(folder)
+    found = _try_load_tokenizer(folder)
     # Chats bring their own way to end a turn.
-    if own is not None and (difference := made_by(tokens, own, any_end=has_prompts(tokens))):
-        raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, own.name, f": {difference}")
+    if found is not None and (difference := made_by(tokens, found, any_end=has_prompts(tokens))):
+        raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, found.name, f": {difference}")
 
 
 def _try_load_tokenizer(folder: Place) -> Tokenizer | None:
@@ -230,9 +225,9 @@ def start_params(
 
     With "" as its name, the tokens are taken to have passed `check_tokens`.
     """
-    own = _try_load_tokenizer(folder) if tokenizer_name else None
-    if own is not None and own.name != tokenizer_name:
-        raise _tokenizer_mismatch_error(folder, tokenizer_name, own.name)
+    found = _try_load_tokenizer(folder) if tokenizer_name else None
+    if found is not None and found.name != tokenizer_name:
+        raise _tokenizer_mismatch_error(folder, tokenizer_name, found.name)
     _, params = models.import_hf(hf_here(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return jax.device_put(jax.tree.map(np.asarray, params), sharding)

@@ -193,14 +193,11 @@ class Cluster:
             ignored = ", and what was asked for is ignored," if is_limited else ""
             return f"{self.workers} workers on plain loopback: links are not shaped{ignored} since {problem}"
         rates = sorted(set(self.bandwidths), key=self.bandwidths.count, reverse=True)
-        others = [
-            f"worker {i} {format_rate(rate)}" for i, rate in enumerate(self.bandwidths) if rate != rates[0]
-        ]
+        others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != rates[0]]
         latency = f", {self.latency_secs * 1e3:g} ms one way" if self.latency_secs else ""
         exceptions = f" ({', '.join(others)})" if others else ""
-        return (
-            f"{self.workers} workers, each on a link of its own, {format_rate(rates[0])}{exceptions}{latency}"
-        )
+        links = f"{format_rate(rates[0])}{exceptions}{latency}"
+        return f"{self.workers} workers, each on a link of its own, {links}"
 
     def _check_worker_indices(self, workers: Sequence[int] | Mapping[int, Any]) -> None:
         for worker in workers:

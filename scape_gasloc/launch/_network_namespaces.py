@@ -18,8 +18,8 @@ from scape_gasloc.launch import _packet_delay
 
 MAX_WORKERS = 250  # addresses 10.77.0.1 to 10.77.0.250
 MTU_BYTES = 9000
-# At least two frames, so that a frame can pass at any rate, and 1 ms of data, so that fast links keep large TCP segments
-# whole.
+# A burst is at least two frames, so that one can pass at any rate, and 1 ms of data, so that fast links keep large TCP
+# segments intact.
 _MIN_BURST_BYTES = 2 * MTU_BYTES
 _BURST_SECS = 1e-3
 # Holds what several workers send to one at the same time. When it is full, TCP slows down.
@@ -58,8 +58,8 @@ def namespace_commands() -> list[list[str]]:
     """Returns the `unshare` command prefixes to try: as real root if possible, then in a user namespace."""
     kinds = ["--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
     unshare = find_tool("unshare") or "unshare"
-    own_user = [unshare, "--user", "--map-root-user", *kinds]
-    return [[unshare, *kinds], own_user] if os.geteuid() == 0 else [own_user]
+    rootless = [unshare, "--user", "--map-root-user", *kinds]
+    return [[unshare, *kinds], rootless] if os.geteuid() == 0 else [rootless]
 
 
 def address(worker: int) -> str:
@@ -95,9 +95,8 @@ class Links:
 
     def __init__(self, workers: int, latency_secs: float = 0.0):
         self._ip, self._tc = (find_tool(name) or name for name in ("ip", "tc"))
-        self._hosts = "127.0.0.1 localhost\n" + "".join(
-            f"{address(worker)} {host_name(worker)}\n" for worker in range(workers)
-        )
+        hosts = (f"{address(worker)} {host_name(worker)}\n" for worker in range(workers))
+        self._hosts = "127.0.0.1 localhost\n" + "".join(hosts)
         if not os.path.isfile(_HOSTS):
             raise OSError(f"there is no {_HOSTS} that could be replaced")
         self._home_network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -117,12 +116,8 @@ class Links:
         self._run_batch(self._ip, ports)
         for worker in range(workers):
             with self._in_worker_namespace(worker):
-                inside = [
-                    f"address add {address(worker)}/24 dev net0",
-                    "link set lo up",
-                    f"link set net0 {sizes} up",
-                ]
-                self._run_batch(self._ip, inside)
+                add_address = f"address add {address(worker)}/24 dev net0"
+                self._run_batch(self._ip, [add_address, "link set lo up", f"link set net0 {sizes} up"])
         for worker in range(workers):
             self.set_rate(worker, None)
         self._check_can_enter()
@@ -138,8 +133,8 @@ class Links:
         try:
             for worker in range(len(self._networks)):
                 with self._in_worker_namespace(worker):
-                    own = _packet_delay.open_tap("net0")
-                cables.append((own, _packet_delay.open_tap(f"port{worker}")))
+                    tap = _packet_delay._open_tap("net0")
+                cables.append((tap, _packet_delay._open_tap(f"port{worker}")))
         except OSError as error:
             raise NoNetemError(f"tc says: {lack}; {error}") from error
         return cables
@@ -150,7 +145,7 @@ class Links:
         pid = os.fork() if self._cables else None
         if pid == 0:
             try:
-                _packet_delay.forward_frames(self._cables, self._latency_secs)
+                _packet_delay._forward_frames(self._cables, self._latency_secs)
             finally:
                 os._exit(1)
         try:
@@ -237,6 +232,4 @@ def _call_libc(name: str, *arguments: int | bytes | None) -> None:
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int) -> None:
-    _call_libc(
-        "mount", source.encode(), target.encode(), None if kind is None else kind.encode(), flags, None
-    )
+    _call_libc("mount", source.encode(), target.encode(), kind.encode() if kind else None, flags, None)

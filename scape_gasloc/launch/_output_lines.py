@@ -29,8 +29,8 @@ class LineSplitter:
 
     def feed(self, data: bytes) -> list[str]:
         """Consumes bytes and returns the lines that they complete."""
-        *whole, rest = (self._rest + self._decoder.decode(data)).split("\n")
-        found = [_after_last_carriage_return(line) for line in whole]
+        *complete, rest = (self._rest + self._decoder.decode(data)).split("\n")
+        found = [_after_last_carriage_return(line) for line in complete]
         done, _, _ = rest.rstrip("\r").rpartition("\r")
         if done:
             rest = rest[len(done) + 1 :]

@@ -17,7 +17,7 @@ _TUN_F_CSUM, _TUN_F_TSO4 = 0x01, 0x02
 _FRAME_BYTES = 1 << 17
 
 
-def open_tap(name: str) -> int:
+def _open_tap(name: str) -> int:
     """Makes an interface in the current network, which lasts as long as the file that is returned."""
     end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(end, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR))
@@ -25,7 +25,7 @@ def open_tap(name: str) -> int:
     return end
 
 
-def forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoReturn:
+def _forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoReturn:
     """Passes frames between the two ends of each cable. Those that enter at its first end are delayed."""
     with contextlib.suppress(PermissionError):  # Busy workers would otherwise add to the delay.
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))

@@ -36,10 +36,8 @@ class _Worker:
         self.code: int | None = None
         self.unsent = b""
         assert process.stdout is not None and process.stderr is not None
-        self.streams = {
-            process.stdout.fileno(): (1, LineSplitter()),
-            process.stderr.fileno(): (2, LineSplitter()),
-        }
+        stdout, stderr = process.stdout.fileno(), process.stderr.fileno()
+        self.streams = {stdout: (1, LineSplitter()), stderr: (2, LineSplitter())}
 
     def signal(self, number: int) -> None:
         """Sends a signal to the worker and all that it started in its process group."""
@@ -236,10 +234,9 @@ class Supervisor:
                 if not self._forward_output(worker, fd):
                     break
             if fd in worker.streams:  # another process holds it open
-                for text in worker.streams[fd][1].end():
-                    self._send_message(
-                        event="line", worker=worker.number, stream=worker.streams[fd][0], text=text
-                    )
+                stream, lines = worker.streams[fd]
+                for text in lines.end():
+                    self._send_message(event="line", worker=worker.number, stream=stream, text=text)
         self._close_pipes(worker)
         # After a signal to all, a second one would disturb those that still save.
         stopped = code - 128 in self._forwarded_signals

@@ -116,11 +116,9 @@ class SupervisorClient:
         self._socket.settimeout(_ANSWER_SECS)
         line = self._socket.recv(1 << 16)  # a few hundred bytes, written at once
         self._socket.settimeout(None)
-        return (
-            json.loads(line)
-            if line
-            else {"answer": "error", "text": self._stderr_tail() or "it ended at once"}
-        )
+        if line:
+            return json.loads(line)
+        return {"answer": "error", "text": self._stderr_tail() or "it ended at once"}
 
     def _receive_loop(self) -> None:
         """Takes what the supervisor sends: answers for `ask`, the rest for `events`."""

@@ -39,7 +39,7 @@ _running: CellWorkers | None = None
 
 
 class CellError(RuntimeError):
-    """A cell failed in a worker. The message contains its traceback and says which workers can go on."""
+    """A cell failed in a worker. The message contains its traceback and says which workers are still usable."""
 
     def _render_traceback_(self) -> list[str]:
         """Makes IPython show the worker's traceback instead of this process's own."""
@@ -91,9 +91,7 @@ class CellWorkers:
         Raises:
           CellError: as for `run`.
         """
-        return [
-            decode(answer["value"]) for answer in self._send_command(self._timeout_secs, fetch=expression)
-        ]
+        return [decode(x["value"]) for x in self._send_command(self._timeout_secs, fetch=expression)]
 
     def close(self) -> None:
         """Ends all workers."""

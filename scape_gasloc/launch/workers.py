@@ -103,9 +103,7 @@ class Workers:
         timeout_secs: float = 600.0,
     ):
         self.cluster, self._timeout_secs = cluster, timeout_secs
-        self._answers: list[queue.SimpleQueue[dict[str, Any]]] = [
-            queue.SimpleQueue() for _ in range(cluster.workers)
-        ]
+        self._answers = [queue.SimpleQueue[dict[str, Any]]() for _ in range(cluster.workers)]
         self._parser = Answers()
         self._printed: collections.deque[str] = collections.deque(maxlen=_KEPT_LINES)
         try:

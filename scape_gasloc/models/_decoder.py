@@ -39,10 +39,8 @@ class Decoder(nnx.Module):
         if isinstance(config, GPTConfig):
             self.positions = Embedding(config.max_length, config.width, config.init_std, rngs)
         # Each layer draws from its own key; the result is one Layer whose arrays have a leading layer axis.
-        make = nnx.split_rngs(splits=config.n_layers)(
-            nnx.vmap(lambda r: Layer(config, r), in_axes=0, out_axes=0)
-        )
-        self.layers = make(rngs)
+        make = nnx.vmap(lambda r: Layer(config, r), in_axes=0, out_axes=0)
+        self.layers = nnx.split_rngs(splits=config.n_layers)(make)(rngs)
         self.final_norm = make_norm(config)
         if not config.tied_head:
             self.head = Head(config, rngs)
@@ -89,9 +87,8 @@ class Decoder(nnx.Module):
             # Under a vmap an unrolled scan, as jnp.unstack, puts the layers first in the gradients, which costs a transpose.
             (leaves, treedef), traced_once = jax.tree.flatten(stacked), jax.jit(run)
             for one_layer in zip(*(jnp.split(x, config.n_layers) for x in leaves), strict=True):
-                x_BxLxD, _ = traced_once(
-                    x_BxLxD, treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
-                )
+                weights = treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
+                x_BxLxD, _ = traced_once(x_BxLxD, weights)
         return self.final_norm(x_BxLxD)
 
     def logits(self, x_BxLxD: Array) -> Array:

@@ -31,13 +31,9 @@ def document_attention(config: Config, documents_BxL: Array, division: Partition
 
     def attend(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, same_Bx1xLxL: Array) -> Array:
         masks = q_BxLxHxE.shape[2] if implementation == "cudnn" and is_vmapped else 1
+        mask = jnp.repeat(same_Bx1xLxL, masks, axis=1)
         return jax.nn.dot_product_attention(
-            q_BxLxHxE,
-            k_BxLxKxE,
-            v_BxLxKxE,
-            mask=jnp.repeat(same_Bx1xLxL, masks, axis=1),
-            is_causal=True,
-            implementation=implementation,
+            q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, mask=mask, is_causal=True, implementation=implementation
         )
 
     if division is not None:

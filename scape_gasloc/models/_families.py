@@ -56,7 +56,8 @@ FAMILIES: dict[str, type[GPTConfig] | type[LlamaConfig]] = {
 
 
 def _validate_field_names(cls: type[Any], values: dict[str, Any], where: str) -> dict[str, Any]:
-    known = [f.name for f in dataclasses.fields(cls)]
+    fields = dataclasses.fields(cls)
+    known = [f.name for f in fields]
     for key in values:
         if key not in known:
             near = difflib.get_close_matches(key, known, n=1)
@@ -64,9 +65,7 @@ def _validate_field_names(cls: type[Any], values: dict[str, Any], where: str) ->
             raise ValueError(
                 f"{where} must hold only fields of {cls.__name__}, got the unknown key {key!r}. {hint}"
             )
-    required = [
-        f.name for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING
-    ]
+    required = [f.name for f in fields if f.default is f.default_factory is dataclasses.MISSING]
     missing = [name for name in required if name not in values]
     if missing:
         raise ValueError(

@@ -62,9 +62,7 @@ def param_specs(config: Config, division: Partitioning) -> Any:
             f"heads must be divisible by the devices along {division.heads!r}, {tensor}, got {config.n_heads} heads and "
             f"{config.kv_heads} of keys and values. Use fewer there, and more along {division.width!r}."
         )
-    return jax.tree_util.tree_map_with_path(
-        lambda path, x: division.spec(path_name(path), x.shape), abstract_params(config)
-    )
+    return jax.tree.map_with_path(lambda p, x: division.spec(path_name(p), x.shape), abstract_params(config))
 
 
 def num_params(config: Config) -> int:
@@ -111,11 +109,8 @@ def merge(config: Config, params: Params) -> Decoder:
     if shapes != expected:
         problems = [f"missing {path} {expected[path]}" for path in expected if path not in shapes]
         problems += [f"unexpected {path} {shapes[path]}" for path in shapes if path not in expected]
-        problems += [
-            f"{p} has shape {shapes[p]}, not {expected[p]}"
-            for p in expected
-            if p in shapes and shapes[p] != expected[p]
-        ]
+        wrong = [path for path in expected if path in shapes and shapes[path] != expected[path]]
+        problems += [f"{path} has shape {shapes[path]}, not {expected[path]}" for path in wrong]
         more = f" and {len(problems) - 4} more" if len(problems) > 4 else ""
         raise ValueError(
             f"params must fit the {config.family} config, got: {'; '.join(problems[:4])}{more}. "
@@ -165,9 +160,8 @@ def loss_sums_fn(
         check_is_batch(batch)
         if division is not None:
             # Not the layers: the scan gathers them one by one.
-            params = {"layers": params["layers"]} | division.gathered(
-                {name: part for name, part in params.items() if name != "layers"}
-            )
+            rest = {name: tree for name, tree in params.items() if name != "layers"}
+            params = {"layers": params["layers"]} | division.gathered(rest)
             batch = {name: division.rows(x) for name, x in batch.items()}
         model = merge(config, params)
         model.division = division

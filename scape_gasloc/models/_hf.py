@@ -97,9 +97,8 @@ def export_hf(
         stacked = np.concatenate([np.asarray(_get_by_path(params, path)) for path in paths], axis=-1)
         for layer, array in enumerate(stacked) if "{}" in name else [(0, stacked)]:
             # Contiguous, because the file is written from the raw buffer.
-            tensors[name.format(layer)] = np.ascontiguousarray(
-                array.T if transposed else array, jnp.dtype(dtype)
-            )
+            stored = array.T if transposed else array
+            tensors[name.format(layer)] = np.ascontiguousarray(stored, jnp.dtype(dtype))
     target = Path(folder)
     target.mkdir(parents=True, exist_ok=True)
     # Replaced atomically, so that a reader never sees half a file.
@@ -151,10 +150,8 @@ def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, 
                 f"{file} must be a whole safetensors file, got: {error}. Save it again."
             ) from error
     if isinstance(config, GPTConfig):  # files of the bare GPT2Model have no prefix
-        tensors = {
-            k if k.startswith(("transformer.", "lm_head.")) else f"transformer.{k}": v
-            for k, v in tensors.items()
-        }
+        prefixes = ("transformer.", "lm_head.")
+        tensors = {k if k.startswith(prefixes) else f"transformer.{k}": v for k, v in tensors.items()}
     tensors = {k: v for k, v in tensors.items() if not k.endswith(_CONSTANTS)}
     _check_head(config, tensors)
     return config, _tensors_to_params(config, tensors)
@@ -162,9 +159,9 @@ def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, 
 
 def _weight_files(folder: Path) -> list[Path]:
     """Returns the safetensors files that transformers would read, ignoring stray copies in the folder."""
-    whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
-    if whole.is_file():
-        return [whole]
+    single, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
+    if single.is_file():
+        return [single]
     if index.is_file():
         try:
             files = sorted({folder / name for name in json.loads(index.read_bytes())["weight_map"].values()})
@@ -211,7 +208,7 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
     params: Params = {}
     for name, paths, transposed in _tensor_name_map(config):
         per_layer = "{}" in name
-        parts = []
+        layers = []
         widths = [_get_by_path(abstract, path).shape[-1] for path in paths]
         wanted = (*_get_by_path(abstract, paths[0]).shape[int(per_layer) : -1], sum(widths))
         for layer in range(config.n_layers if per_layer else 1):
@@ -227,9 +224,9 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
                     f"{name.format(layer)} must have shape {expected} by config.json, got {stored}. "
                     "Config and tensors are of different models."
                 )
-            parts.append(array.astype(np.float32))
-        whole = np.stack(parts) if per_layer else parts[0]
-        for path, piece in zip(paths, np.split(whole, np.cumsum(widths)[:-1], axis=-1), strict=True):
+            layers.append(array.astype(np.float32))
+        stacked = np.stack(layers) if per_layer else layers[0]
+        for path, piece in zip(paths, np.split(stacked, np.cumsum(widths)[:-1], axis=-1), strict=True):
             *parents, last = path.split("/")
             node = params
             for key in parents:

@@ -78,15 +78,9 @@ def rotary_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None 
 def rotary_at(config: LlamaConfig, positions_BxL: Array) -> Rotary:
     """Returns the rotary cos and sin tables for these positions, as float32 (B, L, 1, E/2)."""
     freq = rotary_frequencies(config.head_size, config.rope_theta, config.rope_scaling)
-    angle = (
-        positions_BxL.astype(jnp.float32)[..., None, None] * jnp.asarray(freq, jnp.float32)[None, None, None]
-    )
+    at_BxLx1x1 = positions_BxL.astype(jnp.float32)[..., None, None]
+    angle = at_BxLx1x1 * jnp.asarray(freq, jnp.float32)[None, None, None]
     return jnp.cos(angle), jnp.sin(angle)
-
-
-def rotate(x_BxLxHxE: Array, rotary: Rotary) -> Array:
-    """Applies rotary position embeddings to each head."""
-    return decoder.rotate(x_BxLxHxE, *rotary)
 
 
 def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
@@ -186,7 +180,7 @@ class Attention(nnx.Module):
         if self.config.has_qk_norm:
             q_BxLxHxE, k_BxLxKxE = self.query_norm(q_BxLxHxE), self.key_norm(k_BxLxKxE)
         if rotary is not None:
-            q_BxLxHxE, k_BxLxKxE = rotate(q_BxLxHxE, rotary), rotate(k_BxLxKxE, rotary)
+            q_BxLxHxE, k_BxLxKxE = decoder.rotate(q_BxLxHxE, *rotary), decoder.rotate(k_BxLxKxE, *rotary)
         y_BxLxHxE = (attend or causal_attention(self.config))(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)
         return self.out(y_BxLxHxE.reshape(batch, length, -1))
 

@@ -29,8 +29,8 @@ def score_fn(config: Config) -> Callable[[Params, Array, Array, Array], tuple[Ar
         at_1xL = jnp.arange(targets_BxL.shape[1])[None]
         counted_BxL = (at_1xL >= first_B[:, None]) & (at_1xL < last_B[:, None])
 
-        def part(parts: tuple[Array, Array, Array]) -> tuple[Array, Array]:
-            x, targets, counted = parts
+        def score_chunk(arrays: tuple[Array, Array, Array]) -> tuple[Array, Array]:
+            x, targets, counted = arrays
             logits = model.logits(x)
             likeliest = jnp.argmax(logits, axis=-1) == targets
             losses = jnp.where(counted, token_losses(logits, targets), 0.0)
@@ -38,8 +38,8 @@ def score_fn(config: Config) -> Callable[[Params, Array, Array, Array], tuple[Ar
 
         rows, length = targets_BxL.shape
         chunk = min(length, max(1, _LOGITS // (rows * config.vocab_size)))
-        whole = (model.features(tokens_BxL1[:, :-1]), targets_BxL, counted_BxL)
-        sums, greedy = jax.lax.map(part, tuple(split_chunks(a, chunk) for a in whole))
+        inputs = (model.features(tokens_BxL1[:, :-1]), targets_BxL, counted_BxL)
+        sums, greedy = jax.lax.map(score_chunk, tuple(split_chunks(a, chunk) for a in inputs))
         return jnp.sum(sums, axis=0), jnp.all(greedy, axis=0)
 
     return score

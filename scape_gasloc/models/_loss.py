@@ -38,16 +38,16 @@ def loss_sums(
     targets_BxL = tokens_BxL1[:, 1:]
     x_BxLxD = model.features(tokens_BxL1[:, :-1], documents_BxL)
 
-    def part(x: Array, targets: Array, weights: Array) -> Array:
+    def chunk_loss(x: Array, targets: Array, weights: Array) -> Array:
         return jnp.sum(token_losses(model.logits(x), targets) * weights)
 
     chunk, length = model.config.loss_chunk, targets_BxL.shape[1]
     if chunk is None or chunk >= length:
-        return part(x_BxLxD, targets_BxL, weight_BxL), total
+        return chunk_loss(x_BxLxD, targets_BxL, weight_BxL), total
 
     # Chunks run along the length, so a batch axis that is sharded stays sharded. Padding carries weight 0.
     # The checkpoint makes the backward pass recompute one chunk's logits instead of keeping all of them.
-    run = jax.checkpoint(lambda parts: part(*parts), prevent_cse=False)
+    run = jax.checkpoint(lambda arrays: chunk_loss(*arrays), prevent_cse=False)
     sums = jax.lax.map(run, tuple(split_chunks(a, chunk) for a in (x_BxLxD, targets_BxL, weight_BxL)))
     return jnp.sum(sums), total
 

@@ -75,10 +75,10 @@ class Partitioning:
                 entries[table] = None
                 entries[width] = tuple(a for a in (mesh_axes[width], axis) if a is not None)
         for n, entry, name in zip(shape[-2:], entries, logical, strict=True):
-            parts = math.prod(sizes[axis] for axis in ((entry,) if isinstance(entry, str) else entry or ()))
-            if n % parts:
+            shards = math.prod(sizes[axis] for axis in ((entry,) if isinstance(entry, str) else entry or ()))
+            if n % shards:
                 raise ValueError(
-                    f"{name} must be divisible by the devices along {entry!r}, {parts}, got {n} in {path!r}. Use a mesh "
+                    f"{name} must be divisible by the devices along {entry!r}, {shards}, got {n} in {path!r}. Use a mesh "
                     "that divides it."
                 )
         return PartitionSpec(*[None] * (len(shape) - 2), *entries)

@@ -6,11 +6,13 @@ Sources: Radford et al. 2019 (GPT-2 medium); H2O-Danube3 and H2O-Danube technica
 
 import difflib
 import functools
+from typing import Any
 
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
 
 # What all large Llamas here have in common.
 _large_llama = functools.partial(LlamaConfig, vocab_size=32000, loss_chunk=512)
+_TINY: dict[str, Any] = dict(vocab_size=61, max_length=32, n_layers=2, width=32, n_heads=4, dtype="float32")
 
 _TABLE: dict[str, Config] = {
     # GPT-2 medium, 354.8 M parameters.
@@ -19,13 +21,7 @@ _TABLE: dict[str, Config] = {
     ),
     # H2O-Danube3-500M, 513.6 M parameters.
     "llama500m": _large_llama(
-        max_length=8192,
-        n_layers=16,
-        width=1536,
-        n_heads=16,
-        n_kv_heads=8,
-        ff_width=4096,
-        rope_theta=100_000.0,
+        max_length=8192, n_layers=16, width=1536, n_heads=16, n_kv_heads=8, ff_width=4096, rope_theta=1e5
     ),
     # H2O-Danube-1.8B, 1831.2 M parameters. The published model looks back over a window of 4096 tokens;
     # with inputs of at most 4096 tokens that window hides nothing, so the shorter max_length here makes
@@ -35,16 +31,10 @@ _TABLE: dict[str, Config] = {
     ),
     # Llama-3 style, 134.1 M and 551.3 M parameters: shapes are our choice (see `preset`).
     "llama134m": _large_llama(
-        max_length=2048, n_layers=12, width=768, n_heads=12, n_kv_heads=6, ff_width=2304, rope_theta=500_000.0
+        max_length=2048, n_layers=12, width=768, n_heads=12, n_kv_heads=6, ff_width=2304, rope_theta=5e5
     ),
     "llama551m": _large_llama(
-        max_length=2048,
-        n_layers=18,
-        width=1536,
-        n_heads=24,
-        n_kv_heads=8,
-        ff_width=4096,
-        rope_theta=500_000.0,
+        max_length=2048, n_layers=18, width=1536, n_heads=24, n_kv_heads=8, ff_width=4096, rope_theta=5e5
     ),
     # GASLoC's models (arXiv 2606.11081), 134.1 M and 551.3 M parameters.
     "gasloc134m": _large_llama(
@@ -68,19 +58,8 @@ _TABLE: dict[str, Config] = {
         dtype="float32",
         scan_unroll=4,
     ),
-    "tiny": LlamaConfig(
-        vocab_size=61,
-        max_length=32,
-        n_layers=2,
-        width=32,
-        n_heads=4,
-        n_kv_heads=2,
-        ff_width=64,
-        dtype="float32",
-    ),
-    "tiny_gpt": GPTConfig(
-        vocab_size=61, max_length=32, n_layers=2, width=32, n_heads=4, ff_width=128, dtype="float32"
-    ),
+    "tiny": LlamaConfig(**_TINY, n_kv_heads=2, ff_width=64),
+    "tiny_gpt": GPTConfig(**_TINY, ff_width=128),
 }
 
 PRESETS: tuple[str, ...] = tuple(_TABLE)

@@ -49,7 +49,6 @@ def batch_on_host(
     By these weights workers and micro-batches are then averaged. Arrays that are not in host memory are not checked.
 
     Args:
-      batch: as `loss_fn` takes it.
       local_steps: the number of steps of each worker, for arrays with two more leading axes, (workers, steps). Batches of
         later steps are not checked.
 

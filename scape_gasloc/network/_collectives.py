@@ -14,25 +14,19 @@ from scape_gasloc.network._links import Links
 
 def ring_reduce_scatter(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
     """Simulates a ring reduce-scatter: W - 1 phases of n/W bytes per worker."""
-    return _ring_pass(links, ready, operand_bytes / links.workers)
+    return ring_all_gather(links, ready, operand_bytes / links.workers)
 
 
-def ring_all_gather(links: Links, ready: np.ndarray, own_bytes: float) -> np.ndarray:
-    """Simulates a ring all-gather: W - 1 phases of `own_bytes` per worker."""
-    return _ring_pass(links, ready, own_bytes)
+def ring_all_gather(links: Links, ready: np.ndarray, shard_bytes: float) -> np.ndarray:
+    """Simulates a ring all-gather: W - 1 phases of `shard_bytes` per worker."""
+    source = np.arange(links.workers)
+    return links.phases(ready, source, np.roll(source, -1), shard_bytes, links.workers - 1)
 
 
 def ring_all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
     """Combines a reduce-scatter and an all-gather: 2 (W-1) phases of n/W bytes. Every worker sends 2 (W-1)/W n bytes."""
-    return _ring_pass(
-        links, _ring_pass(links, ready, operand_bytes / links.workers), operand_bytes / links.workers
-    )
-
-
-def _ring_pass(links: Links, ready: np.ndarray, part_bytes: float) -> np.ndarray:
-    source = np.arange(links.workers)
-    destination = np.roll(source, -1)
-    return links.phases(ready, source, destination, part_bytes, links.workers - 1)
+    scattered = ring_reduce_scatter(links, ready, operand_bytes)
+    return ring_all_gather(links, scattered, operand_bytes / links.workers)
 
 
 def tree_all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np.ndarray:
@@ -49,13 +43,13 @@ def tree_all_reduce(links: Links, ready: np.ndarray, operand_bytes: float) -> np
     return ready
 
 
-def all_to_all(links: Links, ready: np.ndarray, part_bytes: float) -> np.ndarray:
-    """Takes W - 1 phases; in phase k each worker sends `part_bytes` to the worker k places after it."""
+def all_to_all(links: Links, ready: np.ndarray, shard_bytes: float) -> np.ndarray:
+    """Takes W - 1 phases; in phase k each worker sends `shard_bytes` to the worker k places after it."""
     source = np.arange(links.workers)
     if links.alike and links.network.duplex and not np.ptp(ready):  # then every phase takes the same time
-        return links.phases(ready, source, np.roll(source, -1), part_bytes, links.workers - 1)
+        return links.phases(ready, source, np.roll(source, -1), shard_bytes, links.workers - 1)
     for k in range(1, links.workers):
-        ready = links.phase(ready, source, np.roll(source, -k), part_bytes)
+        ready = links.phase(ready, source, np.roll(source, -k), shard_bytes)
     return ready
 
 
@@ -94,10 +88,10 @@ def gossip_round(
     if links.workers == 1:
         return ready
     if pool.all_reduce:
-        part_bytes = sent_bytes / (2 * (links.workers - 1))
+        shard_bytes = sent_bytes / (2 * (links.workers - 1))
         if halves:
-            return ring_all_gather(links, all_to_all(links, ready, part_bytes), part_bytes)
-        return all_reduce(links, ready, part_bytes * links.workers)
+            return ring_all_gather(links, all_to_all(links, ready, shard_bytes), shard_bytes)
+        return all_reduce(links, ready, shard_bytes * links.workers)
     messages = pool.graph(number).messages
     for pairs in messages:
         ready = ppermute(links, ready, pairs, sent_bytes / len(messages))

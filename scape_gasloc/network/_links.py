@@ -99,7 +99,7 @@ class Machine:
     """Describes the workers' compute times. A number applies to all workers, and a tuple has one for each.
 
     Attributes:
-      forward_secs, backward_secs: for one step on the worker's part of the batch.
+      forward_secs, backward_secs: for one step on the worker's shard of the batch.
       update_secs: for the optimizer in a step.
       outer_secs: for the outer optimizer in a round.
       message_secs: before each message leaves.
@@ -195,10 +195,10 @@ class Links:
         self.sent_bytes[source] += message_bytes
         self.received_bytes[destination] += message_bytes
         # What the worker's own links alone would have taken: both directions at once, or in turns for a mutual pair.
-        own = np.zeros(self.workers)
-        own[source] = message_bytes / self.up[source] + self.message_secs
+        local = np.zeros(self.workers)
+        local[source] = message_bytes / self.up[source] + self.message_secs
         incoming = message_bytes / self.down[destination] + (arrived - left)
-        outgoing = own[destination]
-        own[destination] = np.where(mutual, outgoing + incoming, np.maximum(outgoing, incoming))
-        self.own_secs += own
+        outgoing = local[destination]
+        local[destination] = np.where(mutual, outgoing + incoming, np.maximum(outgoing, incoming))
+        self.own_secs += local
         return end

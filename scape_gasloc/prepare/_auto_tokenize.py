@@ -20,7 +20,7 @@ from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._discovery import all_names
 
-_REVISION = 2  # of the way from text to tokens, so that a new run takes none that were made in an earlier one
+_REVISION = 2  # of the tokenization, so that a new run reuses no tokens from an older one
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
 _LONG_SHARE, _LONG_BYTES = 0.02, 2000  # of a document whose end is held out
@@ -83,9 +83,8 @@ def tokenize_cached(
     )
     with lock_folder(root):
         try:
-            manifest = (
-                previous_request(out) if (out / MANIFEST).exists() else _prepare_splits(settings, size, show)
-            )
+            is_cached = (out / MANIFEST).exists()
+            manifest = previous_request(out) if is_cached else _prepare_splits(settings, size, show)
         except (ValueError, ImportError, RuntimeError) as error:
             command = (
                 f"scape-gasloc prepare --source {quoted(source)} --tokenizer {quoted(model)} --first-token"

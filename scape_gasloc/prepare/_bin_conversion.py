@@ -56,9 +56,8 @@ class TokenFiles:
         return iter(())
 
     def tokenizer(self) -> Tokenizer:
-        return _bin_tokenizer.tokenizer_for(
-            self.choice, self._settings.tokenizer, self._settings.is_for_model
-        )
+        settings = self._settings
+        return _bin_tokenizer.tokenizer_for(self.choice, settings.tokenizer, settings.is_for_model)
 
     def remarks(self, tokenizer: Tokenizer, tokens: int) -> tuple[str, ...]:
         """Returns sentences on what was done, for the user. `tokens` were written."""
@@ -78,9 +77,8 @@ class TokenFiles:
         for number, span in enumerate(spans[first:], first):
             for start in range(span.start + done * (number == first), span.stop, BLOCK_TOKENS):
                 stop = min(start + BLOCK_TOKENS, span.stop)
-                ids = self._read_ids(span.file, start, stop, tokenizer).astype(
-                    token_dtype(tokenizer.vocab_size)
-                )
+                ids = self._read_ids(span.file, start, stop, tokenizer)
+                ids = ids.astype(token_dtype(tokenizer.vocab_size))
                 ends = _document_ends(span.file, start, stop, tokenizer) - start
                 if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
                     ends = np.union1d(ends, [len(ids)])
@@ -100,22 +98,18 @@ class TokenFiles:
 
     def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:
         parts = self.choice.parts
-        spans = {
-            s: [_Span(s, name, file, 0, file.ids.count) for name, file in parts[s].items()] for s in SPLITS
-        }
+        spans = {s: [_Span(s, name, x, 0, x.ids.count) for name, x in parts[s].items()] for s in SPLITS}
         if not spans["validation"]:
             # The end, as nanoGPT and Megatron hold out, but of each file: they may have texts of different kinds.
-            whole = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]
-            spans["train"] = [span._replace(stop=cut) for span, cut in whole]
-            spans["validation"] = [span._replace(split="validation", start=cut) for span, cut in whole]
+            cuts = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]
+            spans["train"] = [span._replace(stop=cut) for span, cut in cuts]
+            spans["validation"] = [span._replace(split="validation", start=cut) for span, cut in cuts]
         if (share := self._fraction_to_read(tokenizer)) < 1:
-            spans = {
-                split: list(_take_leading_fraction(of_split, share)) for split, of_split in spans.items()
-            }
+            spans = {split: list(_take_leading_fraction(spans[split], share)) for split in SPLITS}
         return spans["train"] + spans["validation"]
 
     def _split_point(self, file: BinFile, tokenizer: Tokenizer) -> int:
-        """Returns where the validation part of a file begins: with a document, if one begins near enough."""
+        """Returns where the validation split of a file begins: with a document, if one begins near enough."""
         count = file.ids.count
         if count < 2:
             raise ValueError(f"{file.path} has one token, too few to hold any out for validation. Remove it.")
@@ -129,8 +123,8 @@ class TokenFiles:
             return 1.0
         ids = self._read_ids(next(iter(self._files.values())), 0, 2**16, tokenizer).astype(np.int64)
         per_token = TextBytes(tokenizer).of_targets(np.insert(ids, 0, tokenizer.end_of_text)).mean()
-        whole_bytes = per_token * sum(file.ids.count for file in self._files.values())
-        return self._settings.max_text_mb * 1e6 / max(float(whole_bytes), 1.0)
+        total_bytes = per_token * sum(file.ids.count for file in self._files.values())
+        return self._settings.max_text_mb * 1e6 / max(float(total_bytes), 1.0)
 
 
 def _document_ends(file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.int64]:

@@ -12,27 +12,19 @@ from collections.abc import Iterable, Sequence
 
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.data.corpus import Split
-from scape_gasloc.prepare._bin_files import (
-    BIN,
-    IDX,
-    NANOGPT,
-    TEXT,
-    BinFile,
-    has_tokens,
-    open_bin,
-    other_format,
-)
+from scape_gasloc.prepare import _bin_files
+from scape_gasloc.prepare._bin_files import BIN, IDX, TEXT, BinFile, has_tokens, open_bin, other_format
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _discovery, _splits
 
 _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
-# These are also just words, so they count only beside a part that is named train.
+# These are also just words, so they count only beside a split that is named train.
 _HELD_OUT = {"test", "dev", "eval"}
 _PARTS = _TRAIN | _VALIDATION | _HELD_OUT
 _MANY_SCRIPTS_BYTES = 1e6  # More source code than this is a corpus.
 _FEW_SCRIPTS = 5  # So few files are no corpus, even beside a smaller .bin.
 _OTHER_ARRAYS = re.compile(r"\.(bin|idx|np[yz]|pt|pkl|h5)(\.\w+)?\Z", re.IGNORECASE)
-_PACKING = 10  # Records, even if compressed, have more than this part of their tokens' bytes.
+_PACKING = 10  # Records, even if compressed, have more than a tenth of their tokens' bytes.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,9 +70,8 @@ def _bin_names(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
     found = set()
     for name in names:
         bin = name.removesuffix(IDX) + BIN if name.endswith(IDX) else name
-        if name.endswith(BIN) or (
-            name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
-        ):
+        is_index = name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
+        if name.endswith(BIN) or is_index:
             found.add(bin)
     return sorted(found, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
 
@@ -92,9 +83,8 @@ def _split_word(name: str) -> str:
 
 def _looks_like_tokens(folder: pathlib.Path, name: str) -> bool:
     """Returns whether a file's header, index or name shows that it holds tokens."""
-    return has_tokens(folder / name) or (
-        _split_word(name) in _TRAIN | _VALIDATION and not other_format(folder / name)
-    )
+    path = folder / name
+    return has_tokens(path) or (_split_word(name) in _TRAIN | _VALIDATION and not other_format(path))
 
 
 def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSelection:
@@ -115,12 +105,12 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
     if not chosen:
         return BinSelection(folder)
 
-    def without_part(name: str) -> str:
+    def data_stem(name: str) -> str:
         return shard_stem(name.lower()).replace(_split_word(name), "")
 
     if all(_split_word(name) in _TRAIN for name in chosen):
-        own = {*map(without_part, chosen)}
-        chosen += [name for name in beside if _split_word(name) in _VALIDATION and without_part(name) in own]
+        stems = {*map(data_stem, chosen)}
+        chosen += [name for name in beside if _split_word(name) in _VALIDATION and data_stem(name) in stems]
     return _open_token_files(folder, chosen, settings)
 
 
@@ -161,11 +151,8 @@ def _select_tokens_or_text(folder: pathlib.Path, bins: Sequence[str], settings: 
         if has_records or (has_corpus and is_elsewhere and size(text) > size(chosen)):
             remark = f"The text was read, and not the token files {list_names(chosen)}. To use those, add --files '*.bin'."
             return BinSelection(folder, remarks=(remark,))
-        chosen += [
-            x
-            for x in bins
-            if x not in chosen and _split_word(x) in _HELD_OUT and not other_format(folder / x)
-        ]
+        held_out = [x for x in bins if x not in chosen and _split_word(x) in _HELD_OUT]
+        chosen += [x for x in held_out if not other_format(folder / x)]
     elif size(bins) <= size(text) and (has_corpus or len(text) > _FEW_SCRIPTS):
         return BinSelection(folder)
     elif has_corpus:
@@ -201,10 +188,8 @@ def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Sett
     # A file without a header may be too short to show the type of its ids, so the largest decides.
     paths = sorted((folder / name for name in names), key=lambda x: -x.stat().st_size if x.is_file() else 0)
     largest = open_bin(paths[0])
-    raw_type = largest.ids.dtype if largest.kind == NANOGPT else None
-    files = {
-        name: largest if folder / name == paths[0] else open_bin(folder / name, raw_type) for name in names
-    }
+    raw_type = largest.ids.dtype if largest.kind == _bin_files.NANOGPT else None
+    files = {x: largest if folder / x == paths[0] else open_bin(folder / x, raw_type) for x in names}
     if other := next((file for file in files.values() if file.kind != largest.kind), None):
         raise ValueError(
             f"the token files must have one format, got {largest.kind}'s in {largest.path} and {other.kind}'s in "

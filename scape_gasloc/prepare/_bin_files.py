@@ -81,9 +81,7 @@ def has_tokens(path: pathlib.Path) -> bool:
         head = _read_head(index)
         if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC)) or is_lfs_pointer(head):
             return True
-    return path.is_file() and (
-        _uint32(_read_head(path)) in _LLMC_TYPES or bool(_OF_MEGATRON.search(path.stem))
-    )
+    return path.is_file() and bool(_uint32(_read_head(path)) in _LLMC_TYPES or _OF_MEGATRON.search(path.stem))
 
 
 def other_format(path: pathlib.Path) -> str | None:

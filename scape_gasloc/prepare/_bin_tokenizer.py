@@ -44,16 +44,13 @@ def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -
     characters = read_char_vocab(home / META)
     if spec:
         tokenizer = get_tokenizer(spec)
-        if is_for_model and not (
-            _has_char_vocab(tokenizer, characters)
-            if characters
-            else _round_trip(tokenizer, samples) >= _MIN_SCORE
-        ):
+        fits = bool(characters) and _has_char_vocab(tokenizer, characters)
+        if is_for_model and not (fits if characters else _round_trip(tokenizer, samples) >= _MIN_SCORE):
             raise ValueError(
                 f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
                 "the text that they were made of."
             )
-        if characters and not _has_char_vocab(tokenizer, characters):
+        if characters and not fits:
             raise ValueError(
                 f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
                 f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters.{choice.instead}"
@@ -61,9 +58,8 @@ def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -
         return tokenizer
     if characters:
         return _char_tokenizer(characters, home / META)
-    beside = [
-        str(x) for x in (home, home / "tokenizer") if (x / FILE).is_file() or (x / "merges.txt").is_file()
-    ]
+    folders = home, home / "tokenizer"
+    beside = [str(x) for x in folders if (x / FILE).is_file() or (x / "merges.txt").is_file()]
     tried = []
     for candidate in (*beside, "byte", DEFAULT):
         try:
@@ -108,7 +104,7 @@ def remarks(choice: BinSelection, tokenizer: Tokenizer) -> list[str]:
 
 
 def _samples(choice: BinSelection) -> list[NDArray[np.integer]]:
-    """Returns runs of ids from all over the training part, the first from its beginning."""
+    """Returns runs of ids from all over the training split, the first from its beginning."""
     files, samples = list(choice.parts["train"].values()), []
     for number in range(_SAMPLES):
         index, part = divmod(number * len(files), _SAMPLES)
@@ -131,10 +127,8 @@ def _round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) ->
             # Any small ids come back as bytes, but they are no text.
             if isinstance(tokenizer, ByteTokenizer):
                 text = _NO_TEXT.sub("", text)
-            before, after = (
-                collections.Counter(itertools.pairwise(x.tolist()))
-                for x in (document, tokenizer.encode(text))
-            )
+            before = collections.Counter(itertools.pairwise(document.tolist()))
+            after = collections.Counter(itertools.pairwise(tokenizer.encode(text).tolist()))
             kept, total = kept + (before & after).total(), total + before.total()
     return kept / total if total else 0.0
 

@@ -44,23 +44,19 @@ def told(notes: dict[str, Any]) -> str:
 
 def warnings(notes: dict[str, Any]) -> list[str]:
     """Returns a line for each way in which documents that were kept are not what the user gave."""
-    return [
-        sanitize(f"WARNING: {note['count']:,} {reason}. For example {note['first'][0]}")
-        for reason, note in notes.items()
-        if reason in _documents.WARNED
-    ]
+    warned = ((why, note) for why, note in notes.items() if why in _documents.WARNED)
+    return [sanitize(f"WARNING: {x['count']:,} {why}. For example {x['first'][0]}") for why, x in warned]
 
 
 def lost_text(manifest: dict[str, Any]) -> str:
     """Returns a warning if the tokenizer has no tokens for some of the text, or else ""."""
-    lost, whole = (
-        sum(x.get(key, 0) for x in manifest["parts"].values()) for key in ("lost_bytes", "text_bytes")
-    )
+    splits = manifest["parts"].values()
+    lost, total = (sum(x.get(key, 0) for x in splits) for key in ("lost_bytes", "text_bytes"))
     if not lost:
         return ""
-    advice = " Use a --tokenizer that knows this script, or one of bytes." if 100 * lost > whole else ""
+    advice = " Use a --tokenizer that knows this script, or one of bytes." if 100 * lost > total else ""
     return (
-        f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / whole:.2f} %), which became the unknown "
+        f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / total:.2f} %), which became the unknown "
         f"token or were dropped.{advice}"
     )
 
@@ -126,9 +122,7 @@ def data_error(
         return ValueError(
             f"the files for {empty} in {settings.source} have no document. Repair or remove them."
         )
-    separator = (
-        _suggest_separator(source, next(iter(source.names), "")) if isinstance(source, Files) else None
-    )
+    separator = _suggest_separator(source, next(iter(getattr(source, "names", ())), ""))
     return EmptySplit(
         f"none of the {total} documents went to the {empty} part. Use a {'larger' if documents['train'] else 'smaller'} "
         "--validation-fraction, or cut long "
@@ -146,9 +140,7 @@ def _advice(settings: Settings, source: Source, notes: Notes) -> str:
     place = notes.places[worst][0]
     if worst == _documents.TOO_LONG:
         # The place of a record is the name of its file and a number.
-        separator = (
-            _suggest_separator(source, re.sub(r":\d+\Z", "", place)) if isinstance(source, Files) else None
-        )
+        separator = _suggest_separator(source, re.sub(r":\d+\Z", "", place))
         cut = f"cut the text into documents by --separator '{separator}', or " if separator else ""
         return f"To read it, {cut}use --max-document-mb above {settings.max_document_mb:g}."
     if worst in (_documents.DAMAGED, _documents.BINARY):
@@ -165,8 +157,10 @@ def _advice(settings: Settings, source: Source, notes: Notes) -> str:
     return f"Look at {place}: the file may have another format than its name says."
 
 
-def _suggest_separator(source: Files, place: str) -> str | None:
+def _suggest_separator(source: Source, place: str) -> str | None:
     """Returns the --separator that cuts a long text file: empty lines, or else line ends."""
+    if not isinstance(source, Files):
+        return None
     if place not in source.names or source.kind(source.names.index(place)) != "text":
         return None
     head, _ = read_head(source.folder / place, source.encoding)

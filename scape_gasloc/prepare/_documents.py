@@ -76,11 +76,9 @@ class Notes:
         return {key: {"count": self.counts[key], "first": self.places[key]} for key in sorted(self.counts)}
 
 
-def documents(
-    block: Block, column: str, separator: str, limit_bytes: int, notes: Notes
-) -> Iterator[Document]:
-    """Yields a block's texts and chats, and notes empty and oversized ones. Raises ValueError if `column` is missing."""
-    for found in _raw_documents(block, column, separator, limit_bytes, notes):
+def documents(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Document]:
+    """Yields a block's texts and chats, and notes those empty or over `limit` bytes. A missing `column` is a ValueError."""
+    for found in _raw_documents(block, column, separator, limit, notes):
         place, text, broken, _ = found
         if isinstance(text, Chat):
             if broken:
@@ -93,7 +91,7 @@ def documents(
                 text, broken = text.replace("\0", "\ufffd"), True
         if not text or text.isspace():
             notes.add(EMPTY, place)
-        elif len(text) * 4 > limit_bytes and len(text.encode()) > limit_bytes:
+        elif len(text) * 4 > limit and len(text.encode()) > limit:
             notes.add(TOO_LONG, place)
         else:
             if broken:
@@ -111,9 +109,8 @@ def _decode_utf8(data: bytes) -> tuple[str, bool]:
 
 def _is_binary(data: bytes) -> bool:
     """Returns whether data has more zeros than a text after a crash, or one with fields of a fixed width."""
-    return b"\0" in data and (
-        4 * data.count(b"\0") > len(data) or 100 * len(_CONTROLS.findall(data)) > len(data)
-    )
+    size = len(data)
+    return b"\0" in data and (4 * data.count(b"\0") > size or 100 * len(_CONTROLS.findall(data)) > size)
 
 
 def _raw_documents(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Document]:
@@ -129,9 +126,8 @@ def _raw_documents(block: Block, column: str, separator: str, limit: int, notes:
             elif len(data) > limit:
                 notes.add(TOO_LONG, name)
             else:
-                yield Document(
-                    name, *(decode_source(data) if block.kind == "library" else _decode_utf8(data))
-                )
+                decode = decode_source if block.kind == "library" else _decode_utf8
+                yield Document(name, *decode(data))
     elif block.kind == "cells":
         for line, data in block.data:
             if data is None:
@@ -140,9 +136,8 @@ def _raw_documents(block: Block, column: str, separator: str, limit: int, notes:
                 yield from _parse_cell(data, f"{block.name}:{line}", column, limit, notes)
     elif block.kind == "rows":
         for number, data in enumerate(block.data, block.first):
-            yield from _parse_cell(
-                b"" if data is None else data, f"{block.name}:{number}", column, limit, notes
-            )
+            place = f"{block.name}:{number}"
+            yield from _parse_cell(b"" if data is None else data, place, column, limit, notes)
     elif block.kind == "records":
         for number, data in enumerate(_split_records(block.data, separator.encode()), block.first):
             yield Document(f"{block.name}:{number}", *_decode_utf8(data))
@@ -209,9 +204,8 @@ def _parse_json_record(data: bytes, column: str, place: str, notes: Notes) -> It
     is_answer = pair[:1] == [name]
     if is_asked and name in pair and not (is_answer and is_chat(record[name]) and len(record[name]) > 1):
         notes.add(BARE, place)
-    use = getattr(data, "use", None) or _splits.parse_split(
-        record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN)
-    )
+    split_column = find_column(record, _splits.COLUMN) or _splits.COLUMN
+    use = getattr(data, "use", None) or _splits.parse_split(record.get(split_column))
     found = Document(place, "", broken or record[name] != value.get(name), use)
     yield from _extract_document(record, name, is_answer and not is_asked, found, notes)
 

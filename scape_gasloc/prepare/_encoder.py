@@ -69,7 +69,7 @@ def split_of_text(text: bytes, validation_fraction: float) -> Split:
 class Encoder:
     """Converts blocks to tokens, as each worker process does.
 
-    A text above `long_bytes`, unless that is 0, is not put into one part: its end goes to validation. With `by_names`,
+    A text above `long_bytes`, unless that is 0, is not put into one split: its end goes to validation. With `by_names`,
     records that name their split are held out by it.
     """
 
@@ -119,16 +119,10 @@ class Encoder:
             lengths[split].append(len(document.ids) + 1)
             tokens[split] += lengths[split][-1]
             sizes[split] += len(document.text.encode())
-        parts = {
-            s: Part(
-                b"".join(ids[s]),
-                np.asarray(lengths[s], np.int64),
-                sizes[s],
-                np.concatenate(prompts[s]).reshape(-1, 2),
-                lost[s],
-            )
-            for s in SPLITS
-        }
+        parts = {}
+        for s in SPLITS:
+            masked = np.concatenate(prompts[s]).reshape(-1, 2)
+            parts[s] = Part(b"".join(ids[s]), np.asarray(lengths[s], np.int64), sizes[s], masked, lost[s])
         return Encoded(parts, notes)
 
     def _usable_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, str | Chat]]:
@@ -213,7 +207,11 @@ class Encoder:
     def _prompt_and_answer(self, chat: Chat, place: str) -> tuple[str, str]:
         """Returns a question and its answer as the two parts of one text, for a model that is to continue the first."""
         if not chat.is_pair:
-            raise _no_template_error(place)
+            raise ValueError(
+                f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Fine-tune a "
+                "chat model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. "
+                f"To teach a base model to chat, save it in a folder, and put a {TEMPLATE} there."
+            )
         question, answer = "\n\n".join(x["content"] for x in chat.messages[:-1]), chat.messages[-1]["content"]
         return question + "\n" * (not question[-1:].isspace() and not answer[:1].isspace()), answer
 
@@ -251,14 +249,6 @@ def _chunk_at_lines(text: str) -> Iterator[str]:
     while len(text) - start > _PIECE_CHARACTERS:
         yield text[start : (start := _line_before(text, start + _PIECE_CHARACTERS))]
     yield text[start:]
-
-
-def _no_template_error(place: str) -> ValueError:
-    return ValueError(
-        f"{place} has a chat, which needs the chat template of a model, but this tokenizer has none. Continue a chat "
-        "model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. To teach a "
-        f"base model to chat, save it in a folder, and put a {TEMPLATE} there."
-    )
 
 
 _encoder: Encoder

@@ -119,7 +119,6 @@ class Index:
         first, last = (self._pointers.count_below(position * width + 1) for position in (after, up_to))
         pointers = self._pointers.read(first, last)
         if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
-            pointers = pointers[
-                self._documents.read(*map(self._documents.count_below, (first, last))) - first
-            ]
+            sequences = self._documents.read(*map(self._documents.count_below, (first, last)))
+            pointers = pointers[sequences - first]
         return np.unique(pointers // width)

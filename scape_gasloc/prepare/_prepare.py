@@ -1,7 +1,7 @@
 """Makes token files from text. Several processes encode the documents of a source, which are written in their order.
 
 The output depends only on the source, the tokenizer and the settings. Every few seconds, everything so far is written to
-OUT/.unfinished, with the position in the source. However a call ends, the next one continues from there.
+OUT/.unfinished, with the position in the source. However a call ends, the next one resumes from there.
 """
 
 import collections
@@ -9,7 +9,6 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import hashlib
-import importlib.metadata
 import multiprocessing
 import os
 import pathlib
@@ -19,6 +18,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+from scape_gasloc._compat import package_version
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
@@ -49,7 +49,7 @@ def prepare(
     show: Show = lambda doing, state, source: None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> dict[str, Any] | None:
-    """Makes the token files, or continues an earlier call. Returns the manifest, or None if `should_stop` stopped it."""
+    """Makes the token files, or resumes an earlier call. Returns the manifest, or None if `should_stop` stopped it."""
     out = settings.out
     with _output_folder.lock(out) as work, contextlib.ExitStack() as stack:
         if settings.restart:
@@ -120,11 +120,11 @@ def _encode_source(
         state.save(settings.out / WORK / STATE)
 
     def is_enough() -> bool:
-        if isinstance(source, TokenFiles):  # They end by themselves, with a share for each part.
+        if isinstance(source, TokenFiles):  # They end by themselves, with a share for each split.
             return False
-        # Files for validation are read first, and whole.
-        parts = ("train",) if getattr(source, "validation", ()) else SPLITS
-        is_full = sum(state.text_bytes[x] for x in parts) >= settings.max_text_mb * 1e6
+        # Files for validation are read first, and in full.
+        splits = ("train",) if getattr(source, "validation", ()) else SPLITS
+        is_full = sum(state.text_bytes[x] for x in splits) >= settings.max_text_mb * 1e6
         return is_full or _diagnostics.has_too_many_faults(state.notes, state.documents)
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False
@@ -206,7 +206,7 @@ def _load_or_train_tokenizer(
 def _train_tokenizer(
     settings: Settings, source: Source, show: Show, should_stop: Callable[[], bool]
 ) -> Tokenizer | None:
-    """Trains a tokenizer on the training part of the source. Returns None if `should_stop` stopped it."""
+    """Trains a tokenizer on the training split of the source. Returns None if `should_stop` stopped it."""
     size = settings.tokenizer.removeprefix("train:")
     if not size.isdecimal():
         raise ValueError(
@@ -257,12 +257,5 @@ def _finalize_files(
         },
         "parts": parts,
         "notes": state.notes.as_json(),
-        "versions": {"python": platform.python_version()} | {name: _package_version(name) for name in names},
+        "versions": {"python": platform.python_version()} | {name: package_version(name) for name in names},
     }
-
-
-def _package_version(name: str) -> str | None:
-    try:
-        return importlib.metadata.version(name)
-    except importlib.metadata.PackageNotFoundError:
-        return None

@@ -42,7 +42,7 @@ class Settings:
     """The encoding of text that is not Unicode, such as cp1252 for Windows in Western Europe.
     UTF-8, UTF-16 and UTF-32 are always recognized."""
     validation_fraction: float = 0.01
-    """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same part.
+    """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same split.
     Files that are named for validation take its place. Of token files without those, the end of each is held out."""
     max_document_mb: float = 16.0
     """Leaves out longer documents, which bounds the memory."""

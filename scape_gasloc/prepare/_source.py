@@ -53,11 +53,9 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
     if settings.source == "stdlib":
         return _sources.stdlib(settings.limit_bytes)
     if path.exists():
-        column, separator, limit_bytes, *_ = settings.for_encoder
+        layout = settings.column, settings.unescaped_separator, settings.limit_bytes
         by_names = settings.split != _splits.ALL
-        return _sources.open_local(
-            path, column, separator, limit_bytes, settings.files, settings.encoding, by_names
-        )
+        return _sources.open_local(path, *layout, settings.files, settings.encoding, by_names)
     if _is_path(settings.source):
         raise not_found(path)
     if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):

@@ -56,13 +56,8 @@ class _Appender:
 class PartWriter:
     """Writes NAME.tokens, NAME.documents, and for chats NAME.prompts.
 
-    Args:
-      folder: the folder for the files.
-      name: "train" or "validation".
-      vocab_size: the size of the tokenizer's vocabulary.
-      tokens: the number of tokens that an earlier call committed, which are kept.
-      documents: the number of documents that it committed.
-      prompts: the number of runs of tokens that the loss leaves out among them.
+    `name` is "train" or "validation". `tokens`, `documents` and `prompts` count what an earlier call committed, which is
+    kept. A prompt is a run of tokens that the loss leaves out.
     """
 
     def __init__(
@@ -82,9 +77,8 @@ class PartWriter:
         if not documents:
             self._starts.add(bytes(8))
         self._prompts_path, self._prompt_count = folder / f"{name}{PROMPTS}", prompts
-        self._prompts = (
-            _Appender(self._prompts_path, HEADER_BYTES, 8 * (2 * prompts + 1)) if prompts else None
-        )
+        prompts_bytes = 8 * (2 * prompts + 1)
+        self._prompts = _Appender(self._prompts_path, HEADER_BYTES, prompts_bytes) if prompts else None
 
     def add(self, part: Part) -> None:
         ends = self.tokens + np.cumsum(part.lengths, dtype=np.int64)

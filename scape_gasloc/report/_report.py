@@ -106,9 +106,7 @@ def _swarm_table(run: RunResults) -> str:
 
 
 def _format_value(value: Any) -> str:
-    return (
-        ", ".join(f"{key} {item}" for key, item in value.items()) if isinstance(value, dict) else str(value)
-    )
+    return ", ".join(f"{k} {v}" for k, v in value.items()) if isinstance(value, dict) else str(value)
 
 
 def html_page(title: str, style: str, body: str) -> str:
@@ -222,9 +220,8 @@ def run_figure(run: RunResults) -> Figure:
 
 
 def _panel_applies(panel: Panel, run: RunResults) -> bool:
-    return (not panel.needs or _has_metric(run, panel.needs)) and not (
-        panel.unless and _has_metric(run, panel.unless)
-    )
+    is_excluded = panel.unless and _has_metric(run, panel.unless)
+    return (not panel.needs or _has_metric(run, panel.needs)) and not is_excluded
 
 
 def _metric_varies(run: RunResults, key: str) -> bool:

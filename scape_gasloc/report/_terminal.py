@@ -23,13 +23,9 @@ class PlainConsole(Console):
 
 def console_on(file: TextIO | None = None, **options: Any) -> PlainConsole:
     """Returns a console on `file` or stdout. It writes plain lines to a launcher's pseudo-terminal."""
-    return PlainConsole(
-        markup=False,  # a path may hold [/x] or :smile:
-        emoji=False,
-        file=file,
-        force_terminal=False if _is_launcher_pty(file or sys.stdout) else None,
-        **options,
-    )
+    is_terminal = False if _is_launcher_pty(file or sys.stdout) else None
+    # Markup is off, since a path may hold [/x] or :smile:.
+    return PlainConsole(markup=False, emoji=False, file=file, force_terminal=is_terminal, **options)
 
 
 def _is_launcher_pty(file: TextIO | None) -> bool:

@@ -61,9 +61,7 @@ def _table_row(run: RunResults) -> tuple[str, ...]:
 
 def _unfinished_run_row(run: RunResults) -> tuple[str, ...]:
     steps, losses = metrics.series(run.records, "loss_mean")
-    last: dict[str, Any] = next(
-        (record for record in reversed(run.records) if "tokens_per_sec" in record), {}
-    )
+    last: dict[str, Any] = next((r for r in reversed(run.records) if "tokens_per_sec" in r), {})
     validation = _validation_loss(run)
     return (
         run.label,
@@ -90,9 +88,8 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     for number, run in enumerate(runs):
         color = f"C{number % 10}"
         by_step.plot(*metrics.series(run.records, "loss_mean"), color=color)
-        validation.plot(
-            *metrics.series(run.records, "validation_loss"), color=color, marker="o", markersize=3
-        )
+        steps, losses = metrics.series(run.records, "validation_loss")
+        validation.plot(steps, losses, color=color, marker="o", markersize=3)
         for axes, over in [(by_bytes, "bytes_sent_total"), *zip(by_time, clocks, strict=True)]:
             # A single worker sends nothing, which a logarithmic axis cannot show.
             points = [r for r in run.records if "validation_loss" in r and r.get(over)]

@@ -25,7 +25,7 @@ class MetricsWriter:
     """Appends records to FOLDER/metrics.jsonl and FOLDER/tensorboard, and gives them to `trackers`.
 
     Args:
-      secs: how long the run has taken before now; each record tells its time from there on.
+      secs: how long the run has taken before now; each record reports its time from there on.
     """
 
     def __init__(
@@ -51,11 +51,7 @@ class MetricsWriter:
         self._file.write(_json.dumps(record) + "\n")
         self._file.flush()  # survives whatever ends the process
         # Lists with a number for each worker have no curve, and trackers have clocks of their own.
-        scalars = {
-            key: value
-            for key, value in record.items()
-            if key not in ("step", "secs") and not isinstance(value, list)
-        }
+        scalars = {k: v for k, v in record.items() if k not in ("step", "secs") and not isinstance(v, list)}
         for tracker in self._trackers:
             tracker.write(step, scalars)
 

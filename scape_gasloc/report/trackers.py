@@ -61,7 +61,7 @@ class Wandb:
         import wandb
 
         (folder / WANDB).mkdir(exist_ok=True)
-        identity = folder / WANDB / "id"  # so that a resumed run goes on in the same curves
+        identity = folder / WANDB / "id"  # so that a resumed run extends the same curves
         if not identity.exists():
             identity.write_text(uuid.uuid4().hex[:12])
         try:
@@ -123,10 +123,7 @@ def _wandb_error_message(error: Exception) -> str:
 
 def start(names: Sequence[str], folder: Path, settings: Mapping[str, Any]) -> list[Tracker]:
     """Starts the named trackers."""
-    return [
-        Wandb(folder, settings) if name == WANDB else _import_tracker(name)(folder, settings)
-        for name in names
-    ]
+    return [Wandb(folder, settings) if x == WANDB else _import_tracker(x)(folder, settings) for x in names]
 
 
 def _import_tracker(name: str) -> Callable[[Path, Mapping[str, Any]], Tracker]:

@@ -23,7 +23,7 @@ class Method:
     Attributes:
       name: shown in tables.
       make: makes an optimizer of scape_jax, which exchanges in every step, or an outer optimizer of gasloc_jax.
-      fragments: parts of the model, of which each round exchanges one.
+      fragments: the number of model fragments, of which each round exchanges one.
       bits: of `scape_jax.compress`, if that makes the exchange.
     """
 
@@ -75,12 +75,12 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         masks = wire.mask_bytes // max(workers - 1, 1)
         late, scattered = wire.all_gather_operand - masks, wire.reduce_scatter_operand
         return Exchange(wire.total_bytes, wire.all_reduce_operand, masks, late, scattered_bytes=scattered)
-    part = params
+    sent = params
     if method.fragments > 1:
         fragments = Fragments(method.fragments)
         fragments.check(params)
-        part = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
-    sent_bytes = optimizer.bytes_per_round(part, workers)
+        sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
+    sent_bytes = optimizer.bytes_per_round(sent, workers)
     return Exchange(sent_bytes, pool=optimizer.pool(workers), halves=not optimizer.mixer.payload.lossless)
 
 

@@ -2,7 +2,7 @@
 
 The paper has three dense results: two step times at 64 GPUs, and how well 4 to 64 GPUs scale. Three unknowns explain them:
 
-    secs = compute of a GPU's part  +  a time that no number of workers shortens  +  bytes of the ring / bandwidth
+    secs = compute of a GPU's shard  +  a time that no number of workers shortens  +  bytes of the ring / bandwidth
 
 Assumptions: compute is divided evenly over the GPUs, and differs between the two models like their operations; all GPUs have
 the same link rate inside and between machines; the fixed time is the same for both models; only the masks overlap with the

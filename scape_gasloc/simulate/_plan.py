@@ -14,13 +14,8 @@ from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
-from scape_gasloc.train._hardware import (
-    Device,
-    compression_secs,
-    flops_per_token,
-    update_secs,
-    whitening_secs,
-)
+from scape_gasloc.train import _hardware
+from scape_gasloc.train._hardware import Device, update_secs
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import make_outer
 
@@ -35,13 +30,8 @@ CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "d
 class Plan:
     """Predicts the step times of a planned run from its settings, network and devices.
 
-    Attributes:
-      config: settings of the run; those of the mesh are ignored.
-      workers: W.
-      network: links between the workers.
-      token_secs: seconds that one worker takes for a token in forward and backward pass.
-      device: used to estimate the update; None if `token_secs` includes it.
-      local_steps: H of the methods in rounds.
+    The mesh settings in `config` are ignored. `token_secs` is one worker's forward and backward time per token. `device` is
+    used to estimate the update, and is None if `token_secs` includes it. `local_steps` is H of the methods in rounds.
     """
 
     config: Config
@@ -61,9 +51,8 @@ class Plan:
         update = outer = 0.0
         if self.device is not None:
             update, outer = (update_secs(self.device, name, parameters) for name in (optimizer, "outer"))
-        return Machine(
-            forward_secs=secs / 3, backward_secs=secs * 2 / 3, update_secs=update, outer_secs=outer
-        )
+        forward, backward = secs / 3, secs * 2 / 3
+        return Machine(forward_secs=forward, backward_secs=backward, update_secs=update, outer_secs=outer)
 
     def predict(self, method: Method, workers: int | None = None, tokens: float | None = None) -> Prediction:
         """Predicts a step with `workers` workers and `tokens` tokens on each, by default those of the plan."""
@@ -76,19 +65,17 @@ class Plan:
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if config.optimizer.whiten and self.device is not None:
-            whitening = whitening_secs(self.device, config.model.build())
+            whitening = _hardware.whitening_secs(self.device, config.model.build())
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
         return self._predict_step(method_from_config(config), machine, self.workers, config.outer.delay)
 
     def _predict_step(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
         model = self.config.model.build()
         if method.bits and self.device is not None:
-            secs = cast(float, machine.update_secs) + compression_secs(self.device, model)
+            secs = cast(float, machine.update_secs) + _hardware.compression_secs(self.device, model)
             machine = dataclasses.replace(machine, update_secs=secs)
-        params = models.abstract_params(model)
-        return predict(
-            method, params, workers, self.network, machine, local_steps=self.local_steps, delay=delay
-        )
+        params, steps = models.abstract_params(model), self.local_steps
+        return predict(method, params, workers, self.network, machine, local_steps=steps, delay=delay)
 
     def curve(
         self, methods: Sequence[Method], workers: Sequence[int], *, strong: bool
@@ -101,7 +88,7 @@ class Plan:
 def secs_per_token(config: Config, device: Device, utilisation: float) -> float:
     """Returns a worker's forward and backward time per token, at this fraction of its devices' peak FLOP/s."""
     flops = utilisation * device.flops * config.mesh.devices / config.linked_workers
-    return flops_per_token(config.model.build(), config.data.length) / flops
+    return _hardware.flops_per_token(config.model.build(), config.data.length) / flops
 
 
 def method_from_config(config: Config) -> Method:
@@ -132,20 +119,20 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     return [*dense, *few_bits, *signs, *sparse, *rounds]
 
 
-def swarm_advice(plan: Plan, own: Prediction) -> list[str]:
+def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
     """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
     config, bits = plan.config, float(np.min(plan.network.upload_bits))
     is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
     if plan.workers < 3 or not (config.swarm.is_on or is_likely):
         return []
-    load = (plan.workers - 1) * own.sent_bytes * own.local_steps
-    secs, step_secs = 8 * load / bits, own.compute_secs + own.update_secs
+    load = (plan.workers - 1) * step.sent_bytes * step.local_steps
+    secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs
     needed = math.ceil(secs / step_secs)
     remedy = f" Let more members listen, send less, or use --outer.local_steps {needed}."
     return [
         f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
         f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
-        f"{step_secs * own.local_steps:,.1f} s of local steps." + remedy * (needed > own.local_steps)
+        f"{step_secs * step.local_steps:,.1f} s of local steps." + remedy * (needed > step.local_steps)
     ]
 
 
@@ -156,27 +143,25 @@ def curve_methods() -> list[Method]:
 
 
 def recommend(
-    rows: Sequence[Prediction], own: OptimizerConfig, has_room: Callable[[str, int], bool]
+    rows: Sequence[Prediction], optimizer: OptimizerConfig, has_room: Callable[[str, int], bool]
 ) -> tuple[Prediction, str]:
     """Returns the best method of docs/choosing.md and the reason. `has_room(name, bits)` tells whether one fits.
 
     This is the first in its order that spends a tenth of its step or less on exposed communication: later ones have little
     left to save, and differ more from dense training. If there is none, it is the fastest.
     """
-    dense = own.name if own.name in ("muon", "adams") else "adamw"
+    dense = optimizer.name if optimizer.name in ("muon", "adams") else "adamw"
     dense = "adams" if dense == "adamw" and not has_room(dense, 0) else dense
-    how = {dense: f"--optimizer.name {dense}" + " --optimizer.bits 0" * bool(own.bits)}
-    how |= {
-        f"{dense}_{n}bit": f"--optimizer.name {dense} --optimizer.bits {n}"
-        for n in (2, 1)
-        if has_room(dense, n)
-    }
-    whitened = "--optimizer.bits 0 " * bool(own.bits) + "--optimizer.whiten True"
+    how = {dense: f"--optimizer.name {dense}" + " --optimizer.bits 0" * bool(optimizer.bits)}
+    for bits in (2, 1):
+        if has_room(dense, bits):
+            how[f"{dense}_{bits}bit"] = f"--optimizer.name {dense} --optimizer.bits {bits}"
+    whitened = "--optimizer.bits 0 " * bool(optimizer.bits) + "--optimizer.whiten True"
     whitened += ", as --optimizer.bits would not fit" * (len(how) == 1)
     for name, density in (("onebit", 1), ("onebit_d0.25", 0.25)):
         how[name] = f"--optimizer.name onebit --optimizer.density {density} {whitened}"
     # No other method shards the parameters.
-    if own.sharded and any(row.method == "scape_d0.1" for row in rows):
+    if optimizer.sharded and any(row.method == "scape_d0.1" for row in rows):
         how = {"scape_d0.1": "--optimizer.density 0.1 --optimizer.whiten True"}
     else:
         how["gasloc_1peer_int8"] = "--outer.name gasloc --outer.payload_dtype int8"

@@ -13,7 +13,7 @@ from scape_gasloc import _json
 from scape_gasloc.report.progress import amount
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate._plan import DENSE, Plan, as_dict, curve_methods
-from scape_gasloc.simulate._scaling_plot import scaling_figure
+from scape_gasloc.simulate._scaling_plot import _plot_scaling
 from scape_gasloc.simulate._simulate import Comparison, Prediction
 
 COLUMNS = ("method", "step ms", "compute ms", "exposed ms", "update ms", "to dense", "sent")
@@ -26,18 +26,11 @@ GOAL = 0.15  # relative error of a prediction
 def plan_rows(rows: Sequence[Prediction]) -> list[tuple[str, ...]]:
     """Formats predictions as table rows that match `COLUMNS`. They must include dense AdamS."""
     dense = next(row for row in rows if row.method == DENSE.name)
-    return [
-        (
-            row.method,
-            *(
-                _format_ms(secs)
-                for secs in (row.step_secs, row.compute_secs, row.exposed_secs, row.update_secs)
-            ),
-            f"{dense.step_secs / row.step_secs:.2f}x",
-            amount(row.sent_bytes),
-        )
-        for row in rows
-    ]
+    table = []
+    for row in rows:
+        times = map(_format_ms, (row.step_secs, row.compute_secs, row.exposed_secs, row.update_secs))
+        table.append((row.method, *times, f"{dense.step_secs / row.step_secs:.2f}x", amount(row.sent_bytes)))
+    return table
 
 
 def curve_rows(curves: Mapping[str, Sequence[Prediction]]) -> list[tuple[str, ...]]:
@@ -83,9 +76,7 @@ def write_scaling(
     """Writes scaling.md, scaling.json and scaling.png, with `text` above the tables and optionally the paper's results."""
     methods, columns = curve_methods(), ("method", *(f"{w}" for w in workers))
     strong, weak = (dict(plan.curve(methods, workers, strong=kind)) for kind in (True, False))
-    versions = (
-        f"Python {platform.python_version()}, JAX {jax.__version__}, {datetime.date.today().isoformat()}"
-    )
+    versions = f"Python {platform.python_version()}, JAX {jax.__version__}, {datetime.date.today()}"
     all_tokens, worker_tokens = plan.config.tokens_per_step, plan.tokens()
     paragraphs = [
         "# Scaling",
@@ -107,4 +98,4 @@ def write_scaling(
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8", errors="replace")
     (folder / "scaling.json").write_text(_json.dumps(result, indent=1) + "\n")
-    scaling_figure(strong, weak, all_tokens, worker_tokens, title).savefig(folder / "scaling.png", dpi=110)
+    _plot_scaling(strong, weak, all_tokens, worker_tokens, title).savefig(folder / "scaling.png", dpi=110)

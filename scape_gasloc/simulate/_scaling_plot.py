@@ -8,7 +8,7 @@ from matplotlib.ticker import EngFormatter, FixedLocator, NullLocator, PercentFo
 from scape_gasloc.simulate._simulate import Prediction
 
 
-def scaling_figure(
+def _plot_scaling(
     strong: Mapping[str, Sequence[Prediction]],
     weak: Mapping[str, Sequence[Prediction]],
     tokens_per_step: int,

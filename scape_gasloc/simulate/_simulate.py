@@ -32,8 +32,6 @@ class Prediction:
     """Holds the mean time and bytes of one inner step. For a method in rounds, they are the step's share of a round.
 
     Attributes:
-      method: name of the method.
-      workers: W.
       local_steps: inner steps between two exchanges.
       compute_secs: forward and backward pass.
       exposed_secs: communication and waiting that no computation hides.
@@ -72,17 +70,13 @@ def simulate(
     """Simulates steps or rounds of a method, in which all workers start at the same time.
 
     Args:
-      method: a name in `METHODS`, or a Method of your own.
+      method: a name in `METHODS`, or a user-defined Method.
       params: parameters or their ShapeDtypeStructs.
-      workers: W.
       network, machine: each value holds for all workers, or is a tuple with one value for each.
       local_steps: H of a method in rounds, or H_i of each worker.
       delay: D of a method in rounds: the exchange runs during the next round's first D steps.
       repeats: steps or rounds to simulate; the default is 3 steps or 16 rounds.
       record: also record what each worker did when, for a picture.
-
-    Returns:
-      A Run.
 
     Raises:
       ValueError: the method is unknown, or a number is out of range.
@@ -189,7 +183,6 @@ def compare(
         update_secs and bytes_per_step; other keys are ignored. For a method in rounds, a cell may describe a round or an
         inner step, which its bytes show.
       params: parameters of the measured model or their ShapeDtypeStructs.
-      workers: W.
       network: everything but the bandwidth. The default `SOCKETS` is gloo over the links of scape-gasloc launch.
       machine: costs of messages, and whether masks are gathered during the compute; other values come from the cell.
 
@@ -221,10 +214,8 @@ def compare(
                 f"bytes_per_step, got {measured_bytes:,.0f}. Give the parameters and workers that were measured."
             )
         link = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
-        secs = (
-            simulate(method, params, workers, link, _with_timings(cell, machine), local_steps=steps).secs
-            / steps
-        )
+        timed = _with_timings(cell, machine)
+        secs = simulate(method, params, workers, link, timed, local_steps=steps).secs / steps
         rows.append(Comparison(method.name, float(cell["bandwidth"]), secs, float(cell["step_secs"])))
     return rows
 

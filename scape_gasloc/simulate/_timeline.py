@@ -30,7 +30,6 @@ class Run:
 
     Attributes:
       ends: (N, W), the time when each worker ended each step or round.
-      compute_secs, update_secs: time spent in these.
       idle_secs: time in which a worker neither computed nor moved its bytes as fast as its own links could.
       sent_bytes, received_bytes: bytes that passed each link.
       timeline: what each worker did when; empty unless recorded.
@@ -138,7 +137,8 @@ def run_rounds(
     With a delay of D, a round begins with the exchange of the last round's result, during its first D steps. The first round
     has no such result, and exchanges all the same.
     """
-    workers = links.workers
+    workers, pool, sent_bytes, halves = links.workers, exchange.pool, exchange.sent_bytes, exchange.halves
+    assert pool is not None
     of_step = machine.compute_secs(workers) + machine.secs("update", workers)
     outer, steps = machine.secs("outer", workers), np.asarray(local_steps, np.float64)
     now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
@@ -146,10 +146,10 @@ def run_rounds(
         if delay == 0:
             stepped = now + steps * of_step
             timeline.add_segments("local", now, stepped)
-            done = _simulate_gossip(links, stepped, exchange, number)
+            done = collectives.gossip_round(links, stepped, pool, number, sent_bytes, halves)
             timeline.add_exposed(stepped, done)
         else:
-            arrived = _simulate_gossip(links, now, exchange, number)
+            arrived = collectives.gossip_round(links, now, pool, number, sent_bytes, halves)
             timeline.add_segments("beside", now, arrived)
             first = now + delay * of_step
             timeline.add_segments("local", now, first)
@@ -162,8 +162,3 @@ def run_rounds(
         ends.append(now)
     update_secs = rounds * (steps * machine.secs("update", workers) + outer)
     return timeline.to_run(ends, rounds * steps * machine.compute_secs(workers), update_secs)
-
-
-def _simulate_gossip(links: Links, ready: np.ndarray, exchange: Exchange, number: int) -> np.ndarray:
-    assert exchange.pool is not None
-    return collectives.gossip_round(links, ready, exchange.pool, number, exchange.sent_bytes, exchange.halves)

@@ -106,14 +106,8 @@ def run(
     } | dict(environment or {})  # fmt: skip
     environment.pop("TRITON_INTERPRET", None)
     code = f"import {module}; {module}.main(*{arguments!r})"
-    done = subprocess.run(
-        [sys.executable, "-W", _KNOWN_WARNING, "-c", code],
-        cwd=ROOT,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=540,
-    )
+    command = [sys.executable, "-W", _KNOWN_WARNING, "-c", code]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=540)
     if done.returncode:
         raise RuntimeError(f"{module} failed:\n{done.stderr[-4000:]}")
     return [json.loads(line) for line in done.stdout.splitlines()]
@@ -123,9 +117,8 @@ def devices(count: int, target: str = H100) -> list[Any]:
     """Returns compile-only GPU devices. Call it in the subprocess that `run` starts."""
     from jax.experimental import topologies
 
-    return topologies.get_topology_desc(
-        platform="cuda", target_config=target, topology=f"1x1x{count}"
-    ).devices
+    topology = topologies.get_topology_desc(platform="cuda", target_config=target, topology=f"1x1x{count}")
+    return topology.devices
 
 
 def allow_cudnn() -> None:
@@ -140,10 +133,8 @@ def compiled(lowered: jax.stages.Lowered, count: int = 1) -> Any:
     """
     from jax.extend.backend import get_compile_options
 
-    gpus = devices(count)
-    options = get_compile_options(
-        num_replicas=1, num_partitions=count, device_assignment=np.arange(count)[None]
-    )
+    gpus, assignment = devices(count), np.arange(count)[None]
+    options = get_compile_options(num_replicas=1, num_partitions=count, device_assignment=assignment)
     options.executable_build_options.use_shardy_partitioner = True
     module = lowered.compiler_ir("stablehlo")
     return gpus[0].client.compile(module, _compat.device_list(gpus), options)

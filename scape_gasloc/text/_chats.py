@@ -128,11 +128,8 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
 def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     """Builds a chat from a record's chat or answer column. Raises InvalidChat."""
     # pandas writes NaN for an empty cell.
-    left = {
-        bare_name(key): x
-        for key, x in record.items()
-        if x is not None and not (isinstance(x, float) and math.isnan(x))
-    }
+    cells = ((key, x) for key, x in record.items() if not (isinstance(x, float) and math.isnan(x)))
+    left = {bare_name(key): x for key, x in cells if x is not None}
     value = left.pop(bare_name(name), None)
     if as_answer:
         turns = _qa_to_turns(left.pop(bare_name(qa_columns(record)[1]), None), value, left)
@@ -240,11 +237,8 @@ def _normalize_turn(turn: Any) -> dict[str, Any]:
         if thoughts := [x for x in content if x.get("type") in ("thinking", "reasoning")]:
             turn["reasoning_content"] = "".join(map(_part_text, thoughts))
         # Nothing reads these keys, so they are reported.
-        turn |= {
-            f"{key} of a part": True
-            for x in content
-            for key in without_none(x).keys() - {"type", "text", "thinking"}
-        }
+        unread = (key for x in content for key in without_none(x).keys() - {"type", "text", "thinking"})
+        turn |= {f"{key} of a part": True for key in unread}
         content = "".join(_part_text(x) for x in content if x not in thoughts)
     if isinstance(content, int | float):
         content = _to_text(content)

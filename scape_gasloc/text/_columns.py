@@ -74,9 +74,8 @@ def _is_text_type(kind: Any) -> bool:
     if types.is_dictionary(kind):  # pandas calls it a category.
         kind = kind.value_type
     strings = types.is_string, types.is_large_string, types.is_string_view
-    return any(
-        is_kind(kind) for is_kind in (*strings, types.is_binary, types.is_large_binary, types.is_binary_view)
-    )
+    binaries = types.is_binary, types.is_large_binary, types.is_binary_view
+    return any(is_kind(kind) for is_kind in (*strings, *binaries))
 
 
 def iter_texts(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) -> Iterator[bytes | None]:
@@ -128,7 +127,7 @@ def parquet_rows(path: pathlib.Path) -> int:
 
 
 def parquet_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Iterator[bytes | None]:
-    """Yields the column of text of a parquet file as `iter_texts` does. Each page of it has to be unpacked whole."""
+    """Yields the column of text of a parquet file as `iter_texts` does. Each page of it has to be unpacked in full."""
     import pyarrow.parquet
 
     parquet_column(path, column)
@@ -139,9 +138,8 @@ def parquet_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Ite
             group = file.metadata.row_group(number)
             if skip < group.num_rows:
                 chunks = map(group.column, range(group.num_columns))
-                size = sum(
-                    x.total_uncompressed_size for x in chunks if x.path_in_schema.split(".")[0] in columns
-                )
+                wanted = (x for x in chunks if x.path_in_schema.split(".")[0] in columns)
+                size = sum(x.total_uncompressed_size for x in wanted)
                 if group.num_rows == 1 and size > limit + ROW_SLACK:
                     yield TooLong()
                 else:

@@ -70,7 +70,7 @@ def _classify_error(error: csv.Error) -> Problem:
 
 
 def _skip_long_row(start: str, file: TextIO, dialect: dict[str, Any], in_quotes: bool) -> tuple[int, Problem]:
-    """Reads to the end of a row that goes on with `start`. Returns the number of lines, and the row's problem.
+    """Reads to the end of a row that continues with `start`. Returns the number of lines, and the row's problem.
 
     `csv` reads each piece alone, after a character that brings it to where the piece before has ended.
     """

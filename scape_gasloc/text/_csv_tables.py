@@ -73,13 +73,12 @@ def _guess_header(head: str) -> str:
 
 def fit_quoting(file: TextIO, name: str, table: Table, limit: int) -> Table:
     """Returns the layout with the quotes that fit all rows of the file."""
-    usual = {key: value for key, value in table.dialect.items() if key not in ESCAPED | UNQUOTED}
-    delimiter = usual["delimiter"]
+    base = {key: value for key, value in table.dialect.items() if key not in ESCAPED | UNQUOTED}
+    delimiter = base["delimiter"]
     is_tsv = delimiter in "\t|" or (delimiter == _NO_DELIMITER and suffixes(name)[0] in (".tsv", ".tab"))
-    rows = read_rows(file, usual, limit + ROW_SLACK)
-    return dataclasses.replace(
-        table, dialect=usual | detect_quoting(rows, delimiter, len(table.names), is_tsv)
-    )
+    rows = read_rows(file, base, limit + ROW_SLACK)
+    quoting = detect_quoting(rows, delimiter, len(table.names), is_tsv)
+    return dataclasses.replace(table, dialect=base | quoting)
 
 
 def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[int, bytes | None]]:
@@ -152,7 +151,7 @@ def _layout_from_rows(rows: list[list[str]], dialect: dict[str, Any], column: st
     """Returns the layout of the table with these first rows, or None if it has no such column."""
     filled = [row for row in rows if not _is_blank(row)]
     widths = collections.Counter(map(len, filled))
-    usual_width = max(widths, key=lambda width: (widths[width], width), default=0)
+    common_width = max(widths, key=lambda width: (widths[width], width), default=0)
     # The names of the columns fill more cells than the rows above them: titles and comments. A title may have more commas
     # than the table, so rows that do not fit do not count.
     cells_above = 0
@@ -165,10 +164,9 @@ def _layout_from_rows(rows: list[list[str]], dialect: dict[str, Any], column: st
         if cells_filled > cells_above and name is not None:
             regular = sum(_has_width(other, len(row)) for other in filled)
             has_chats = is_chat_column(name, row)
-            tables.append(
-                Table(dialect, tuple(row), number + 1, row.index(name), len(filled), regular, has_chats)
-            )
-        if _has_width(row, usual_width) and not row[0].startswith("#"):
+            table = Table(dialect, tuple(row), number + 1, row.index(name), len(filled), regular, has_chats)
+            tables.append(table)
+        if _has_width(row, common_width) and not row[0].startswith("#"):
             cells_above = max(cells_above, cells_filled)
     if tables:
         return max(tables, key=lambda table: (not table.has_chats, table.regular_rows))

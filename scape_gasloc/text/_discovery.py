@@ -2,20 +2,15 @@
 
 import collections
 import fnmatch
+import io
 import os
 import pathlib
 import re
 from collections.abc import Callable, Collection, Iterator
 from typing import Literal, TextIO
 
-from scape_gasloc.text import _chats, _csv_tables, _json_records
-from scape_gasloc.text._raw_files import (
-    Unreadable,
-    binary_format,
-    catch_corruption,
-    open_decompressed,
-    suffixes,
-)
+from scape_gasloc.text import _chats, _csv_tables, _json_records, _raw_files
+from scape_gasloc.text._raw_files import Unreadable, catch_corruption, suffixes
 from scape_gasloc.text._utf8 import as_text, open_utf8
 
 Kind = Literal["text", "lines", "json", "table", "parquet", "arrow"]
@@ -137,9 +132,8 @@ def _walk_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
             waiting += [path for name in folders if (path := pathlib.Path(parent, name)).is_symlink()]
             if "train.tokens" in files and parent != str(folder):  # An earlier call wrote this folder.
                 continue
-            yield from (
-                path for name in files if name[0] != "." and (path := pathlib.Path(parent, name)).is_file()
-            )
+            paths = (pathlib.Path(parent, name) for name in files if name[0] != ".")
+            yield from (path for path in paths if path.is_file())
 
 
 def _raise_walk_error(error: OSError) -> None:
@@ -197,8 +191,8 @@ def read_head(path: pathlib.Path, encoding: str = "") -> tuple[str, bool]:
 
 def check_text(path: pathlib.Path) -> None:
     """Raises if a file is of a well-known kind that is not plain text, such as a PDF."""
-    with catch_corruption(), open_decompressed(path) as (file, _):
-        kind = binary_format(file.read(512))
+    with catch_corruption(), _raw_files.open_decompressed(path) as (file, _):
+        kind = _raw_files.binary_format(file.read(512))
         if kind:
             raise Unreadable(
                 f"a source must be text, got {path}, which is {kind}. Save what is in it as text or CSV."
@@ -231,14 +225,12 @@ def is_auxiliary(name: str) -> bool:
 
 def _has_json_records(path: pathlib.Path, column: str, encoding: str) -> bool:
     head, complete = read_head(path, encoding)
-    found = _json_records.has_records(head, column)
+    found = _json_records.starts_with_a_record(io.StringIO(head), column)
     if found is not None or complete:
         return bool(found)
     # The first record is long, or other columns come before the text.
     is_named = _test_text(path, encoding, lambda file: _json_records.mentions_column(file, column))
-    return is_named and _test_text(
-        path, encoding, lambda file: _json_records.starts_with_a_record(file, column)
-    )
+    return is_named and _test_text(path, encoding, lambda f: _json_records.starts_with_a_record(f, column))
 
 
 def _as_explicit(column: str) -> str:

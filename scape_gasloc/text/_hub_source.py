@@ -1,7 +1,6 @@
 """Streams data sets from the Hugging Face hub, or from a folder with the same layout, without storing them."""
 
 import pathlib
-import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -24,15 +23,7 @@ class HubSource:
     `subset` is "" if there is only one. An empty `revision` means the newest commit, and the commit is recorded.
     """
 
-    def __init__(
-        self,
-        name: str,
-        subset: str,
-        split: str,
-        column: str,
-        revision: str = "",
-        limit_bytes: int = sys.maxsize,
-    ):
+    def __init__(self, name: str, subset: str, split: str, column: str, revision: str, limit_bytes: int):
         try:
             import datasets
         except ImportError as error:
@@ -71,8 +62,8 @@ class HubSource:
         first, done, row = position
         files = self._data.num_shards
         for index in range(first, files):
-            part = self._data.shard(num_shards=files, index=index)
-            for rows in batch_by_size(iter_texts(part.skip(done).iter(_ROWS), limit=self._limit_bytes)):
+            shard = self._data.shard(num_shards=files, index=index)
+            for rows in batch_by_size(iter_texts(shard.skip(done).iter(_ROWS), limit=self._limit_bytes)):
                 done, row = done + len(rows), row + len(rows)
                 yield Block("rows", self.name, row - len(rows) + 1, rows, (index, done, row), row)
             done = 0

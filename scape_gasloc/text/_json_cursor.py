@@ -64,7 +64,7 @@ class Cursor:
             except RecursionError as error:
                 raise self._syntax_error("values inside each other too deeply") from error
             except json.JSONDecodeError as error:
-                # Either the value goes on after the text that was read so far, or it is wrong.
+                # Either the value continues after the text that was read so far, or it is wrong.
                 open_string = error.msg.startswith("Unterminated string")
                 if open_string or error.pos > size - _CUT_CHARACTERS:
                     if held > self._limit + _CUT_CHARACTERS:

@@ -3,24 +3,13 @@
 Only one record is in memory at a time. Records are yielded unparsed, since the encoder processes parse them.
 """
 
-import io
 import json
 import re
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from scape_gasloc.text import _splits
-from scape_gasloc.text._chats import (
-    ADVICE,
-    ANSWERS,
-    COLUMNS,
-    DEFAULT_COLUMN,
-    EXTRAS,
-    bare_name,
-    chat_columns,
-    is_chat,
-    is_message,
-)
+from scape_gasloc.text import _chats, _splits
+from scape_gasloc.text._chats import ANSWERS, COLUMNS, DEFAULT_COLUMN, chat_columns, is_chat, is_message
 from scape_gasloc.text._columns import find_column, text_column
 from scape_gasloc.text._json_cursor import JSON, Cursor
 from scape_gasloc.text._raw_files import TooLong, Unreadable
@@ -30,11 +19,6 @@ _SEARCHED_CHUNKS = 256
 _GUESS_CHARACTERS = 2**22  # of a value, while the format is guessed
 _MAX_KEYS = 100  # that are kept of an object, for errors and to recognize a message
 _BY_LINES = "Save it with one record on each line, in pandas by to_json(orient='records', lines=True)."
-
-
-def has_records(head: str, column: str) -> bool | None:
-    """Returns whether text that starts with `head` is JSON whose first record has the column; None if it ends too early."""
-    return starts_with_a_record(io.StringIO(head), column)
 
 
 def starts_with_a_record(file: TextIO, column: str) -> bool | None:
@@ -107,7 +91,7 @@ def records(file: TextIO, name: str, column: str, limit: int) -> Iterator[bytes]
     if not count and finder.others:
         raise Unreadable(
             f"JSON must have objects with the text in {column!r}, got {', '.join(finder.others)[:200]} in {name}. "
-            + ADVICE.format("NAME")
+            + _chats.ADVICE.format("NAME")
         )
 
 
@@ -253,15 +237,13 @@ class _RecordScanner:
         keys = next(iter(columns.values()), {}).keys()
         if not keys or len(columns) < len(table) or any(x.keys() != keys for x in columns.values()):
             return None
-        first = {
-            name: next((cell for cell in x.values() if cell is not None), None) for name, x in columns.items()
-        }
+        first = {name: next((v for v in x.values() if v is not None), None) for name, x in columns.items()}
         name = text_column(first, self._column)
         if name is None or (isinstance(first[name], dict | list) and not is_chat(first[name])):
             return None
         return (json.dumps({name: x[key] for name, x in columns.items()}, ensure_ascii=False) for key in keys)
 
-    def _scan_members(self, is_whole: bool) -> Iterator[str | None]:
+    def _scan_members(self, is_parsed: bool) -> Iterator[str | None]:
         """Yields records from an object key by key, if it lacks the text column or is too large to parse at once."""
         cursor, keys = self._cursor, dict[str, None]()
         inner = has_column = is_record = yielded = False
@@ -297,10 +279,14 @@ class _RecordScanner:
                     yield record
                 if len(keys) < _MAX_KEYS:
                     keys[key] = None
-                if is_nested and not is_whole and len(columns) < _MAX_KEYS:
+                if is_nested and not is_parsed and len(columns) < _MAX_KEYS:
                     columns.append(key)
         self.split = outer
-        belong = [key for key in columns if bare_name(key) in (*EXTRAS, _splits.COLUMN)] if has_chats else []
+        belong = (
+            [key for key in columns if _chats.bare_name(key) in (*_chats.EXTRAS, _splits.COLUMN)]
+            if has_chats
+            else []
+        )
         if belong or (
             self._column == DEFAULT_COLUMN and not yielded and len(belong := chat_columns(columns)) == 2
         ):

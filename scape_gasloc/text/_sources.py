@@ -1,7 +1,7 @@
 """Reads text from files on this machine in blocks: text, JSON, tables, parquet and Arrow, compressed or not.
 
 A block is a few megabytes of documents that are not parsed yet, so memory use does not grow with a file. Where a block ends
-depends only on where it starts, so reading can continue after any block and gives the same blocks as without a break.
+depends only on where it starts, so reading can resume after any block and gives the same blocks as without a break.
 """
 
 import contextlib
@@ -14,32 +14,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, BinaryIO, Literal, Protocol
 
 from scape_gasloc.data import corpus
-from scape_gasloc.text import _csv_tables, _json_records, _splits
+from scape_gasloc.text import _csv_tables, _discovery, _json_records, _raw_files, _splits
 from scape_gasloc.text._columns import arrow_texts, parquet_column, parquet_rows, parquet_texts
-from scape_gasloc.text._discovery import (
-    PARQUET,
-    TABLES,
-    Kind,
-    NoText,
-    all_names,
-    check_text,
-    detect_format,
-    filter_by_glob,
-    is_auxiliary,
-    is_code_or_docs,
-    is_records,
-    is_text_name,
-    read_head,
-    select_files,
-)
-from scape_gasloc.text._raw_files import (
-    bytes_before,
-    catch_corruption,
-    open_decompressed,
-    skip,
-    split_blocks,
-    suffixes,
-)
+from scape_gasloc.text._discovery import Kind, filter_by_glob, is_auxiliary, is_records, is_text_name
+from scape_gasloc.text._raw_files import catch_corruption, open_decompressed, suffixes
 from scape_gasloc.text._utf8 import as_text, open_utf8
 
 Position = tuple[int, int, int]
@@ -69,7 +47,7 @@ class Block:
     read: int
     """How much of the source was read up to `after`, in stored bytes or rows."""
     split: corpus.Split | None = None
-    """The part that its documents go to, if the names of the files say so."""
+    """The split that its documents go to, if the names of the files say so."""
 
 
 class Source(Protocol):
@@ -115,7 +93,7 @@ class Files:
         self._before = list(itertools.accumulate(self.sizes, initial=0))
         self._kinds: dict[int, Kind] = {}
         for index, name in enumerate(names):
-            if suffixes(name)[0] in (PARQUET, *TABLES):
+            if suffixes(name)[0] in (_discovery.PARQUET, *_discovery.TABLES):
                 self._check_has_column(index)
 
     def _check_has_column(self, index: int) -> None:
@@ -130,7 +108,7 @@ class Files:
         """Returns the format of a file."""
         if index not in self._kinds:
             path = self.folder / self.names[index]
-            self._kinds[index] = detect_format(path, self.column, self.separator, self.encoding)
+            self._kinds[index] = _discovery.detect_format(path, self.column, self.separator, self.encoding)
         return self._kinds[index]
 
     def describe(self) -> dict[str, Any]:
@@ -152,13 +130,11 @@ class Files:
                 yield block
                 index = block.after[0]
                 continue
-            readers = {
-                "parquet": self._arrow_blocks,
-                "arrow": self._arrow_blocks,
-                "table": self._item_blocks,
-                "json": self._item_blocks,
-            }
-            read = readers.get(kind, self._delimited_blocks)
+            read = self._delimited_blocks
+            if kind in ("parquet", "arrow"):
+                read = self._arrow_blocks
+            elif kind in ("table", "json"):
+                read = self._item_blocks
             with catch_corruption() as intact:
                 for block in read(index, offset, line):
                     line = block.after[2]
@@ -177,7 +153,7 @@ class Files:
         if not offset or self.kind(index) == "parquet":
             return before
         with self._open_utf8(index) as (file, _):
-            return index, bytes_before(file, self._record_separator(index), line), line
+            return index, _raw_files.bytes_before(file, self._record_separator(index), line), line
 
     def _open_utf8(self, index: int) -> contextlib.AbstractContextManager[tuple[io.BufferedReader, BinaryIO]]:
         # A line of blanks looks like an empty one, so it separates documents, too.
@@ -211,8 +187,8 @@ class Files:
         """Yields lines of JSON, or the text between separators."""
         name, separator, lines = self.names[index], self._record_separator(index), self.kind(index) == "lines"
         with self._open_utf8(index) as (file, stored):
-            skip(file, offset)
-            for data, size in split_blocks(file, separator, self.limit_bytes, BLOCK_BYTES):
+            _raw_files.skip(file, offset)
+            for data, size in _raw_files.split_blocks(file, separator, self.limit_bytes, BLOCK_BYTES):
                 offset += size
                 count = 1 if data is None else data.count(separator)
                 kind = "too long" if data is None else "lines" if lines else "records"
@@ -239,12 +215,9 @@ class Files:
 
     def _table_layout(self, index: int) -> _csv_tables.Table | None:
         """Returns the layout of a table, or None if the file is empty."""
-        head, complete = read_head(self.folder / self.names[index], self.encoding)
-        return (
-            _csv_tables.require_layout(head, complete, self.column, self.names[index])
-            if head.strip()
-            else None
-        )
+        name = self.names[index]
+        head, complete = _discovery.read_head(self.folder / name, self.encoding)
+        return _csv_tables.require_layout(head, complete, self.column, name) if head.strip() else None
 
     def _detect_quoting(self, index: int, table: _csv_tables.Table) -> _csv_tables.Table:
         # Damage is reported when the rows are read.
@@ -289,20 +262,20 @@ def open_local(
     a folder that are named for validation are used as that, and those for testing are left in `Files.unread`.
     """
     if path.is_file():
-        check_text(path)
+        _discovery.check_text(path)
         return Files(path.parent, [path.name], column, separator, limit_bytes, encoding)
-    everything = all_names(path)
+    everything = _discovery.all_names(path)
     names = filter_by_glob(everything, pattern) if pattern else [*filter(is_text_name, everything)]
-    uses = _splits.infer_splits(names, is_records, is_code_or_docs) if by_names else {}
+    uses = _splits.infer_splits(names, is_records, _discovery.is_code_or_docs) if by_names else {}
     held_out = [x for x in names if uses.get(x, "train") != "train"]
     if not held_out:
-        names = select_files(path, column, pattern, encoding, everything)
+        names = _discovery.select_files(path, column, pattern, encoding, everything)
         return Files(path, names, column, separator, limit_bytes, encoding)
 
     def chosen(use: _splits.Use) -> list[str]:
         among = [x for x in names if uses[x] == use]
-        with contextlib.suppress(NoText):
-            return select_files(path, column, pattern, encoding, among)
+        with contextlib.suppress(_discovery.NoText):
+            return _discovery.select_files(path, column, pattern, encoding, among)
         return []
 
     train, any_records = chosen("train"), any(map(is_records, held_out))

@@ -90,11 +90,8 @@ def infer_splits(
     }
     has_train = any(len(words) == 1 for words in twins)  # something is named nothing but train
     # Among many pages, one is bound to be called like another with "-dev".
-    plain = [
-        x
-        for x, path in paths.items()
-        if path[-1] and not places[x] and (is_records(x) or len(names) <= _FEW_FILES)
-    ]
+    are_few = len(names) <= _FEW_FILES
+    plain = [x for x, path in paths.items() if path[-1] and not places[x] and (is_records(x) or are_few)]
     twins |= {context(paths[x], len(paths[x]) - 1, len(paths[x][-1])) for x in plain}
 
     def infer_split(name: str) -> Use:

@@ -36,7 +36,7 @@ _BLANK_LINES = re.compile(rb"\n(?:[ \t\f\v]|\xc2\xa0)+(?=\n)")
 _UNFINISHED_LINE = re.compile(rb"\n(?:[ \t\f\v]|\xc2\xa0?){0,99}\Z")
 # These bytes remain of a UTF-8 character that was cut in two.
 _CUT_CHARACTERS = re.compile(rb"[\xe0-\xef][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{1,2}")
-_USUAL = ("cp1252", "cp1250", "cp1251", "mac-roman")
+_COMMON = ("cp1252", "cp1250", "cp1251", "mac-roman")
 """The error prefers these to rarer encodings in which the text reads the same."""
 _SHOWN_READINGS, _SHOWN_BYTES, _SAMPLE_BYTES = 3, 80, 4000
 _ASCII = frozenset(range(128))
@@ -196,9 +196,8 @@ def _detect_utf16_or_32(data: bytes, complete: bool) -> str:
     best = (0, "")
     for encoding in _WIDE:
         try:
-            text = codecs.getincrementaldecoder(encoding)().decode(
-                head, complete and len(data) <= _WIDE_BYTES
-            )
+            decoder = codecs.getincrementaldecoder(encoding)()
+            text = decoder.decode(head, complete and len(data) <= _WIDE_BYTES)
         except UnicodeDecodeError:
             continue
         rare = sum(unicodedata.category(letter) in _RARE for letter in text if letter not in "\t\n\v\f\r")
@@ -235,11 +234,9 @@ def _unknown_encoding_message(name: str, line: int, data: bytes) -> str:
     readings: dict[str, str] = {}
     for encoding in _guess_encodings(sample):
         reading = sample.decode(encoding, "replace")
-        if reading not in readings or (encoding in _USUAL and readings[reading] not in _USUAL):
+        if reading not in readings or (encoding in _COMMON and readings[reading] not in _COMMON):
             readings[reading] = encoding
-    choices = (
-        f"\n  --encoding {encoding}: {shown.decode(encoding, 'replace')}" for encoding in readings.values()
-    )
+    choices = (f"\n  --encoding {codec}: {shown.decode(codec, 'replace')}" for codec in readings.values())
     return (
         f"text must be in UTF-8, UTF-16 or UTF-32, got other bytes in line {line} of {name}. Add the encoding in which this "
         "reads right, or another one (--encoding utf-8 replaces what it cannot read):"
@@ -253,13 +250,12 @@ def _guess_encodings(data: bytes) -> list[str]:
     try:
         import chardet
     except ImportError:
-        pass
-    else:
-        guesses = chardet.detect_all(data, encoding_era=chardet.EncodingEra.ALL)
-        for name in filter(None, (guess["encoding"] for guess in guesses)):
-            with contextlib.suppress(LookupError):  # Python does not know all of them.
-                names.append(codecs.lookup(name).name)
-    return [*names, *_USUAL]
+        return [*_COMMON]
+    guesses = chardet.detect_all(data, encoding_era=chardet.EncodingEra.ALL)
+    for name in filter(None, (guess["encoding"] for guess in guesses)):
+        with contextlib.suppress(LookupError):  # Python does not know all of them.
+            names.append(codecs.lookup(name).name)
+    return [*names, *_COMMON]
 
 
 def check_encoding(encoding: str) -> None:

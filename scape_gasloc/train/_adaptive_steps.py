@@ -19,7 +19,7 @@ ADAPT_EVERY, MAX_EVERY = 5, 40
 class Pace:
     """Tracks round timings, and chooses each worker's number of local steps.
 
-    The workers of one process, `own_workers` in this one, share its times.
+    The workers of one process share its timings. `own_workers` are the local ones.
     """
 
     def __init__(self, outer: OuterConfig, pool: gasloc_jax.Pool, own_workers: slice):
@@ -87,9 +87,8 @@ class Pace:
         """
         outer, steps = self._outer, np.median(secs[:, :, 0], axis=1).tolist()
         exchanges = self.link_secs(rounds, secs[:, :, 1]).tolist()
-        adapt = gasloc_jax.AdaptiveLocalSteps(
-            outer.steps_per_round, outer.fewest_steps, outer.steps_per_round
-        )
+        most = outer.steps_per_round
+        adapt = gasloc_jax.AdaptiveLocalSteps(most, outer.fewest_steps, most)
         self._step_secs, self._link_secs = steps, exchanges
         target_secs, before = adapt.common_target(steps, exchanges), self.local_steps
         self.local_steps = [
@@ -133,9 +132,7 @@ class Pace:
         self._step_secs, self._link_secs = list(state["step_secs"]), list(state["link_secs"])
         self._next_round, self._every = state["next_round"], state.get("every", ADAPT_EVERY)
         recent = state["secs"][self._local.start]
-        self._timings = [
-            (number, *times) for number, times in zip(state["timed_rounds"], recent, strict=True)
-        ]
+        self._timings = [(number, *secs) for number, secs in zip(state["timed_rounds"], recent, strict=True)]
 
     def _gather(self, recent: np.ndarray) -> np.ndarray:
         """Gathers each process's measurements and repeats them for its workers, as (W, *shape)."""

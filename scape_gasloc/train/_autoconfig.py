@@ -70,9 +70,8 @@ def pick_settings(config: Config, chosen: Collection[str], gpu: Device | None = 
         config, picked = update(config, values), picked | values
     # onebit has less than half the state.
     if picked.get("optimizer.bits") and not fits_with_checkpoint(config, gpu):
-        return {"optimizer.name": first.optimizer.name} | pick_settings(
-            first, {*chosen, "optimizer.name"}, gpu
-        )
+        rest = pick_settings(first, {*chosen, "optimizer.name"}, gpu)
+        return {"optimizer.name": first.optimizer.name} | rest
     return picked
 
 
@@ -150,11 +149,9 @@ def _chat_lengths(data: preflight.Data | None) -> np.ndarray:
 
 
 def _rows_per_file(data: preflight.Data | None, length: int) -> list[int]:
-    return (
-        RowLayout(data.train.files, length, None).sizes(short_rows=False)
-        if data
-        else [_MANY_TOKENS // length]
-    )
+    if not data:
+        return [_MANY_TOKENS // length]
+    return RowLayout(data.train.files, length, None).sizes(short_rows=False)
 
 
 def _epoch_tokens(config: Config, data: preflight.Data | None) -> int:
@@ -167,11 +164,11 @@ def _token_budget(config: Config, data: preflight.Data | None) -> int:
 
 
 def _pick_batch(config: Config, given: _Inputs) -> dict[str, Any]:
-    parts, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
+    shards, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
     fewest, most = (512, 1024) if _on_cpu(given.gpu) else (4096, 2**18)
     wanted, one_pass = _token_budget(config, given.data), _epoch_tokens(config, given.data)
     tokens = min(max(wanted / _STEPS, fewest), most, one_pass / 4)
-    return {"data.global_batch": parts * 2 ** max(0, math.floor(math.log2(tokens / (parts * length))))}
+    return {"data.global_batch": shards * 2 ** max(0, math.floor(math.log2(tokens / (shards * length))))}
 
 
 def _step_flops(config: Config) -> float:
@@ -190,7 +187,7 @@ def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
     steps = config.run.steps if "run.steps" in chosen else _STEPS if config.swarm.is_on else int(steps)
     if config.outer.name == "none":
         return {"run.steps": steps}
-    # A short run still gets ten rounds, and whole ones.
+    # A short run still gets ten rounds, all of full length.
     local = config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
     return {"run.steps": max(local, steps - steps % local), "outer.local_steps": local}
 

@@ -113,9 +113,7 @@ def _jit_warmup(devices: Sequence[jax.Device], groups: Sequence[Partition]) -> t
         return number
 
     places = np.arange(len(devices), dtype=np.int32)
-    numbers = jax.make_array_from_callback(
-        places.shape, NamedSharding(mesh, spec), lambda index: places[index]
-    )
+    numbers = jax.make_array_from_callback(places.shape, NamedSharding(mesh, spec), lambda i: places[i])
     mapped = jax.shard_map(exchange, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
     return jax.jit(mapped).lower(numbers).compile(), numbers
 

@@ -88,7 +88,7 @@ def estimate_memory(
         least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
         of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - left))
     gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
-    # A swarm member's first device holds three full models, however they are sharded: its own proposal, a peer's, and their
+    # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from.
     swarm = 12 * models.num_params(model) if config.swarm.is_on else 0
     return dataclasses.replace(of_one, swarm_bytes=swarm, other_bytes=on_gpu * int(gaps + _WORKSPACE_BYTES))
@@ -179,9 +179,8 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
-    has_kernels = (
-        kind.takes("implementation") and optimizer.implementation != "xla" and old_gpu_reason() is None
-    )
+    wants_kernels = kind.takes("implementation") and optimizer.implementation != "xla"
+    has_kernels = wants_kernels and old_gpu_reason() is None
     is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
     if config._bits:
         each = 14 if on_gpu else 16
@@ -321,9 +320,9 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
         counts.append(counts[-1] // 2)
     for workers in counts:
         for remat in sorted({config.model.build().remat, True}):
-            parts = workers * config.mesh.batch_parts // counts[0]
-            for accumulate in range(config.data.accumulate, batch // parts + 1):
-                if batch % (parts * accumulate):
+            shards = workers * config.mesh.batch_parts // counts[0]
+            for accumulate in range(config.data.accumulate, batch // shards + 1):
+                if batch % (shards * accumulate):
                     continue
                 wanted = {name: workers, "data.accumulate": accumulate, "model.remat": remat}
                 if _needed_bytes(update(config, wanted), gpu) <= available:

@@ -12,6 +12,7 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from _scape_common.arrays.digest import digest
+from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import PyTree
 from scape_gasloc.checkpoint._leaves import by_path
 
@@ -40,15 +41,11 @@ class ReplicaChecker:
         digests = np.asarray(self._program(list(leaves.values())))
         digests = digests.reshape(*self._mesh.devices.shape, len(leaves))
         for number, (path, spec) in enumerate(specs.items()):
-            split = {name for part in spec for name in (part if isinstance(part, tuple) else (part,))}
-            equal_along = tuple(i for i, name in enumerate(axes) if name not in split)
+            equal_along = tuple(i for i, name in enumerate(axes) if name not in axes_in(spec))
             of_leaf = digests[..., number]
             others = np.argwhere(of_leaf != _most_common(of_leaf, equal_along))
             if len(others):
-                places = [
-                    " ".join(f"{name} {i}" for name, i in zip(axes, place, strict=True))
-                    for place in others.tolist()
-                ]
+                places = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in others.tolist()]
                 return f"{path} differs on {', '.join(places[:4])}" + " and others" * (len(places) > 4)
         return None
 

@@ -50,9 +50,8 @@ def begin_run(
     def leave(number: int) -> None:
         # Until one step is done, everything is on disk already or can be made again.
         try:
-            progress.note(
-                f"stopped before the first {unit} was done: nothing is lost by that; {resume_hint(folder)}"
-            )
+            hint = resume_hint(folder)
+            progress.note(f"stopped before the first {unit} was done: nothing is lost by that; {hint}")
             progress.console.show_cursor(True)
             if others is not None:
                 others.close()

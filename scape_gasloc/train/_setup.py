@@ -10,6 +10,7 @@ import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
+from _scape_common.mesh.replica import is_spec
 from _scape_common.mesh.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
@@ -119,9 +120,7 @@ class Setup:
         if self.division is None:
             return NamedSharding(self.mesh, PartitionSpec())
         specs = models.param_specs(self.model, self.division)
-        return jax.tree.map(
-            lambda spec: NamedSharding(self.mesh, spec), specs, is_leaf=lambda x: isinstance(x, PartitionSpec)
-        )
+        return jax.tree.map(lambda spec: NamedSharding(self.mesh, spec), specs, is_leaf=is_spec)
 
     @property
     def batch_axes(self) -> tuple[str, ...]:

@@ -76,28 +76,29 @@ def devices_for(config: Config, available: int) -> int:
     """Returns how many of `available` devices a run uses. Its settings may ask for more.
 
     Raises:
-      ValueError: the workers cannot be spread evenly, or are told to share devices and cannot.
+      ValueError: the workers cannot be spread evenly, or are configured to share devices and cannot.
     """
-    mesh, (name, parts) = config.mesh, _distributed_axis(config)
+    mesh, size = config.mesh, config.linked_workers
+    name = "mesh.data" if config.outer.name == "none" else "mesh.worker"  # what is spread over the devices
     _check_may_share(config, 1)
     if mesh.workers_per_device == 1 or _needs_own_devices(config, 1):
         return mesh.devices
-    possible = [mesh.workers // devices for devices in range(parts, 0, -1) if parts % devices == 0]
+    possible = [mesh.workers // devices for devices in range(size, 0, -1) if size % devices == 0]
     if mesh.workers_per_device:
         each = min(mesh.workers_per_device, mesh.workers)
         if each not in possible:
             raise ValueError(
-                f"mesh.workers_per_device must spread {name} = {parts} evenly over the devices, got {each}. Use one of "
+                f"mesh.workers_per_device must spread {name} = {size} evenly over the devices, got {each}. Use one of "
                 f"{', '.join(map(str, sorted({1, *possible})))}."
             )
         return mesh.workers // each
     if available >= mesh.workers:
         return mesh.workers
-    fitting = largest_divisor(parts, available)
+    fitting = largest_divisor(size, available)
     if fitting < available:
         raise ValueError(
-            f"{name} must be divisible by the {available} devices that its workers share, got {parts}. Use --{name} "
-            f"{-(-parts // available) * available}, or --mesh.workers_per_device {mesh.workers // fitting} for {fitting} of "
+            f"{name} must be divisible by the {available} devices that its workers share, got {size}. Use --{name} "
+            f"{-(-size // available) * available}, or --mesh.workers_per_device {mesh.workers // fitting} for {fitting} of "
             "the devices."
         )
     return available
@@ -116,24 +117,17 @@ def vmaps_workers(config: Config, on_gpu: bool) -> bool:
     if config.mesh.together is not None:
         return config.mesh.together
     model, tokens = config.model.build(), config.tokens_per_step // config.data.accumulate
-    of_token = (
-        model.n_layers * (32 * model.width + 4 * model.n_heads * config.data.length) + 3 * model.vocab_size
-    )
+    per_layer = 32 * model.width + 4 * model.n_heads * config.data.length
+    of_token = model.n_layers * per_layer + 3 * model.vocab_size
     return not on_gpu and config.outer.name == "none" and tokens * of_token <= _FEW_ACTIVATIONS
 
 
 def _cpu_device_count(config: Config, available: int) -> int:
     """Returns how many virtual CPU devices a run uses. Some may stay idle, leaving their cores to the others."""
     if available < config.mesh.workers:
-        available = (
-            1 if vmaps_workers(config, on_gpu=False) else largest_divisor(config.linked_workers, available)
-        )
+        is_vmapped = vmaps_workers(config, on_gpu=False)
+        available = 1 if is_vmapped else largest_divisor(config.linked_workers, available)
     return devices_for(config, available)
-
-
-def _distributed_axis(config: Config) -> tuple[str, int]:
-    """Returns the name and size of the mesh setting that is spread over devices: workers, or islands in rounds."""
-    return "mesh.data" if config.outer.name == "none" else "mesh.worker", config.linked_workers
 
 
 def _needs_own_devices(config: Config, processes: int) -> str | None:

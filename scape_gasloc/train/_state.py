@@ -47,10 +47,8 @@ class State:
     @property
     def bytes_so_far(self) -> dict[str, float]:
         """Returns the cumulative byte counts for metrics.jsonl."""
-        return {
-            "bytes_sent_total": self.totals["bytes_sent"],
-            "dense_bytes_total": self.totals["dense_bytes"],
-        }
+        totals = self.totals
+        return {"bytes_sent_total": totals["bytes_sent"], "dense_bytes_total": totals["dense_bytes"]}
 
     @property
     def simulated_time(self) -> dict[str, float]:
@@ -145,14 +143,12 @@ def restore(
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
     if back is None:
         notes = (saved.told, change_of_rate(saved.config, setup.config, saved.step))
-        note_for_user = "\n".join(filter(None, notes))
+        text = "\n".join(filter(None, notes))
     else:
         totals["rollbacks"] = back.rollbacks + 1
         left_out = back.data_state["step"] - saved.data_state["step"]
-        note_for_user = (
-            f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
-        )
-    return State(saved.step, saved.params, saved.opt_state, loader, totals, told=note_for_user, method=method)
+        text = f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
+    return State(saved.step, saved.params, saved.opt_state, loader, totals, told=text, method=method)
 
 
 def abstract_state(setup: Setup) -> tuple[Any, Any]:

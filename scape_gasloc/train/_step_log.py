@@ -108,9 +108,8 @@ class RunLog:
         if done:
             last = max(self._seen_done.values(), default=self._done[1])
             now = time.perf_counter() - self._paused_secs
-            self._seen_done |= {
-                step: last + (now - last) * (i + 1) / len(done) for i, step in enumerate(done)
-            }
+            for i, step in enumerate(done):
+                self._seen_done[step] = last + (now - last) * (i + 1) / len(done)
 
     def _await_oldest_step(self) -> None:
         jax.block_until_ready(self._in_flight[0][1])

@@ -49,7 +49,7 @@ def _trial_settings(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
     # So few steps have no warm-up, and the peak would make the loss jump.
     if config.schedule.end_learning_rate:
         short["schedule.learning_rate"] = short[_END] = config.schedule.end_learning_rate
-    short |= {"run.folder": ""}  # the real run still needs its own
+    short |= {"run.folder": ""}  # The real run still needs its folder.
     short |= {"data.length": min(_LENGTH, config.data.length), "data.accumulate": 1, "data.global_batch": 2}
     short |= {"outer.local_steps": 2, "mesh.data": 1} if in_rounds else {}
     for shift in range(layers.bit_length()):

@@ -134,8 +134,8 @@ class MemberRounds(Rounds):
         }
 
     def get_state(self) -> dict[str, Any]:
-        own = {"slot": self._swarm.slot, "lineage": self._swarm.lineage, "proposals": dict(self._outcomes)}
-        return super().get_state() | own
+        member = {"slot": self._swarm.slot, "lineage": self._swarm.lineage, "proposals": dict(self._outcomes)}
+        return super().get_state() | member
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         super().set_state(state)

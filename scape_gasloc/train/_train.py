@@ -45,8 +45,8 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
     folder cannot be written, the run ends with exit code 74 and keeps the intact checkpoints. A run in which nothing
     was finite, or whose final validation loss is not, ends with exit code 1.
 
-    After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead goes
-    back to the last checkpoint before them, and on with the data after them.
+    After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead
+    rolls back to the last checkpoint before them, and resumes with the data after them.
     """
     folder = place(folder)
     with contextlib.ExitStack() as stack:
@@ -78,7 +78,7 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         return outcome
     try:
         if isinstance(result, Outcome):
-            _live_report.write(files)
+            _live_report.try_write_report(files)
         else:
             outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
@@ -121,12 +121,10 @@ def _attempt(
                 f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
                 "Use a larger --run.steps to continue."
             )
-        saved_summary = (
-            from_first(lambda: _read_or_empty(files / report.SUMMARY_FILE)) if state.step == total else ""
-        )
-        if saved_summary:
+        path = files / report.SUMMARY_FILE
+        if state.step == total and (saved := from_first(lambda: path.read_text() if path.exists() else "")):
             note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
-            summary = _json.loads(saved_summary)
+            summary = _json.loads(saved)
             return _final_outcome(folder, total, summary["validation_loss"], summary if is_first() else None)
         stack.callback(state.method.leave)
         try:
@@ -144,15 +142,12 @@ def _attempt(
                     metrics.truncate_after(files / metrics.METRICS_FILE, -1)
                 if resume:  # not earlier: some settings may be new, and the checkpoint had to fit them
                     runs.save_config(config, files)
-                writer = stack.enter_context(
-                    metrics.MetricsWriter(
-                        files,
-                        start_step=state.step,
-                        tensorboard=config.log.tensorboard,
-                        trackers=trackers.start(config.log.trackers, files, dotted(config)),
-                        secs=time.perf_counter() - began + state.totals["secs"],
-                    )
+                started = trackers.start(config.log.trackers, files, dotted(config))
+                secs, board = time.perf_counter() - began + state.totals["secs"], config.log.tensorboard
+                writer = metrics.MetricsWriter(
+                    files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
                 )
+                stack.enter_context(writer)
             loop = Loop(run, state, checkpoints, writer, began)
             streak = loop.steps()
             if streak is not None and loop.can_roll_back(streak):
@@ -164,7 +159,3 @@ def _attempt(
         except OSError as error:
             raise explain_save_error(folder, checkpoints.steps, error) from error
     return end if isinstance(end, Outcome) else (state, end)
-
-
-def _read_or_empty(path: Path) -> str:
-    return path.read_text() if path.exists() else ""

@@ -26,14 +26,9 @@ def validate(
     method = state.method or setup.method  # a State made by hand may have none
     local_rows = _validation_batches(setup, batches, jax.process_index(), jax.process_count())
     params = method.model(state.params, state.opt_state)
+    mesh, axes = setup.step.workers, setup.batch_axes
     result = evaluate(
-        setup.model,
-        params,
-        local_rows,
-        setup.step.workers,
-        setup.batch_axes,
-        division=setup.division,
-        should_stop=should_stop,
+        setup.model, params, local_rows, mesh, axes, division=setup.division, should_stop=should_stop
     )
     if result is None:
         return None

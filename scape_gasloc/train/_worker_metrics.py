@@ -34,7 +34,7 @@ class WorkerFigures:
         return self.program(per_worker, state.steps, state.skipped, skipped_steps(state))
 
     def collect(self, window: list[dict[str, jax.Array]], note: Callable[[str], Any]) -> list[dict[str, Any]]:
-        """Gathers one record per round. `note` is told the first time that a worker drops a round or skips steps.
+        """Gathers one record per round. `note` is called the first time that a worker drops a round or skips steps.
 
         Communicates 28 bytes a worker and round.
         """
@@ -67,11 +67,9 @@ class WorkerFigures:
             self._reported.add(n)
 
 
-def _add_counters(
-    per_worker: dict, steps: jax.Array, dropped: jax.Array, skipped: jax.Array
-) -> dict[str, Any]:
+def _add_counters(metrics: dict, steps: jax.Array, dropped: jax.Array, skipped: jax.Array) -> dict[str, Any]:
     """Adds counts over the whole run: dropped rounds, and steps that the inner optimizer skipped and took."""
-    return per_worker | {"skipped": dropped, "skipped_steps": skipped, "updates": steps - skipped}
+    return metrics | {"skipped": dropped, "skipped_steps": skipped, "updates": steps - skipped}
 
 
 def skipped_steps(state: Any) -> jax.Array:

@@ -39,11 +39,11 @@ def prepare_devices(
       ValueError: there are too few devices, or those of the platform do not work.
     """
     devices = workers * islands * devices_of_worker
-    parts, name = (workers, "mesh.data") if islands == 1 else (islands, "mesh.worker")
-    if parts % processes:
+    size, name = (workers, "mesh.data") if islands == 1 else (islands, "mesh.worker")
+    if size % processes:
         raise ValueError(
-            f"{name} must be divisible by the processes, {processes}, got {parts}. Use "
-            f"{-(-parts // processes) * processes}, or another number of processes."
+            f"{name} must be divisible by the processes, {processes}, got {size}. Use "
+            f"{-(-size // processes) * processes}, or another number of processes."
         )
     local_devices = devices // processes
     _extend_timeouts()
@@ -141,7 +141,7 @@ def make_mesh(
         if needed > processes * min(map(len, by_process)):
             advice = "Call prepare_devices before the first use of JAX."
             raise ValueError(_too_few_devices(workers, islands or 1, fsdp * tensor, advice))
-        devices = [d for own in by_process for d in own[: -(-needed // processes)]][:needed]
+        devices = [d for local in by_process for d in local[: -(-needed // processes)]][:needed]
     sizes = {axis_name: workers}
     if islands is not None:
         sizes = {WORKER_AXIS: islands, **sizes}

@@ -89,7 +89,7 @@ class Method(Protocol):
         """Returns the bytes sent in step `step`, or that step's share of its round."""
 
     def skipped(self, opt_state: OptState) -> int:
-        """Returns the number of steps that all workers skipped together, or 0 if each counts its own."""
+        """Returns the number of steps that all workers skipped together, or 0 if they count locally."""
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
         """Returns an error message if all `step` steps were skipped. All processes must call it."""
@@ -196,13 +196,9 @@ class DataParallel(Method):
     def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
         # While the density falls, the steps need another program than afterwards. Compiled in the background, the second
         # program does not interrupt the run.
-        return self._setup.step.compile_ahead(
-            params,
-            opt_state,
-            batch,
-            steps=left,
-            on_wait=lambda: self._note("the density is final: waiting until its program is compiled ..."),
-        )
+        text = "the density is final: waiting until its program is compiled ..."
+        step = self._setup.step
+        return step.compile_ahead(params, opt_state, batch, steps=left, on_wait=lambda: self._note(text))
 
     def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return jax.device_get(window)

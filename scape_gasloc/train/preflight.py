@@ -50,9 +50,7 @@ def check(config: Config) -> None:
 
 def lacking_source(config: Config) -> str | None:
     """Returns the first folder of `data.source` that lacks token files, or None."""
-    return next(
-        (source for source in config.data.sources if source != "stdlib" and _missing_files(source)), None
-    )
+    return next((x for x in config.data.sources if x != "stdlib" and _missing_files(x)), None)
 
 
 def _missing_files(source: str) -> list[str]:
@@ -61,9 +59,7 @@ def _missing_files(source: str) -> list[str]:
 
 def has_chats(config: Config) -> bool:
     """Returns whether any of the run's sources contains chats."""
-    return any(
-        (place(source) / f"train{PROMPTS}").is_file() for source in config.data.sources if source != "stdlib"
-    )
+    return any((place(x) / f"train{PROMPTS}").is_file() for x in config.data.sources if x != "stdlib")
 
 
 def missing_data(config: Config) -> str | None:
@@ -79,15 +75,12 @@ def missing_data(config: Config) -> str | None:
             f"{', ...' * (len(others) > 3)}.\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
             f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
         )
-    out, copy = (
-        (quoted(folder), "") if isinstance(folder, Path) else ("FOLDER", f" Then copy FOLDER to {folder}.")
-    )
+    is_local = isinstance(folder, Path)
+    out, copy = (quoted(folder), "") if is_local else ("FOLDER", f" Then copy FOLDER to {folder}.")
+    command = here(f"scape-gasloc prepare --source TEXT --out {out}")
     return (
         f"there is no {' and no '.join(missing)} in {folder}, which --data.source names.\n    "
-        + here(
-            f"Make the token files from your text: scape-gasloc prepare --source TEXT --out {out}, with a --tokenizer "
-        )
-        + f"of at most {vocabulary} ids.{copy}\n    "
+        f"Make the token files from your text: {command}, with a --tokenizer of at most {vocabulary} ids.{copy}\n    "
         "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in text."
     )
 
@@ -95,11 +88,8 @@ def missing_data(config: Config) -> str | None:
 def _unprepared_files(source: Path) -> list[str]:
     """Lists the files at a path or prefix, unless it is a folder that `prepare` has written to."""
     if not source.is_dir():
-        return sorted(
-            x.name
-            for x in source.parent.glob(f"{glob.escape(source.name)}*")
-            if x == source or x.suffix == ".bin"
-        )
+        matches = source.parent.glob(f"{glob.escape(source.name)}*")
+        return sorted(x.name for x in matches if x == source or x.suffix == ".bin")
     names = [x.name for x in itertools.islice(source.rglob("*"), 1000) if x.is_file() and x.name[0] != "."]
     is_ours = (source / ".unfinished").exists() or any(name.endswith(".tokens") for name in names)
     return [] if is_ours else sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))

@@ -1,9 +1,9 @@
 """Trains in rounds: each island takes local steps, and then an outer optimizer (gasloc_jax) synchronizes them.
 
-Data: the global batch of each nominal step is divided among the workers, so no two of them read the same sequence in an
+Data: the global batch of each nominal step is sharded over the workers, so no two of them read the same sequence in an
 epoch. A round reads all rows up to the largest number of local steps at once. A worker that takes fewer steps leaves the
 rest of its rows out, which `sequences_left_out` counts. The position of the data is that of the last row read for any
-worker, so a resumed run reads on exactly there.
+worker, so a resumed run continues exactly there.
 """
 
 import functools
@@ -165,7 +165,7 @@ class Rounds(Method):
         return [record | more for record, more in zip(records, known, strict=True)]
 
     def skipped(self, opt_state: OptState) -> int:
-        return 0  # each worker counts its own, which `collect` adds up
+        return 0  # Each worker keeps a local count, which `collect` adds up.
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
@@ -221,15 +221,9 @@ class Rounds(Method):
         state = opt_state._replace(params=params)
         spread = {"consensus_distance": float(self._round.consensus_distance(state))}
         if self._outer.evaluate_workers:
+            mesh_and_axes, division = (self._round.workers, WORKER_AXIS, AXIS_NAME), division_of(self._config)
             losses = evaluate_each(
-                self._model,
-                params,
-                batches,
-                self._round.workers,
-                WORKER_AXIS,
-                AXIS_NAME,
-                division=division_of(self._config),
-                should_stop=should_stop,
+                self._model, params, batches, *mesh_and_axes, division=division, should_stop=should_stop
             )
             if losses is None:
                 return None

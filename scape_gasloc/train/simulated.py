@@ -42,17 +42,15 @@ def make_steps(
 
     def worker_step(state: Simulated, batch: Batch) -> tuple[Simulated, jax.Array]:
         loss, grads = jax.value_and_grad(loss_fn)(state.params, batch)
-        updates, local = tx.update(
-            grads, _map_local(lambda x: x[0], state.opt_state, axis_name), state.params, value=loss
-        )
+        local = _map_local(lambda x: x[0], state.opt_state, axis_name)
+        updates, local = tx.update(grads, local, state.params, value=loss)
         local = _map_local(lambda x: jnp.expand_dims(x, 0), local, axis_name)
         return Simulated(optax.apply_updates(state.params, updates), local), jax.lax.pmean(loss, axis_name)
 
     def step(state: Simulated, batch: Batch) -> tuple[Simulated, jax.Array]:
         mesh, specs = _one_device_mesh(num_workers, axis_name), scape_jax.state_specs(state, axis_name)
-        return shared_map(worker_step, mesh, (specs, PartitionSpec(axis_name)), (specs, PartitionSpec()))(
-            state, batch
-        )
+        mapped = shared_map(worker_step, mesh, (specs, PartitionSpec(axis_name)), (specs, PartitionSpec()))
+        return mapped(state, batch)
 
     return jax.jit(functools.partial(jax.lax.scan, step), donate_argnums=0)
 

@@ -31,18 +31,16 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
     optimizer, device = config.optimizer._title + density, setup.mesh.devices.flat[0].device_kind
-    divided = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
-    devices = f" x {divided}{device}"
+    sharding = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
+    devices = f" x {sharding}{device}"
     if setup.workers_per_device > 1:
         devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
     start = config.checkpoint.parameters_from
     name = start or config.model.preset
+    dtype = f", computed in {setup.model.dtype}" if start else ""
     rows = [
         ("run", f"{folder}" + (f", resuming from step {step}" if step else "")),
-        (
-            "model",
-            f"{name}, {setup.parameters:,} parameters" + f", computed in {setup.model.dtype}" * bool(start),
-        ),
+        ("model", f"{name}, {setup.parameters:,} parameters{dtype}"),
         *([("start", f"parameters of {state.source}")] if state.source else []),
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
@@ -53,32 +51,21 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
         if wire.total_bytes:
             sent += f" ({wire.dense_total_bytes / wire.total_bytes:.1f}x fewer)"
-        rows += [
-            ("workers", f"{mesh.data}{devices}"),
-            ("optimizer", optimizer),
-            ("exchange", sent),
-        ]
+        rows += [("workers", f"{mesh.data}{devices}"), ("optimizer", optimizer), ("exchange", sent)]
     if config.link.rates:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
-    if warning := config.optimizer.decay_warning():
-        rows.append(("WARNING", warning))
-    rows += [("WARNING", warning) for warning in idle_words(config)]
+    warnings = [config.optimizer.decay_warning(), *idle_words(config)]
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
-        rows.append(
-            ("WARNING", f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
-        )
+        warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
     if not config.swarm.is_on and config.swarm != SwarmConfig():
-        rows.append(
-            ("WARNING", "this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
-        )
+        warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
+    rows += [("WARNING", warning) for warning in warnings if warning]
+    tensorboard = f", tensorboard --logdir {quoted(folder)}" if config.log.tensorboard else ""
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
         *([("rate", f"{config.schedule.learning_rate:g} at its peak")] if start else []),
         ("memory", f"about {estimate_memory(config, devices=setup.mesh.size)}"),
-        (
-            "curves",
-            f"{folder / REPORT_FILE}" + f", tensorboard --logdir {quoted(folder)}" * config.log.tensorboard,
-        ),
+        ("curves", f"{folder / REPORT_FILE}{tensorboard}"),
     ]
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
@@ -121,10 +108,8 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[s
         rows.append(
             ("fragments", f"{outer.fragments}, of which a round sends one: {a_round} in place of the above")
         )
-    if config.run.steps % steps:
-        rows.append(
-            ("last round", f"{config.run.steps % steps} steps, which are left after the whole rounds")
-        )
+    if left := config.run.steps % steps:
+        rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
     return rows
 
 

@@ -6,7 +6,7 @@ import pytest
 import tokenizers
 from tokenizers.processors import ByteLevel, RobertaProcessing, Sequence, TemplateProcessing
 
-from scape_gasloc.data import _exported_tokenizer, _fast_tokenizer
+from scape_gasloc.data import _fast_tokenizer, _hf_metadata
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 
 MARKS = [("<s>", 260), ("<|endoftext|>", 0)]
@@ -44,7 +44,7 @@ def test_no_token_is_added_to_a_prompt(kind, plain, tmp_path):
     assert of_hub.beginning == beginning
 
     out = tmp_path / "out"
-    _exported_tokenizer.save(of_hub, out)
+    _hf_metadata.save_tokenizer(of_hub, out)
     again, ids = get_tokenizer(out), of_hub.encode("a text").tolist()
     assert as_transformers_reads(out, "a text") == again.encode("a text").tolist() == ids
     assert (again.name, again.beginning) == (of_hub.name, ())  # a run can start from it with the same data
@@ -58,13 +58,13 @@ def test_exported_tokenizer_name_applies_only_to_its_file(plain, tmp_path):
     changed = json.loads(plain._files["tokenizer.json"])
     changed["post_processor"] = json.loads(ADDING["behind"][0].__getstate__())
     before = _fast_tokenizer.FastTokenizer({"tokenizer.json": json.dumps(changed).encode()}, "test")
-    _exported_tokenizer.save(before, tmp_path)
+    _hf_metadata.save_tokenizer(before, tmp_path)
     assert get_tokenizer(tmp_path).name == before.name
     (tmp_path / "tokenizer.json").write_text(json.dumps(changed | {"normalizer": {"type": "NFC"}}))
     assert get_tokenizer(tmp_path).name != before.name
 
 
 def test_the_byte_tokenizer_stays_what_it_is(tmp_path):
-    _exported_tokenizer.save(ByteTokenizer(), tmp_path)
+    _hf_metadata.save_tokenizer(ByteTokenizer(), tmp_path)
     assert get_tokenizer(tmp_path) == ByteTokenizer()
     assert as_transformers_reads(tmp_path, "né") == list("né".encode())

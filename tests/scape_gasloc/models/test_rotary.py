@@ -5,8 +5,9 @@ import dataclasses
 import jax.numpy as jnp
 import numpy as np
 
+from pallas_kernels import decoder
 from scape_gasloc import models
-from scape_gasloc.models._layers import rotary_at, rotate
+from scape_gasloc.models._layers import rotary_at
 from tests.helpers import assert_close
 from tests.scape_gasloc.models import reference_numpy as reference
 
@@ -46,7 +47,7 @@ def test_rotation_depends_on_distance_only_and_keeps_length():
         np.broadcast_to(rng.normal(size=(1, 1, 1, 8)), (1, 64, 1, 8)).astype(np.float32) for _ in range(2)
     )
     tables = rotary_at(config, jnp.arange(64)[None])
-    q_rot, k_rot = rotate(jnp.asarray(q), tables), rotate(jnp.asarray(k), tables)
+    q_rot, k_rot = decoder.rotate(jnp.asarray(q), *tables), decoder.rotate(jnp.asarray(k), *tables)
     scores = np.einsum("blhe,bshe->ls", q_rot, k_rot)
     for distance in (0, 1, 9):
         diagonal = np.diagonal(scores, -distance)

@@ -141,14 +141,14 @@ def hub_like(folder):
 def test_a_data_set_is_streamed_and_read_on_from_any_block(tmp_path, monkeypatch):
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 100)
     monkeypatch.setattr(_hub_source, "_ROWS", 7)
-    source = HubSource(str(hub_like(tmp_path / "set")), "", "train", "text")
+    source = HubSource(str(hub_like(tmp_path / "set")), "", "train", "text", "", 2**24)
     blocks = list(source.blocks())
     assert [text.decode() for block in blocks for text in block.data] == TEXTS
     assert len(blocks) > 6 and blocks[-1].after == (1, 20, 60)
     for i in range(0, len(blocks), 3):
         assert list(source.blocks(blocks[i].after)) == blocks[i + 1 :]
     with pytest.raises(ValueError, match=r"no such column 'body' in .* which has text, n. Use --column text"):
-        HubSource(str(tmp_path / "set"), "", "train", "body")
+        HubSource(str(tmp_path / "set"), "", "train", "body", "", 2**24)
 
 
 def test_a_preset_is_prepared_like_files(tmp_path, monkeypatch):
