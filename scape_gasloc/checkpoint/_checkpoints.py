@@ -19,7 +19,7 @@ import jax
 from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place
-from scape_gasloc.checkpoint import _arrays, _integrity, _master_weights, _parameters, _shared_fs
+from scape_gasloc.checkpoint import _arrays, _integrity, _parameters, _shared_fs
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
 from scape_gasloc.checkpoint._leaves import by_path, like, shapes
@@ -29,8 +29,7 @@ from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, wit
 from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.distributed._host_collectives import from_first, is_first
-from scape_gasloc.distributed._kv_store import of_all
+from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
 Resize = Callable[[Any, Any], tuple[Any, Any]]
@@ -358,7 +357,7 @@ def _verify_in_bucket(folder: Place, parameters_only: bool) -> str | None:
     def local_files(names: list[str]) -> list[str]:
         # If it cannot be read, its checksum will tell.
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
-            if parameters_only and not _master_weights.are_sharded(json.loads((folder / META).read_bytes())):
+            if parameters_only and not _parameters.are_sharded(json.loads((folder / META).read_bytes())):
                 names = [name for name in names if not name.startswith("opt_state/")]
         return names[jax.process_index() :: jax.process_count()]
 

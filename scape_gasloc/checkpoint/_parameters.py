@@ -1,6 +1,14 @@
-"""Restores a single model's parameters from a checkpoint, for evaluation, export or a new run."""
+"""Restores a single model's parameters from a checkpoint, for evaluation, export or a new run.
+
+With optimizer.sharded the parameters are a bfloat16 copy, so the float32 master weights are restored instead. They are
+sharded by rows in the optimizer state (scape_jax._scape.sharded). Only those leaves are read.
+"""
+
+from __future__ import annotations
 
 import functools
+import math
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import jax
@@ -8,29 +16,32 @@ import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from _scape_common.typing import Params
-from scape_gasloc.checkpoint import _master_weights
-from scape_gasloc.checkpoint._leaves import by_path, like
+from scape_gasloc import models
+from scape_gasloc.checkpoint._leaves import by_path, like, parse_leaf, shapes
 from scape_gasloc.checkpoint._saved import Saved
-from scape_gasloc.config import Config
+from scape_gasloc.config import Config, division_of, path_predicate, update
+
+# Name of an item, leaves by their paths -> their arrays.
+Read = Callable[[str, dict[str, Any]], dict[str, Any]]
 
 
-def restore(saved: Saved, read: _master_weights.Read, params: Params, config: Config) -> Any:
+def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
     """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
     workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
     saved.check_worker(worker)
     if workers:
         wanted = {path: _add_worker_axis(x, workers) for path, x in wanted.items()}
-    sharded = _master_weights.are_sharded(saved.meta)
+    sharded = are_sharded(saved.meta)
     if sharded:
-        wanted = _master_weights._with_saved_dtypes(saved.meta, wanted)
+        wanted = _with_saved_dtypes(saved.meta, wanted)
     saved.check_leaves({"params": wanted}, config)
     found = read("params", wanted)
     if workers:
         shardings = {path: x.sharding for path, x in by_path(params).items()}
-        select = _mean_over_workers if worker is None else functools.partial(_select_worker, worker)
+        select = _mean_over_workers if worker is None else lambda xs: {p: x[worker] for p, x in xs.items()}
         found = jax.jit(select, out_shardings=shardings)(found)
     if sharded:
-        found |= _master_weights._restore_masters(read, saved.meta, by_path(params))
+        found |= _restore_masters(read, saved.meta, by_path(params))
     return like(params, found)
 
 
@@ -53,9 +64,78 @@ def _add_worker_axis(leaf: Any, workers: int) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct((workers, *leaf.shape), leaf.dtype, sharding=sharding)
 
 
-def _select_worker(worker: int, leaves: dict[str, jax.Array]) -> dict[str, jax.Array]:
-    return {path: x[worker] for path, x in leaves.items()}
-
-
 def _mean_over_workers(leaves: dict[str, jax.Array]) -> dict[str, jax.Array]:
     return {path: jnp.mean(x, axis=0, dtype=jnp.float32).astype(x.dtype) for path, x in leaves.items()}
+
+
+def are_sharded(meta: Mapping[str, Any]) -> bool:
+    """Returns whether a checkpoint's metadata belongs to a run with optimizer.sharded."""
+    return bool(meta["config"].get("optimizer.sharded", False))
+
+
+def _with_saved_dtypes(meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+    """Returns the abstract parameters, in bfloat16 wherever the checkpoint stores them so."""
+    saved = meta["leaves"]["params"]
+    copies = {p: jax.ShapeDtypeStruct(x.shape, "bfloat16", sharding=x.sharding) for p, x in params.items()}
+    texts = shapes(copies)
+    return {path: copies[path] if texts[path] == saved.get(path) else x for path, x in params.items()}
+
+
+def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
+    """Reads the float32 master weights by path, with the shapes and shardings of `params`."""
+    saved = meta["leaves"]["opt_state"]
+    paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
+    if not paths:
+        return {}
+    (scale,) = (name for name in saved if name.split("/")[-1] == "scale" and "float32[]" == saved[name])
+    first = next(iter(params.values()))
+    wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
+    wanted[scale] = parse_leaf(first, saved[scale])
+    found = read("opt_state", wanted)
+    config = meta["config"]
+    skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
+    decaying = [path for path in paths if config["optimizer.weight_decay"] and not skips_decay(path)]
+    shardings = {path: params[path].sharding for path in paths}
+    sizes = {path: params[path].shape for path in paths}
+    splits = _saved_splits(config, paths)
+
+    @functools.partial(jax.jit, out_shardings=shardings)
+    def assemble(found: dict[str, jax.Array]) -> dict[str, jax.Array]:
+        result = {}
+        for path, name in paths.items():
+            phi = _unshard_rows(found[name], sizes[path], splits[path])
+            result[path] = found[scale] * phi if path in decaying else phi
+        return result
+
+    return assemble(found)
+
+
+# The (dimension, shard count) of each mesh axis that shards a leaf within a worker.
+Splits = list[tuple[int, int]]
+
+
+def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, Splits]:
+    """Returns how each leaf was sharded over a worker's devices, given the saved settings."""
+    config = update(Config(), saved)
+    division = division_of(config)
+    if division is None:
+        return {path: [] for path in paths}
+    specs, sizes = by_path(models.param_specs(config.model.build(), division)), dict(division.sizes)
+    found: dict[str, Splits] = {}
+    for path in paths:
+        entries = [(i, (x,) if isinstance(x, str) else x or ()) for i, x in enumerate(specs[path])]
+        found[path] = [(i, sizes[name]) for i, names in entries for name in names]
+    return found
+
+
+def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:
+    """Reassembles a parameter from its sharded rows, of shape (W, devices * rows per owner)."""
+    shards, local = [n for _, n in splits], list(shape)
+    for axis, n in splits:
+        local[axis] //= n
+    x = jnp.moveaxis(rows.reshape(rows.shape[0], *shards, -1), 0, -2).reshape(*shards, -1)
+    x = x[..., : math.prod(local)].reshape(*shards, *local)
+    order: list[int] = []
+    for axis in range(len(shape)):
+        order += [number for number, (cut, _) in enumerate(splits) if cut == axis] + [len(splits) + axis]
+    return x.transpose(order).reshape(shape)

@@ -18,10 +18,6 @@ from scape_gasloc.data._tokenizer_comparison import made_by, source_tokenizer
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, tokenizer_of
 
-_TOKENIZER_HINT = (
-    "Give the tokenizer of the run's data by --tokenizer: a folder with its tokenizer.json, or its name."
-)
-
 
 def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path | None = None) -> None:
     """Copies the data's tokenizer into the run's folder once, or tells `note` why not. `origin` is the base model."""
@@ -47,7 +43,7 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
     if source != "stdlib" and not (Path(source) / "train.tokens").is_file():
         raise ValueError(
             f"the run in {folder} has no tokenizer, and its token files in {source}, which would name one, are gone. "
-            f"{_TOKENIZER_HINT}"
+            "Give the tokenizer of the run's data by --tokenizer: a folder with its tokenizer.json, or its name."
         )
     return tokenizer_of(source)
 

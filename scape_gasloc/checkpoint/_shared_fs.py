@@ -12,8 +12,7 @@ import psutil
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, write_whole
 from scape_gasloc.distributed._consistency import numbered
-from scape_gasloc.distributed._host_collectives import from_first, is_first
-from scape_gasloc.distributed._kv_store import of_all
+from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
 
 _NFS_TIMEOUT_SECS = 90.0  # NFS caches directory entries for up to 60 s
 _LOCAL_TIMEOUT_SECS = 10.0

@@ -14,7 +14,7 @@ from jax.sharding import Mesh, NamedSharding, Sharding
 
 from _scape_common.mesh.replica import axes_in
 from scape_gasloc._available_memory import available_bytes
-from scape_gasloc.distributed._kv_store import of_all
+from scape_gasloc.distributed._host_collectives import of_all
 
 
 class Snapshot:

@@ -29,8 +29,7 @@ from scape_gasloc.checkpoint import _integrity, _local_shards
 from scape_gasloc.checkpoint._arrays import PART
 from scape_gasloc.checkpoint._run_lock import LockedFolder, TakenOver
 from scape_gasloc.checkpoint._stores import open_store
-from scape_gasloc.distributed._host_collectives import from_first, is_first
-from scape_gasloc.distributed._kv_store import broadcast_text, gather_text
+from scape_gasloc.distributed._host_collectives import broadcast_text, from_first, gather_text, is_first
 from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
 _POLL_SECS = 0.05

@@ -1,28 +1,38 @@
-"""Creates run folders, and finds the newest run to resume."""
+"""Creates run folders, records their provenance, and finds runs and their data for a resume."""
 
 import contextlib
 import dataclasses
+import importlib.metadata
 import json
 import os
+import platform
+import shlex
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
+
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc._buckets import BucketPath
+from scape_gasloc._compat import package_version
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
 from scape_gasloc._shell_commands import here, quoted
-from scape_gasloc.checkpoint import _run_data
-from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
-from scape_gasloc.checkpoint._provenance import CPU_DEVICES, about
+from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished
+from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.checkpoint._run_lock import LOCK_FILE
 from scape_gasloc.checkpoint._run_lock import held as held
 from scape_gasloc.config import Config, _stored_settings, to_dict, update
+from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
 __getattr__ = legacy_getattr(__name__)
+CPU_DEVICES = "virtual devices"
+_PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 
 
 def new_folder(config: Config) -> Place:
@@ -75,7 +85,7 @@ def save_config(config: Config, folder: Place) -> None:
     path = folder / CONFIG_FILE
     if path.is_file():
         typed = Config.load(path).data.source
-        if config.data.source == _run_data._locate_sources(folder, typed):
+        if config.data.source == _locate_sources(folder, typed):
             config = update(config, {"data.source": typed})
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
     write_whole(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
@@ -126,5 +136,81 @@ def load_config(folder: str | Place) -> Config:
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     config = _stored_settings.read(folder / CONFIG_FILE)
-    source = _run_data._locate_sources(folder, config.data.source)
+    source = _locate_sources(folder, config.data.source)
     return update(config, {"run.folder": str(folder), "data.source": source})
+
+
+def _locate_sources(folder: Place, source: str | tuple[str, ...]) -> str | tuple[str, ...]:
+    """Returns `data.source` of the run in `folder`, with the right path for sources that are not in the working folder.
+
+    Stored paths are relative to the run's original working directory. This searches the run's parent folders for the
+    checkpoint's checksum, or without one for a unique match. Other sources keep their path.
+    """
+    if not isinstance(folder, Path):
+        return source
+    checksums = _saved_checksums(folder)
+    if isinstance(source, str):
+        return _locate_source(folder, source, checksums)
+    return tuple(_locate_source(folder, name, checksums) for name in source)
+
+
+def _locate_source(folder: Path, source: str, checksums: set[str]) -> str:
+    if source == "stdlib" or Path(source).is_absolute() or not isinstance(place(source), Path):
+        return source
+    above = [*folder.absolute().parents, *folder.resolve().parents]
+    there = {(x / source).resolve() for x in above if (x / source / "train.tokens").is_file()}
+    if checksums:
+        if _read_checksum(Path(source)) in checksums:
+            return source
+        there = {x for x in there if _read_checksum(x) in checksums}
+    elif Path(source, "train.tokens").is_file() or len(there) > 1:
+        return source
+    return str(min(there)) if there else source
+
+
+def _read_checksum(source: Path) -> str:
+    try:
+        return open_tokens(source / "train.tokens", verify=False).header.checksum
+    except (ValueError, OSError):
+        return ""
+
+
+def _saved_checksums(folder: Path) -> set[str]:
+    """Returns the token file checksums recorded in the newest readable checkpoint."""
+    for step in reversed(finished(folder)):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+            meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
+            return set(meta["data"]["data"]["checksum"].split())
+    return set()
+
+
+def about(config: Config) -> dict[str, Any]:
+    """Returns the provenance in config.json: command, commit, versions, machine and model. Devices must be initialized."""
+    device, processes = jax.devices()[0], jax.process_count()
+    devices = f"{jax.device_count()} x {device.device_kind}"
+    devices += f" in {processes} processes" if processes > 1 else ""
+    versions = {name: package_version(name) or "not installed" for name in _PACKAGES}
+    return {
+        "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
+        "commit": _git_commit(),
+        "versions": {"Python": platform.python_version()} | versions,
+        "machine": f"{platform.platform()}, {devices}",
+        **({CPU_DEVICES: jax.device_count()} if device.platform == "cpu" else {}),
+        "model": config.model.build().to_dict(),
+    }
+
+
+def _git_commit() -> str:
+    """Returns this code's commit, with a plus sign if the tree is dirty, or "" if unknown."""
+    folder = Path(__file__).parents[2]
+    if (folder / ".git").exists():
+        git = ["git", "-C", str(folder), "describe", "--always", "--abbrev=12", "--exclude=*", "--dirty=+"]
+        try:
+            return subprocess.run(git, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
+        except (OSError, subprocess.SubprocessError):
+            return ""
+    try:  # pip notes it where it installed from a repository
+        source = importlib.metadata.distribution(_PACKAGES[0]).read_text("direct_url.json")
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+    return json.loads(source or "{}").get("vcs_info", {}).get("commit_id", "")[:12]

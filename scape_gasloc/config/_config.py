@@ -15,7 +15,7 @@ from pathlib import Path
 
 from scape_gasloc import models
 from scape_gasloc._files import Place, write_whole
-from scape_gasloc.config._fields import Settings, to_dict, update
+from scape_gasloc.config._fields import Settings, require, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
@@ -32,7 +32,6 @@ from scape_gasloc.config._sections import (
 )
 from scape_gasloc.config._settings_file import read_values
 from scape_gasloc.config._swarm_section import SwarmConfig
-from scape_gasloc.config._validation_errors import require
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands

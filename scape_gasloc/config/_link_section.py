@@ -5,8 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import ClassVar
 
-from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._validation_errors import require
+from scape_gasloc.config._fields import Settings, require
 from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
 
 

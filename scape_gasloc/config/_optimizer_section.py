@@ -9,9 +9,8 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
-from scape_gasloc.config._fields import Settings
+from scape_gasloc.config._fields import Settings, require
 from scape_gasloc.config._optimizers import OPTIMIZERS, Spec, names_taking
-from scape_gasloc.config._validation_errors import require
 from scape_jax._compress.layout import BITS
 
 if TYPE_CHECKING:

@@ -6,8 +6,7 @@ import dataclasses
 import math
 from typing import ClassVar, Literal
 
-from scape_gasloc.config._fields import Settings
-from scape_gasloc.config._validation_errors import require
+from scape_gasloc.config._fields import Settings, require
 
 
 @dataclasses.dataclass(frozen=True)

@@ -9,9 +9,8 @@ from typing import Any, ClassVar
 
 import gasloc_jax
 from gasloc_jax.swarm._access import parse_address
-from scape_gasloc.config._fields import Settings
+from scape_gasloc.config._fields import Settings, record_problem, require
 from scape_gasloc.config._outer_section import FEW_BITS, OuterConfig
-from scape_gasloc.config._validation_errors import record_problem, require
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"
 _NUMBERS = ("wait_for", "max_age", "patience", "wait_secs", "round_secs", "join_secs")

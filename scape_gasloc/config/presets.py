@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import update
+from scape_gasloc.config._fields import did_you_mean, update
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
 from scape_gasloc.config._outer_section import PUBLISHED_STEP, OuterConfig
@@ -23,7 +23,6 @@ from scape_gasloc.config._sections import (
     ScheduleConfig,
 )
 from scape_gasloc.config._tuned_defaults import tuned
-from scape_gasloc.config._validation_errors import did_you_mean
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"

@@ -1,8 +1,15 @@
-"""Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files."""
+"""Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files.
 
+The functions with a `topic` exchange short strings through the key-value store of JAX's coordination service. This works
+before the devices start, and from threads. All ranks must use each topic equally often; topics may overlap.
+"""
+
+import collections
 import functools
 import hashlib
-from collections.abc import Callable
+import itertools
+import json
+from collections.abc import Callable, Iterator
 
 import jax
 import numpy as np
@@ -11,8 +18,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
 from _scape_common.collectives import low_latency
+from scape_gasloc._compat import coordination
+from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 _MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
+_TIMEOUT_MS = int(1000 * AFTER_ALL_SECS)
+_uses: dict[str, Iterator[int]] = collections.defaultdict(itertools.count)
 
 
 def is_first() -> bool:
@@ -87,3 +98,36 @@ def _make_all_gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]
     rows, replicated = PartitionSpec("process"), PartitionSpec()
     mapped = jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=replicated, check_vma=False)
     return NamedSharding(mesh, rows), jax.jit(mapped)
+
+
+def gather_text(topic: str, text: str) -> list[str]:
+    """Gathers a string from every process on rank 0. The other ranks get [] at once."""
+    if (service := coordination()) is None:
+        return [text]
+    (client, index, count), key = service, _next_topic_key(f"to-first/{topic}")
+    if index:
+        client.key_value_set(f"{key}/{index}", text)
+        return []
+    others = [client.blocking_key_value_get(f"{key}/{i}", _TIMEOUT_MS) for i in range(1, count)]
+    client.key_value_delete(key)
+    return [text, *others]
+
+
+def broadcast_text(topic: str, text: str) -> str:
+    """Broadcasts rank 0's string to all processes."""
+    if (service := coordination()) is None:
+        return text
+    (client, index, _), key = service, _next_topic_key(f"to-all/{topic}")
+    if index:
+        return client.blocking_key_value_get(key, _TIMEOUT_MS)
+    client.key_value_set(key, text)
+    return text
+
+
+def of_all(topic: str, text: str) -> list[str]:
+    """All-gathers a string from every process."""
+    return json.loads(broadcast_text(topic, json.dumps(gather_text(topic, text))))
+
+
+def _next_topic_key(topic: str) -> str:
+    return f"scape-gasloc/{topic}/{next(_uses[topic])}"

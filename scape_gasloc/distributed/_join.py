@@ -9,27 +9,34 @@ and no collective can hang at the start. From then on a lost process is named to
 import argparse
 import atexit
 import contextlib
+import ctypes
+import ipaddress
 import os
 import signal
+import socket
 import sys
+import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import jax
 
-from scape_gasloc.distributed._abort_handler import wait_before_aborts
+from scape_gasloc import _compat
 from scape_gasloc.distributed._consistency import CANNOT_START, collect_facts
 from scape_gasloc.distributed._cpu_isa import use_common_instructions
-from scape_gasloc.distributed._gloo_address import configure_gloo
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
+from scape_gasloc.distributed._host_collectives import broadcast_text
 from scape_gasloc.distributed._peer_errors import Missing
-from scape_gasloc.distributed._peers import Peers
+from scape_gasloc.distributed._peers import EXIT_CODE, Peers
 from scape_gasloc.distributed._rendezvous import rendezvous
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 START_TIMEOUT_SECS = 300.0
 _CALL_OFF_SECS = 20.0
 _peers: Peers | None = None
+_DETECTION_SECS = 5.0  # within which a loss is known once Python runs again
+_ENDING_SECS = 30.0
+_kept: list[object] = []  # C calls the handler as long as the process lives
 
 
 def take_flags(arguments: list[str]) -> tuple[Flags, float, list[str]]:
@@ -160,3 +167,42 @@ def _exempt_from_proxy(host: str) -> None:
         spared = os.environ.get("no_grpc_proxy") or os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
         os.environ["no_grpc_proxy"] = f"{host},{spared}" if spared else host
         jax.config.update("jax_check_proxy_envs", False)  # which warns of exactly this
+
+
+def wait_before_aborts(peers: Peers) -> None:
+    """Delays SIGABRT so that `peers` can report a lost process and exit. Other aborts proceed after 5 s.
+
+    JAX aborts without explanation when rank 0 is lost. `_peers` can name the rank and set the exit code, but it runs in
+    Python, which is blocked while the main thread is in a long call such as lowering.
+    """
+
+    def handle(number: int) -> None:
+        # A process that is done no longer listens; only the loss of process 0 can abort it then.
+        if peers.is_closed and peers.index > 0:
+            os.write(2, b"error: process 0 was lost at the end of the run\n")
+            os._exit(EXIT_CODE)
+        if peers.lost.wait(_DETECTION_SECS):
+            time.sleep(_ENDING_SECS)  # the thread that found the loss ends this process
+
+    # Python's own handlers run in the main thread, after its call; this one runs in the thread that aborts.
+    handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(handle)
+    _kept.append(handler)
+    ctypes.CDLL(None).signal(int(signal.SIGABRT), handler)
+
+
+def configure_gloo(links: Iterable[socket.socket]) -> None:
+    """Binds gloo to the address that this host used for the rendezvous. All ranks call it before the devices start.
+
+    By default gloo resolves the host name: 127.0.1.1 on Debian, nothing in many containers. The rendezvous address works.
+    """
+    addresses = [link.getsockname()[0].removeprefix("::ffff:") for link in links]
+    if not addresses:
+        return
+    local = min(addresses, key=_is_loopback)
+    # A process that met process 0 on loopback is on its host, where processes of other hosts must reach it too.
+    rank_zero = broadcast_text("address", local)
+    _compat.set_gloo_address(rank_zero if _is_loopback(local) else local)
+
+
+def _is_loopback(address: str) -> bool:
+    return ipaddress.ip_address(address).is_loopback

@@ -18,8 +18,6 @@ import traceback
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from scape_gasloc.distributed._reexec import restart
-
 EXIT_CODE = 75  # EX_TEMPFAIL of sysexits.h: the settings are fine, try again
 _MAX_BYTES = 1 << 20
 _SEND_SECS = 10.0
@@ -28,6 +26,25 @@ _KEEP_ALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 4))  
 _USER_TIMEOUT_MS = 30_000  # for data that was sent and not acknowledged
 
 Handler = Callable[[int, dict[str, Any]], Any]
+_STARTS = "SCAPE_STARTS"
+
+
+def restart_count() -> int:
+    """Returns how often this process has re-executed itself."""
+    return int(os.environ.get(_STARTS, "0"))
+
+
+def restart() -> None:
+    """Re-executes this process's command, keeping its pid, output and parent but not its memory or open files."""
+    os.environ[_STARTS] = str(restart_count() + 1)
+    if sys.stdout is not None:
+        sys.stdout.flush()
+        os.dup2(sys.stdout.fileno(), 1)  # Python's output may have been moved away from descriptor 1
+    for name in os.listdir("/proc/self/fd"):
+        if int(name) > 2:
+            with contextlib.suppress(OSError):  # the descriptor of the listing itself
+                os.set_inheritable(int(name), False)  # frees the ports, which the new process needs
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 class Peers:

@@ -14,7 +14,7 @@ import jax
 
 from scape_gasloc import _compat
 from scape_gasloc.distributed import _cpu_isa
-from scape_gasloc.distributed._kv_store import of_all
+from scape_gasloc.distributed._host_collectives import of_all
 
 PROGRAMS = "runs/.compiled"  # where scripts keep them
 _SHARE_SECS = 300

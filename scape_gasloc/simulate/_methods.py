@@ -13,7 +13,7 @@ import gasloc_jax
 import scape_jax
 from _scape_common.typing import Params
 from gasloc_jax._round.fragments import Fragments
-from scape_gasloc.config._validation_errors import did_you_mean
+from scape_gasloc.config._fields import did_you_mean
 
 
 @dataclasses.dataclass(frozen=True)

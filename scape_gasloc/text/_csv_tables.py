@@ -14,8 +14,7 @@ from typing import Any, TextIO
 
 from scape_gasloc.text import _chats, _splits
 from scape_gasloc.text._columns import find_column, is_chat_column
-from scape_gasloc.text._csv_quoting import ESCAPED, UNQUOTED, detect_quoting
-from scape_gasloc.text._csv_rows import read_rows
+from scape_gasloc.text._csv_rows import ESCAPED, UNQUOTED, detect_quoting, read_rows
 from scape_gasloc.text._raw_files import ROW_SLACK, TooLong, Unreadable, suffixes
 
 _DELIMITERS = ",;\t|"

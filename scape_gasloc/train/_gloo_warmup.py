@@ -18,8 +18,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from _scape_common.collectives.gloo import Pairs, tournament
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS
 from scape_gasloc.distributed._peer_errors import lost_peer
-from scape_gasloc.distributed._peers import Peers
-from scape_gasloc.distributed._reexec import restart_count
+from scape_gasloc.distributed._peers import Peers, restart_count
 from scape_gasloc.train._setup import Setup
 
 # Groups of equal size into which the devices are divided, each by its place in a list.

@@ -14,8 +14,8 @@ except ImportError:  # Windows
 
 from pallas_kernels.low_rank.reference import BLOCK
 from scape_gasloc import models
+from scape_gasloc.config._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS
-from scape_gasloc.config._validation_errors import did_you_mean
 from scape_jax._compress.layout import leaf_stacks
 from scape_jax._whiten.cost import whitening_cost
 

@@ -1,8 +1,13 @@
 """Runs the training loop, with logging, evaluation, replica checks and checkpoints when each is due."""
 
+import contextlib
+import functools
 import math
+import threading
 import time
+from pathlib import Path
 
+from scape_gasloc import report
 from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.distributed._host_collectives import is_first
 from scape_gasloc.evaluate import Evaluation
@@ -11,7 +16,6 @@ from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._hardware import mfu_per_token, peak_memory
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
-from scape_gasloc.train._live_report import LiveReport
 from scape_gasloc.train._replica_check import ReplicaChecker
 from scape_gasloc.train._run_context import Outcome, Run
 from scape_gasloc.train._state import SkipStreak, State, save
@@ -225,3 +229,29 @@ class Loop:
 def _is_due(every: int, before: int, now: int) -> bool:
     """Returns whether a multiple of `every` lies in (before, now]. It is False if `every` is 0."""
     return bool(every) and now // every > before // every
+
+
+class LiveReport:
+    """Writes report.html in a thread, so that training is not held up. The run itself writes the last one."""
+
+    def __init__(self, folder: Path):
+        self._folder = folder
+        self._thread = threading.Thread()  # never started: there is nothing to wait for yet
+
+    def refresh(self) -> None:
+        """Starts writing the report in the background, unless a write is in progress."""
+        if not self._thread.is_alive():
+            write = functools.partial(try_write_report, self._folder)
+            self._thread = threading.Thread(target=write, daemon=True, name="report")
+            self._thread.start()
+
+    def wait(self) -> None:
+        """Waits for a report that is being written."""
+        if self._thread.ident is not None:
+            self._thread.join()
+
+
+def try_write_report(folder: Path) -> None:
+    """Writes the report now, ignoring disk errors, since it can be regenerated."""
+    with contextlib.suppress(OSError):
+        report.write_report(folder)

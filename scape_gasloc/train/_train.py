@@ -25,8 +25,7 @@ from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announced
-from scape_gasloc.train import _live_report
-from scape_gasloc.train._loop import Loop
+from scape_gasloc.train._loop import Loop, try_write_report
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import SkipStreak, State, restore, start
@@ -78,7 +77,7 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         return outcome
     try:
         if isinstance(result, Outcome):
-            _live_report.try_write_report(files)
+            try_write_report(files)
         else:
             outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())

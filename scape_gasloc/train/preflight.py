@@ -27,8 +27,7 @@ from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
 from scape_gasloc.distributed._consistency import numbered
-from scape_gasloc.distributed._host_collectives import gathered, is_first
-from scape_gasloc.distributed._kv_store import of_all
+from scape_gasloc.distributed._host_collectives import gathered, is_first, of_all
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer

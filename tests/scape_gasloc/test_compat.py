@@ -15,7 +15,7 @@ from jax._src.lib import _jax
 from numpy._core import _multiarray_umath
 
 from scape_gasloc import _compat
-from scape_gasloc.distributed import _cpu_isa, _kv_store, programs
+from scape_gasloc.distributed import _cpu_isa, _host_collectives, programs
 from scape_gasloc.report.trackers import TensorBoard
 from scape_gasloc.simulate import gpu_compiler
 from tests.scape_gasloc.runs_for_tests import environment
@@ -55,9 +55,9 @@ def test_without_the_service_one_process_continues_and_several_are_told(monkeypa
     assert _compat.coordination() == (None, 0, 1)
     monkeypatch.delattr(distributed, "global_state")
     with pytest.raises(RuntimeError, match="can have only one process"):
-        _kv_store.of_all("topic", "text")
+        _host_collectives.of_all("topic", "text")
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: False)
-    assert _kv_store.of_all("topic", "text") == ["text"]
+    assert _host_collectives.of_all("topic", "text") == ["text"]
 
 
 def test_gloo_gets_its_address_or_a_warning_says_so(monkeypatch):

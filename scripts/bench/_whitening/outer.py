@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 
-from scape_gasloc.config._outer_step import MOMENTA, momentum_for, rate_for
+from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, rate_for
 from scripts.bench._lib.english import on_grid
 from scripts.bench._lib.study import Missing, Row, Study, climbed, rank
 from scripts.bench._whitening.plan import LADDERS

@@ -13,7 +13,7 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig, path_predicate
-from scape_gasloc.config._muon import make_muon
+from scape_gasloc.config._optimizers import make_muon
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._lib import english, loop

@@ -6,7 +6,7 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.commands import plan, pretrain
-from scape_gasloc.config._outer_step import MOMENTA, momentum_for, rate_for
+from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, rate_for
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.outer import growth_warning

@@ -401,7 +401,7 @@ def test_a_loss_is_reported_although_jax_aborts():
 def test_an_abort_after_the_end_is_a_loss():
     """JAX aborts a process that is done, too, where process 0 is killed before its own end."""
     code = (
-        "import os, types; from scape_gasloc.distributed._abort_handler import wait_before_aborts\n"
+        "import os, types; from scape_gasloc.distributed._join import wait_before_aborts\n"
         "wait_before_aborts(types.SimpleNamespace(is_closed=True, index=1)); os.abort()"
     )
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)

@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc import models
-from scape_gasloc.models._generate import sample
-from scape_gasloc.models._kv_cache import Cache, cache_shape, extend
+from scape_gasloc.models._generate import Cache, cache_shape, extend, sample
 from tests.helpers import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
