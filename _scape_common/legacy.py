@@ -90,7 +90,7 @@ MOVES = (
         swap_in_turn=swap_sequentially unshared=copy_aliased_buffers weighted=scale_by_share
     """),
     # Private modules, which pickles name as the home of a class or function.
-    ("_scape_common", "", "_links=_scape_common _mesh=_scape_common _models=_scape_common"),
+    ("_scape_common", "", "_arrays=_scape_common _links=_scape_common _mesh=_scape_common _models=_scape_common"),
     ("scape_jax", "scape_jax._baselines", "_all_reduce=all_reduce _demo=demo _distributed_lion=distributed_lion"),
     ("scape_jax", "scape_jax._baselines", "_sparseloco=sparseloco _topk=topk"),
     ("scape_jax", "scape_jax._core", "_adams=adams _exchange=exchange _wire=wire"),

@@ -38,12 +38,12 @@ def exported(config, platform):
         sharding = NamedSharding(step.mesh, PartitionSpec(batch_axes(step.mesh)))
         batch = {"tokens": jax.ShapeDtypeStruct((rows, length), np.int32, sharding=sharding)}
         params, rest = partition_model(step.abstract_params(params), step._wrt)
-        program, arguments = step._program(None), (params, state, rest, batch)
+        program, arguments = step._build_program(None), (params, state, rest, batch)
     else:
         workers = config.mesh.worker
         shape = (workers, config.outer.steps_per_round, rows // workers, length)
         batch = {"tokens": jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding_of_batches(step))}
-        program, arguments = step._build.jitted("round", state), (state, batch, np.ones(workers, np.int32))
+        program, arguments = step._build.build_jit("round", state), (state, batch, np.ones(workers, np.int32))
     # An export leaves the kernels in C out on every platform, so the program that a run compiles is added.
     compiled_in_a_run = program.trace(*arguments).lower(lowering_platforms=(platform,)).as_text()
     return jax.export.export(program, platforms=[platform])(*arguments).mlir_module() + compiled_in_a_run
