@@ -57,6 +57,7 @@ MOVES = (
     ("scape_gasloc.commands.pretrain", "scape_gasloc.train.mesh", "prepare_devices"),
     ("scape_gasloc.evaluate.trained", "scape_gasloc._files", "expand"),
     ("scape_gasloc.report", "scape_gasloc._files", "expand"),
+    ("scape_gasloc.simulate.compiled_memory", ".", "_lowered=_lower_step _step=_build_step"),
     ("scape_gasloc.train.mesh", "scape_gasloc.config", "Config division_of"),
     ("scape_gasloc.train.method", "typing", "TYPE_CHECKING"),
     ("scape_gasloc.train.preflight", "scape_gasloc._available_memory", "available_bytes room_in_groups"),

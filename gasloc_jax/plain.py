@@ -15,13 +15,11 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from _scape_common.typing import OptState
-
 
 def gasloc_round(
     theta: Array,
     b: Array,
-    state: OptState,
+    state: Any,
     batches: Array,
     steps: Array,
     mix: Array,
@@ -62,7 +60,7 @@ def gasloc_round(
       >>> theta, b, state = gasloc_round(theta, 0 * theta, state, batches, steps, mix, loss_fn, inner)
     """
 
-    def local_steps(theta: Array, state: OptState, batches: Array, steps: Array) -> tuple[Array, Any]:
+    def local_steps(theta: Array, state: Any, batches: Array, steps: Array) -> tuple[Array, Any]:
         def step(h: Array, carry: tuple[Array, Any]) -> tuple[Array, Any]:
             theta, state = carry
             updates, state = inner.update(jax.grad(loss_fn)(theta, batches[h]), state, theta)

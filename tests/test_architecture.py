@@ -21,7 +21,7 @@ def test_a_file_an_export_and_a_row_make_a_method(tmp_path):
     (tmp_path / "scape_jax" / "_baselines" / "cat.py").write_text(new)
     with (tmp_path / "scape_jax" / "__init__.py").open("a") as file:
         file.write("from scape_jax._baselines.cat import cat\n")
-    row = 'OPTIMIZERS = {\n    "cat": Kind(scape_jax.cat, "a cat", 4, 28),'
+    row = 'OPTIMIZERS = {\n    "cat": Spec(scape_jax.cat, "a cat", 4, 28),'
     (tmp_path / TABLE).write_text((ROOT / TABLE).read_text().replace("OPTIMIZERS = {", row))
     for arguments in (
         "train --config tiny --optimizer.name cat --mesh.data 4 --run.steps 2 --data.cache data",

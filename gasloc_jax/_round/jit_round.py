@@ -17,7 +17,7 @@ from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh.axis import assume_replicated
 from _scape_common.mesh.replica import is_spec
 from _scape_common.mesh.shared_mesh import SharedMesh, result_sharding
-from _scape_common.typing import Batch, OptState, Params, PyTree
+from _scape_common.typing import Batch, OptState, Params, PyTree, Shaped
 from gasloc_jax._checks import reads_loss
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.layout import Layout
@@ -186,7 +186,7 @@ class RoundBuilder:
         """Moves the offloadable arrays of the outer state to the memory space `space`."""
         return jax.tree.map(lambda x: jax.device_put(x, space) if self._is_offloaded(x) else x, outer)
 
-    def _is_offloaded(self, x: object) -> bool:
+    def _is_offloaded(self, x: Shaped) -> bool:
         """Returns whether an array of the outer state is kept in host memory between exchanges. Scalars never are."""
         return self._worker.offload and len(x.shape) > 1
 

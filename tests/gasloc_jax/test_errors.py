@@ -194,7 +194,7 @@ def test_workers_that_start_from_different_weights_are_refused():
 @rows({
     "must be of the 4 workers of this round .. shape (8,) .. round.init(":
         lambda: round_of(num_workers=8).abstract_state(make_params()),
-    "of the optimizers and the model .. 'inner/0/count' is no part":
+    "of the optimizers and the model .. 'inner/0/count' is unexpected":
         lambda: round_of(inner=optax.adam(0.1)).abstract_state(make_params()),
     "of the optimizers and the model .. it lacks 'outer/outer/":
         lambda: round_of(gj.noloco(axis_name="worker")).abstract_state(make_params()),
