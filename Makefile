@@ -75,6 +75,7 @@ demo: $(VENV)/.installed-test
 	$(VENV)/bin/scape-gasloc train --config scape-demo --mesh.data 4 $(DEMO_RUN)/scape
 	$(VENV)/bin/scape-gasloc train --config gasloc-demo --mesh.worker 4 --outer.evaluate_workers False $(DEMO_RUN)/gasloc
 	@echo "SCAPE and GASLoC also whiten their gradients here, so only compress has the optimizer of the dense run."
+	@echo "The workers share one machine, so the times show only computation. SCAPE needs longer runs to catch up."
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png
 
 test: $(VENV)/.installed-test

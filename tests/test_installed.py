@@ -157,7 +157,7 @@ def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed,
     assert "site-packages/scape_jax/" in run(tmp_path, "python", "-c", locate)
     subprocess.run([*PIP, "--python", tmp_path / "new", "uninstall", "-y", removed], check=True)
     assert run(tmp_path, "python", "-c", locate).startswith(str(tmp_path))
-    run(tmp_path, "python", str(ROOT / "tests" / "alone.py"))
+    run(tmp_path, "python", str(ROOT / "tests" / "alone.py"), "--hide", "scape")
 
 
 @long

@@ -68,7 +68,7 @@ def parse_collectives(text: str) -> list[Node]:
     Raises:
       ValueError: the text is not HLO, or lists the devices of a collective in an unknown syntax.
     """
-    computations, devices = _parse_computations(text), num_devices(text)
+    computations, devices = _parse_hlo_computations(text), num_devices(text)
     if "ENTRY" not in computations:
         raise ValueError(f"The compiled program is not in XLA's HLO; its text begins with {text[:60]!r}.")
 
@@ -131,7 +131,7 @@ def parse_replica_groups(attributes: str, devices: int) -> Groups:
     )
 
 
-def _parse_computations(text: str) -> dict[str, dict[str, _Instruction]]:
+def _parse_hlo_computations(text: str) -> dict[str, dict[str, _Instruction]]:
     found: dict[str, dict[str, _Instruction]] = {}
     instructions: dict[str, _Instruction] = {}
     for line in text.splitlines():

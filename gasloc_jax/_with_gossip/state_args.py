@@ -57,7 +57,7 @@ def flatten_one_level(node: PyTree) -> tuple[list[tuple[Any, Any]], Any]:
 def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
     """Flattens the state arguments into (structure, arrays), leaving out the gossip state."""
     # The user's step must see its objects as they were.
-    held = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip(x)}.values()
+    held = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip_state(x)}.values()
     for x, _ in held:
         delattr(x, _ATTRIBUTE)
     try:
@@ -71,7 +71,7 @@ def get_gossip_state(arg: PyTree) -> GossipState | None:
     """Returns the gossip state that is attached to an argument, without `inner`, or None."""
     if isinstance(arg, GossipState):
         return arg._replace(inner=None)
-    if not _has_gossip(arg):
+    if not _has_gossip_state(arg):
         return None
     return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_nnx_variable)
 
@@ -80,7 +80,7 @@ def attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
     """Attaches the gossip state to an argument, in place if that is an nnx object."""
     if not is_nnx_object(arg):
         return gossip._replace(inner=arg)
-    if _has_gossip(arg) and jax.tree.structure(get_gossip_state(arg)) == jax.tree.structure(gossip):
+    if _has_gossip_state(arg) and jax.tree.structure(get_gossip_state(arg)) == jax.tree.structure(gossip):
         # Into the same variables, of which the user may hold an nnx.State.
         variables = find_nodes(getattr(arg, _ATTRIBUTE), is_nnx_variable)
         for variable, x in zip(variables, jax.tree.leaves(gossip), strict=True):
@@ -90,7 +90,7 @@ def attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
     return arg
 
 
-def _has_gossip(x: Any) -> bool:
+def _has_gossip_state(x: Any) -> bool:
     return is_nnx_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
 
 

@@ -77,7 +77,10 @@ class WorkerAxisOps:
 
     def __init__(self, mesh: Mesh, axis_name: str):
         self.mesh, self.axis_name, self.num_workers = mesh, axis_name, int(mesh.shape[axis_name])
-        self._broadcast, self._mean = functools.cache(self._make_broadcast), functools.cache(self._make_mean)
+        self._broadcast, self._mean = (
+            functools.cache(self._make_broadcast),
+            functools.cache(self._make_worker_mean),
+        )
         self._reset = functools.cache(self._make_reset)
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
@@ -115,7 +118,7 @@ class WorkerAxisOps:
         )
         return jax.jit(fn, out_shardings=results)
 
-    def _make_mean(self, specs: tuple[PartitionSpec, ...]) -> Any:
+    def _make_worker_mean(self, specs: tuple[PartitionSpec, ...]) -> Any:
         mean = lambda leaves: synchronize_state(drop_leading_axis(leaves), (self.axis_name,))  # noqa: E731
         spread = [self.sharding(spec).spec for spec in specs]
         return jax.jit(shard_map_any_mesh(mean, self.mesh, (spread,), list(specs), check_vma=False))

@@ -61,7 +61,7 @@ class Membership:
         must_find = self._connect()
         atexit.register(self.close)
         try:
-            self._join(must_find)
+            self._join_swarm(must_find)
         except BaseException:
             self.close()
             raise
@@ -100,7 +100,7 @@ class Membership:
         for request in self._strangers.values():
             if request.done.is_set():
                 differences = self._about.differences(Metadata.read(request.message()))
-                self._note_once(f"{request.peer.name} is refused: {differences}")
+                self._log_once(f"{request.peer.name} is refused: {differences}")
         if (slot := _roster.free_slot(self.me, list(fellows.values()))) != self.me.slot:
             self.update_status(slot=slot)
         return list(fellows.values())
@@ -113,9 +113,9 @@ class Membership:
         request.cancel()
         self._bytes_received += request.received
         if request.problem:
-            self._note_once(f"the {request.kind} of {request.peer.name} is refused: {request.problem}")
+            self._log_once(f"the {request.kind} of {request.peer.name} is refused: {request.problem}")
 
-    def _note_once(self, text: str) -> None:
+    def _log_once(self, text: str) -> None:
         if text not in self._said:
             self._said.append(text)
             self._swarm.note(text)
@@ -127,7 +127,7 @@ class Membership:
         swarm = self._swarm
 
         def open_network(listen: Address | None, join: Sequence[Address]) -> None:
-            hooks = self._note_once, self.me.id, self.status, self.server.on_question
+            hooks = self._log_once, self.me.id, self.status, self.server.on_question
             self._network = Network(swarm.access, listen, [x for x in join if x != listen], *hooks)
 
         is_near = all(address.is_loopback for address in swarm.join)
@@ -140,7 +140,7 @@ class Membership:
         open_network(swarm.listen or (free_address(swarm.access.protocol) if is_near else None), swarm.join)
         return bool(swarm.join) and swarm.listen not in swarm.join
 
-    def _join(self, must_find: bool) -> None:
+    def _join_swarm(self, must_find: bool) -> None:
         swarm, is_new = self._swarm, self.me.round == 0
         secs = swarm.join_secs if must_find and is_new else min(swarm.join_secs, _ALONE_SECS)
         if self._network.wait_for_peers(secs if self._network.join else 0.0):

@@ -110,7 +110,7 @@ class Network:
         self._session: Any = None
         self._declared: list[Any] = []
         self._unsent: queue.SimpleQueue[bool] = queue.SimpleQueue()  # False ends the thread
-        self._open()
+        self._open_session()
         self._keeper = threading.Thread(target=self._heartbeat_loop, daemon=True, name="swarm")
         self._keeper.start()
 
@@ -201,9 +201,9 @@ class Network:
     def close(self) -> None:
         self._unsent.put(False)
         self._keeper.join()
-        self._close()
+        self._close_session()
 
-    def _open(self) -> None:
+    def _open_session(self) -> None:
         zenoh, connect = self._zenoh, self._connect
         if self._listen is None:  # zenoh would wait for each silent address in turn
             self._obstacles = probe_addresses(connect)
@@ -223,7 +223,7 @@ class Network:
             declared.append(liveliness.declare_token(f"{_ALIVE}/{self._id}"))
         self._session, self._declared = session, declared
 
-    def _close(self) -> None:
+    def _close_session(self) -> None:
         session, self._session = self._session, None
         if session is not None:
             with contextlib.suppress(self._zenoh.ZError):
@@ -271,16 +271,16 @@ class Network:
             wanted = list(dict.fromkeys([*self.join, *self._known]))
             has_more = not set(wanted) <= set(self._connect) or self._listen != self._own_address
             if self._is_unreachable_listener():
-                self._reopen(None, wanted)
+                self._reopen_session(None, wanted)
                 in_company = time.monotonic()
             elif self._session is None or (has_more and time.monotonic() - in_company > _ALONE_SECS):
-                self._reopen(self._own_address, wanted)
+                self._reopen_session(self._own_address, wanted)
 
-    def _reopen(self, listen: Address | None, connect: list[Address]) -> None:
-        self._close()
+    def _reopen_session(self, listen: Address | None, connect: list[Address]) -> None:
+        self._close_session()
         self._listen, self._connect, self._unseen_since = listen, connect, {}
         try:
-            self._open()
+            self._open_session()
         except OSError as error:
             self._note(str(error))
 

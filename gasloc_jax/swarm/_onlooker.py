@@ -95,7 +95,7 @@ class Onlooker:
         members = in_sync_peers(healthy[0], healthy, int(terms["max_age"]) + 1)
         form = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
         sums, senders = [np.zeros(x.shape, np.float32) for x in leaves], []
-        for request in [self._ask(member, "params", form) for member in members]:
+        for request in [self._query_member(member, "params", form) for member in members]:
             if (parcel := request.after_rounds(2)) is not None:
                 sums = list(map(np.add, sums, parcel.arrays))
                 senders.append(request.peer)
@@ -124,9 +124,9 @@ class Onlooker:
         return healthy
 
     def _fetch_metadata(self, member: Status) -> Metadata:
-        if (about := Metadata.read(self._ask(member, "about", None).after_rounds(0))) is None:
+        if (about := Metadata.read(self._query_member(member, "about", None).after_rounds(0))) is None:
             raise ConnectionError(f"{member.name} did not tell what it trains. Try again.")
         return about
 
-    def _ask(self, member: Status, kind: Kind, form: MessageSpec | None) -> Request:
+    def _query_member(self, member: Status, kind: Kind, form: MessageSpec | None) -> Request:
         return Request(self._network, member, kind, 0, form, self._id, member.terms)

@@ -167,7 +167,7 @@ class Request:
             if reply.ok is None:  # the member has no such thing
                 self.done.set()
             elif self._data is None:
-                self._read_header(reply.ok.payload.to_bytes())
+                self._parse_message_header(reply.ok.payload.to_bytes())
             elif self.received + len(reply.ok.payload) > self._data.size:
                 raise ValueError(f"it is longer than the {self._data.size:,} bytes that it must have")
             else:
@@ -179,7 +179,7 @@ class Request:
         if self.problem or self.is_complete:
             self.done.set()
 
-    def _read_header(self, text: bytes) -> None:
+    def _parse_message_header(self, text: bytes) -> None:
         header = parse_json_object(text)
         if not all(is_count(header.get(name)) for name in HEADER) or header["round"] >= 2**31:
             raise ValueError("its header is malformed")

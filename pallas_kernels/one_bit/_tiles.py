@@ -46,6 +46,7 @@ class Tiles(NamedTuple):
 
     @property
     def programs(self) -> int:
+        """Returns the number of programs in the kernel's grid, one for each tile."""
         return math.prod(self[:3])
 
     @property

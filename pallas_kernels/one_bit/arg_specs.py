@@ -23,7 +23,7 @@ def _message_struct(leaf: Leaf, *rows: int) -> Like:
     return Like((*rows, leaf.rows.k // 32 + 1), jnp.uint32)
 
 
-def _encode_call(leaf: Leaf) -> Call:
+def _encode_arg_specs(leaf: Leaf) -> Call:
     return Call((Like((leaf.rows.count, leaf.block), jnp.float32), leaf.entries(), *_SCALARS), leaf.cut("k"))
 
 
@@ -34,7 +34,7 @@ def _combine_call(leaf: Leaf) -> Call:
 
 
 SURVEY = {name: Call((leaf.entries(),), {}) for name, leaf in LEAVES.items()}
-ENCODE = {name: _encode_call(leaf) for name, leaf in LEAVES.items()}
+ENCODE = {name: _encode_arg_specs(leaf) for name, leaf in LEAVES.items()}
 COMBINE = {name: _combine_call(leaf) for name, leaf in LEAVES.items()}
 DECODE = {
     name: Call((_message_struct(x, x.rows.count), _COUNT), {"row": x.block}) for name, x in LEAVES.items()

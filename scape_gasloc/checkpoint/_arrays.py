@@ -38,7 +38,7 @@ def read(item: Place, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
         if (item / INDEX).is_file():
             database = _retry(item, lambda: ts.KvStore.open({"driver": "ocdbt", "base": spec}).result())
         else:  # earlier versions wrote none below a folder with brackets in its name
-            database, _ = _retry(item, lambda: _merge_databases(spec, _db_names(names_below(item))))
+            database, _ = _retry(item, lambda: _merge_databases(spec, _ocdbt_names(names_below(item))))
         return {path: _read_array(item, database, path, leaf) for path, leaf in wanted.items()}
 
 
@@ -65,7 +65,7 @@ def _read_array(item: Place, database: ts.KvStore, path: str, leaf: Any) -> jax.
 
 def index_files(item: Place, names: Iterable[str]) -> dict[str, bytes]:
     """Builds the merged OCDBT index over the per-process files `names`, and returns its files by name."""
-    databases = _db_names(names)
+    databases = _ocdbt_names(names)
 
     def make() -> dict[str, bytes]:
         _, files = _merge_databases(spec, databases)
@@ -75,7 +75,7 @@ def index_files(item: Place, names: Iterable[str]) -> dict[str, bytes]:
         return _retry(item, make)
 
 
-def _db_names(names: Iterable[str]) -> list[str]:
+def _ocdbt_names(names: Iterable[str]) -> list[str]:
     return sorted({name.partition("/")[0] for name in names if name.startswith(PART)})
 
 

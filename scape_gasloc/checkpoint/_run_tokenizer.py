@@ -54,7 +54,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
     # The template that made the chats counts, whichever the model had before.
     chats = next((file for file in files if has_prompts(file)), None)
     try:
-        if chats is not None or (origin is None and files and _uses_bos_token(files[0].path.parent)):
+        if chats is not None or (origin is None and files and _data_has_bos(files[0].path.parent)):
             tokenizer = source_tokenizer(chats or files[0])
         else:
             tokenizer = get_tokenizer(origin) if origin and files else None
@@ -68,7 +68,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
     return tokenizer is not None
 
 
-def _uses_bos_token(source: Path) -> bool:
+def _data_has_bos(source: Path) -> bool:
     try:
         return bool(json.loads((source / "manifest.json").read_bytes())["settings"]["first_token"])
     except (OSError, ValueError, KeyError, TypeError):

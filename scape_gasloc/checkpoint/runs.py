@@ -150,11 +150,11 @@ def _locate_sources(folder: Place, source: str | tuple[str, ...]) -> str | tuple
         return source
     checksums = _saved_checksums(folder)
     if isinstance(source, str):
-        return _locate_source(folder, source, checksums)
-    return tuple(_locate_source(folder, name, checksums) for name in source)
+        return _locate_data_source(folder, source, checksums)
+    return tuple(_locate_data_source(folder, name, checksums) for name in source)
 
 
-def _locate_source(folder: Path, source: str, checksums: set[str]) -> str:
+def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
     if source == "stdlib" or Path(source).is_absolute() or not isinstance(place(source), Path):
         return source
     above = [*folder.absolute().parents, *folder.resolve().parents]

@@ -206,7 +206,7 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
         raise FileNotFoundError(here(f"no token file at {path}. Make one with scape-gasloc prepare."))
     if not path.is_file():
         raise ValueError(f"a token file must be a regular file, got {path}. Name the file itself.")
-    header = _read_header(path)
+    header = _read_token_file_header(path)
     tokens = np.asarray(np.memmap(path, header.dtype, "r", offset=TOKENS_OFFSET, shape=(header.count,)))
     if verify == "auto":
         verify = tokens.nbytes <= AUTO_VERIFY_BYTES
@@ -216,7 +216,7 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
                 path, tokens.nbytes, AUTO_VERIFY_BYTES,
             )  # fmt: skip
     if verify:
-        _verify_payload(path, header, tokens)
+        _verify_tokens(path, header, tokens)
     return TokenFile(path, header, tokens)
 
 
@@ -226,7 +226,7 @@ def bytes_of_file(block: bytes, path: str) -> int:
     return TOKENS_OFFSET + header.count * header.dtype.itemsize
 
 
-def _read_header(path: pathlib.Path) -> TokenHeader:
+def _read_token_file_header(path: pathlib.Path) -> TokenHeader:
     with open(path, "rb") as file:
         block = file.read(TOKENS_OFFSET)
     header = _parse_header(block, str(path))
@@ -270,7 +270,7 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
     return TokenHeader(name.rstrip(b"\0").decode(errors="replace"), vocab_size, count, dtype, digest.hex())
 
 
-def _verify_payload(path: pathlib.Path, header: TokenHeader, tokens: NDArray[np.unsignedinteger]) -> None:
+def _verify_tokens(path: pathlib.Path, header: TokenHeader, tokens: NDArray[np.unsignedinteger]) -> None:
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     step = _CHUNK_BYTES // header.dtype.itemsize
     for start in range(0, header.count, step):

@@ -75,7 +75,7 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     address, count_of, index_of = found
     if address is None or count_of is None or index_of is None:
         raise ValueError(_incomplete_group_message(found, [*by_flags, *variables], launcher))
-    _validate_group(address, count_of, index_of)
+    _validate_process_group(address, count_of, index_of)
     sources = ["flags"] * bool(by_flags) + ["JAX's variables"] * bool(variables)
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
     return dataclasses.replace(group, count=count_of[1], index=index_of[1], coordinator=address[1])
@@ -119,7 +119,7 @@ def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launch
     )
 
 
-def _validate_group(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
+def _validate_process_group(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
     host, _, port = address[1].rpartition(":")
     if not _HOST.fullmatch(host) or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(

@@ -76,14 +76,14 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     name = next((name for name in counts if environment.get(name)), None)
     if name is None:
         raise ValueError(_missing_variables_message("a Slurm step", counts))
-    tasks = _parse_task_count(environment[name]) if name == counts[1] else _int_variable(name, environment)
-    index = _int_variable("SLURM_PROCID", environment)
+    tasks = _parse_task_count(environment[name]) if name == counts[1] else _int_from_env(name, environment)
+    index = _int_from_env("SLURM_PROCID", environment)
     if tasks < 2 and index == 0:
         return None
     missing = [n for n in ("SLURM_STEP_NODELIST", "SLURM_JOB_ID", "SLURM_LOCALID") if n not in environment]
     if missing:
         raise ValueError(_missing_variables_message(f"a Slurm step of {tasks} tasks", missing))
-    job, step = _int_variable("SLURM_JOB_ID", environment), environment.get("SLURM_STEP_ID", "0")
+    job, step = _int_from_env("SLURM_JOB_ID", environment), environment.get("SLURM_STEP_ID", "0")
     hosts = expand_node_list(environment["SLURM_STEP_NODELIST"])
     # Jobs that share a node get ports of their own, and so do the steps of a job.
     port = _FIRST_PORT + (job + 101 * int(step if step.isdecimal() else 0)) % _PORTS
@@ -120,7 +120,7 @@ def expand_node_list(nodes: str) -> tuple[str, ...]:
     hosts = []
     for part in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes) if _NODES.fullmatch(nodes) else ():
         found = re.findall(r"([^\[]+)|\[([^\]]*)\]", part)
-        pieces = [[text] if text else _expand_ranges(ranges) for text, ranges in found]
+        pieces = [[text] if text else _expand_host_ranges(ranges) for text, ranges in found]
         hosts.append(["".join(words) for words in itertools.product(*pieces)])
     if not hosts or not all(hosts):  # not a list, or a range that goes down
         raise ValueError(
@@ -130,7 +130,7 @@ def expand_node_list(nodes: str) -> tuple[str, ...]:
     return tuple(itertools.chain.from_iterable(hosts))
 
 
-def _expand_ranges(ranges: str) -> list[str]:
+def _expand_host_ranges(ranges: str) -> list[str]:
     numbers = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
@@ -142,7 +142,7 @@ def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
     """Returns the group of a process that Open MPI's mpirun started, or None."""
     if not all(name in environment for name in _MPI):
         return None
-    size, rank, _, local_size = (_int_variable(name, environment) for name in _MPI)
+    size, rank, _, local_size = (_int_from_env(name, environment) for name in _MPI)
     if size < 2:
         return None
     # Version 4 sets "1531576320.0;tcp://10.96.0.1,10.148.0.1:34911" or "...;tcp6://[fe80::1,2620::2]:34911", version 5
@@ -169,9 +169,9 @@ def _mpirun_host(job: str) -> str | None:
 def _detect_generic(environment: Mapping[str, str]) -> Launcher | None:
     """Detects a launcher that sets the rank and process count but no coordinator address."""
     for name, (size, rank, local) in _WITHOUT_ADDRESS.items():
-        if size in environment and rank in environment and _int_variable(size, environment) > 1:
+        if size in environment and rank in environment and _int_from_env(size, environment) > 1:
             device = _local_device_ids(environment, local, shared=True) if local in environment else None
-            count, index = ((variable, _int_variable(variable, environment)) for variable in (size, rank))
+            count, index = ((variable, _int_from_env(variable, environment)) for variable in (size, rank))
             return Launcher(count, index, None, Group(source=name, local_device_ids=device))
     return None
 
@@ -181,13 +181,13 @@ def _local_device_ids(environment: Mapping[str, str], local: str, shared: bool) 
     visible = [name for name in environment.get("CUDA_VISIBLE_DEVICES", "").split(",") if name]
     if not shared or len(visible) == 1 or environment.get("JAX_LOCAL_DEVICE_IDS"):
         return None
-    index, on_node = _int_variable(local, environment), environment.get("SLURM_GPUS_ON_NODE", "")
+    index, on_node = _int_from_env(local, environment), environment.get("SLURM_GPUS_ON_NODE", "")
     # With --gpus-per-task Slurm binds several GPUs to each task, which numbers them from 0.
     bound = environment.get("SLURM_GPUS_PER_TASK") or (on_node.isdecimal() and int(on_node) > len(visible))
     return None if visible and (bound or index >= len(visible)) else (index,)
 
 
-def _int_variable(name: str, environment: Mapping[str, str]) -> int:
+def _int_from_env(name: str, environment: Mapping[str, str]) -> int:
     try:
         return int(environment[name])
     except ValueError:
@@ -196,4 +196,4 @@ def _int_variable(name: str, environment: Mapping[str, str]) -> int:
 
 def parse_int(name: str, text: str | None) -> int | None:
     """Parses the value of an environment variable as an integer, or returns None if it is unset."""
-    return None if text is None else _int_variable(name, {name: text})
+    return None if text is None else _int_from_env(name, {name: text})

@@ -47,7 +47,7 @@ class StopSignals:
                 # In another thread, since it may wait for ever, and a second signal must still work.
                 threading.Thread(target=self._on_first, args=(number,), daemon=True).start()
 
-    def _watch(self, reader: socket.socket) -> None:
+    def _watch_for_signals(self, reader: socket.socket) -> None:
         while data := reader.recv(1):
             number = data[0]
             if number not in _CAUGHT:
@@ -67,7 +67,9 @@ class StopSignals:
             self._previous_fd = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
             for number in _CAUGHT:  # without a handler the signal's default action ends the process
                 self._previous[number] = signal.signal(number, lambda number, frame: None)
-            threading.Thread(target=self._watch, args=(reader,), daemon=True, name="stop-signals").start()
+            threading.Thread(
+                target=self._watch_for_signals, args=(reader,), daemon=True, name="stop-signals"
+            ).start()
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:

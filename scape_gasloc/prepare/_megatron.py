@@ -51,7 +51,7 @@ class Index:
 
     def __init__(self, path: pathlib.Path, bin_path: pathlib.Path):
         self._path = path
-        code, sequences, documents = self._read_header()
+        code, sequences, documents = self._read_index_header()
         lengths = FileArray(path, "<i4", _HEADER.size, sequences)
         self._pointers = FileArray(path, "<i8", lengths.end, sequences)
         self._documents = FileArray(path, "<i8", self._pointers.end, documents)
@@ -76,7 +76,7 @@ class Index:
             )
         self._check_order(lengths)
 
-    def _read_header(self) -> tuple[int, int, int]:
+    def _read_index_header(self) -> tuple[int, int, int]:
         with open(self._path, "rb") as file:
             head = file.read(_HEADER.size)
         if head.startswith(OLD_MAGIC):

@@ -101,6 +101,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     by_bytes.set(title="validation loss for bytes sent per worker", xlabel="bytes")
     if anything_sent:
         by_bytes.set_xscale("log")
+        by_bytes.tick_params(axis="x", labelrotation=45)
         log_ticks(by_bytes.xaxis, EngFormatter(unit="B"))  # after the scale, which sets its own
     for axes, key in zip(by_time, clocks, strict=True):
         axes.set(title=f"validation loss over {_CLOCKS[key]}", xlabel="seconds")

@@ -56,12 +56,12 @@ def init_memory(stack: Stack) -> jax.Array:
     return jnp.tile(INERTIA * jnp.concatenate([*sketches, jnp.ones(stack.short, jnp.float32)]), stack.count)
 
 
-def _unpack_memory(memory: jax.Array, stack: Stack) -> list[jax.Array]:
+def _unpack_sketches(memory: jax.Array, stack: Stack) -> list[jax.Array]:
     pieces = lax.split(memory, [math.prod(shape) for shape in stack.memory], axis=1)
     return [x.reshape(len(memory), *shape) for x, shape in zip(pieces, stack.memory, strict=True)]
 
 
-def _relative_scale(power: jax.Array, floor: float) -> jax.Array:
+def _relative_rms(power: jax.Array, floor: float) -> jax.Array:
     return jnp.sqrt(power / power.mean(-1, keepdims=True) + floor)
 
 
@@ -82,14 +82,14 @@ def _orthonormalize(sketch: jax.Array) -> tuple[jax.Array, jax.Array]:
         return lax.dynamic_update_slice_in_dim(q, row / jnp.maximum(length, _TINY), j, axis=1)
 
     q = lax.fori_loop(0, rows.shape[1], orthonormalize_row, jnp.zeros_like(rows))
-    return q.mT, _relative_scale(jnp.abs((q * rows).sum(2))[:, None], LOW_RANK_FLOOR)
+    return q.mT, _relative_rms(jnp.abs((q * rows).sum(2))[:, None], LOW_RANK_FLOOR)
 
 
 def compute_subspaces(memories: Sequence[jax.Array], count: jax.Array, stack: Stack) -> list[Subspace]:
     """Computes the subspaces of several stacks of one shape together, which saves kernel launches on a GPU."""
-    *sketches, power = _unpack_memory(jnp.concatenate(memories), stack)
+    *sketches, power = _unpack_sketches(jnp.concatenate(memories), stack)
     (v, u), sizes = zip(*map(_orthonormalize, sketches), strict=True)
-    subspace = Subspace(v, u, sizes, _relative_scale(power.mT, COLUMN_FLOOR) * column_signs(count, stack))
+    subspace = Subspace(v, u, sizes, _relative_rms(power.mT, COLUMN_FLOOR) * column_signs(count, stack))
     ends = itertools.pairwise(itertools.accumulate(map(len, memories), initial=0))
     return [jax.tree.map(operator.itemgetter(slice(*pair)), subspace) for pair in ends]
 

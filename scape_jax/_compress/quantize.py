@@ -25,7 +25,7 @@ def quantize(rows: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
     magnitude = jnp.abs(rows)
     step = magnitude.max(-1) / 7 if bits == 4 else STEPS[bits] * magnitude.mean(-1)
     scale = jnp.clip(jnp.round(2 * jnp.log2(step)) + 128, 0, 255).astype(jnp.uint8)
-    step, half = _step_size(scale), 2 ** (bits - 1)
+    step, half = _scale_byte_to_step(scale), 2 ** (bits - 1)
     levels = jnp.clip(jnp.floor(rows * (1 / jnp.maximum(step, _SCALES[1]))), -half, half - 1)
     codes = (levels + half).astype(jnp.uint8)
     # The entries that share a byte are far apart in the row, so that packing vectorizes.
@@ -36,8 +36,8 @@ def quantize(rows: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
 def decode_scales(message: tuple[jax.Array, jax.Array]) -> Coded:
     """Pairs a message's codes with their float32 step sizes, which dequantize identically on every worker."""
     codes, scale = message
-    return Coded(codes, _step_size(scale))
+    return Coded(codes, _scale_byte_to_step(scale))
 
 
-def _step_size(scale: jax.Array) -> jax.Array:
+def _scale_byte_to_step(scale: jax.Array) -> jax.Array:
     return jnp.asarray(_SCALES).at[scale].get(mode="promise_in_bounds")[..., None]

@@ -49,7 +49,7 @@ def current_masks(step: Step, gather: Gather) -> list[LeafMask]:
     """Returns the current mask M_{t-1} of every sparse leaf at the final density."""
     if not step.sparse:
         return []
-    codec = _step_codec(step)
+    codec = _pick_mask_codec(step)
     if step.opts.mask_every == 1:
         return gather(step, codec)
     return _gather_if_fresh(step, codec, gather, [leaf.mask for leaf in step.sparse])
@@ -59,7 +59,7 @@ def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather
     """Returns the current masks at a level of the density warm-up, given those gathered for the final density."""
     if index == 0:
         return [LeafMask(ones_mask(leaf.layout.size)) for leaf in step.sparse]
-    if index == step.densities.last or _step_codec(step) == "bitmap":
+    if index == step.densities.last or _pick_mask_codec(step) == "bitmap":
         return masks
     # The indices gathered for the final density hold only a part of this larger mask: send its bitmap.
     if step.opts.mask_every == 1:
@@ -67,7 +67,7 @@ def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather
     return _gather_if_fresh(step, "bitmap", gather, [kept.words for kept in masks])
 
 
-def _step_codec(step: Step) -> str:
+def _pick_mask_codec(step: Step) -> str:
     return resolve_codec(step.opts, [leaf.layout for leaf in step.leaves])
 
 

@@ -1,4 +1,4 @@
-"""`compress` in front of AdamW and Muon, at the settings of their dense runs, beside other exchanges with the same bytes.
+"""`compress` before AdamW and Muon, at the settings of their dense runs, beside other exchanges with the same bytes.
 
     python scripts/bench/compress.py --text data/ladder --out runs/compress --parts main --sizes 0.3
     python scripts/bench/compress.py --text data/ladder --out runs/compress

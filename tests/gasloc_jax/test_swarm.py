@@ -299,7 +299,7 @@ def test_a_member_that_lost_everybody_looks_where_it_knew_them(member):
     network = b.swarm._presence._network
     until(lambda: len(network._known) == 2)
     a.swarm.close()
-    network._close()
+    network._close_session()
     b.sees(c)
 
 

@@ -29,7 +29,7 @@ def calls(block: int) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
         yield compile_kernels.apply_with, call, compile_kernels.in_place(compile_kernels.apply_with, call)
     if gpu.no_kernel(block, even.size, block) is None:
         for leaf in (Leaf(even.shape, 1.0, block=block), Leaf(odd.shape, 32 / block, "bfloat16", block)):
-            yield gpu.encode, bits_specs._encode_call(leaf), (0,)
+            yield gpu.encode, bits_specs._encode_arg_specs(leaf), (0,)
             yield gpu.combine, bits_specs._combine_call(leaf), (0,)
 
 

@@ -1,4 +1,4 @@
-"""Other exchanges in front of an unchanged optimizer, each with at least the bytes of `compress`."""
+"""Other exchanges before an unchanged optimizer, each with at least the bytes of `compress`."""
 
 import functools
 import math
@@ -49,7 +49,7 @@ class _State(NamedTuple):
 
 
 def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
-    """(`compress` without strong directions and with more levels instead, its bytes if no bit of a code is wasted).
+    """(`compress` without its low-rank projection and with more levels instead, its bytes if no bit of a code is wasted).
 
     It keeps the rotation, the scale of each row, error feedback on both ways, and the owner's exact rows.
     """

@@ -1,4 +1,4 @@
-"""Trains one run of the study: an exchange in front of a dense optimizer of the study of whitening."""
+"""Trains one run of the study: an exchange before a dense optimizer of the study of whitening."""
 
 import dataclasses
 import functools

@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Iterator
 
-from _scape_common.collectives.hlo_parser import _called_computation_names, _parse_computations
+from _scape_common.collectives.hlo_parser import _called_computation_names, _parse_hlo_computations
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
@@ -40,7 +40,7 @@ def rows() -> Iterator[Row]:
 
 def operations(text: str) -> float:
     """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
-    computations = _parse_computations(text)
+    computations = _parse_hlo_computations(text)
 
     def sizes(types: str) -> list[int]:
         return [int(n) for n in re.findall(r"\d+", re.findall(r"\[([\d,]*)\]", types)[0])]
