@@ -28,7 +28,7 @@ def changed_jax_triton(monkeypatch):
     """One without any of the names, as the only way to a kernel."""
     for name in ("triton", "jax_triton", "jax_triton.triton_lib"):
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
-    for name in ("missing", "_import_patched_jax_triton"):
+    for name in ("unavailable_reason", "_import_patched_jax_triton"):
         monkeypatch.setattr(_triton, name, getattr(_triton, name).__wrapped__)
     monkeypatch.setattr(_pallas, "has_backend", lambda: False)
     _dispatch._log_fallback.cache_clear()
