@@ -17,7 +17,7 @@ class ScapeTrainer(PeftTrainer):
         grad_fn = scape_jax.value_and_grad(self.loss_fn, axis_name="data")
         loss, grads = grad_fn(model, **self.gen_model_input_fn(inputs))
         optimizer.update(model, grads)
-        return loss, None, optax.tree.norm(grads)
+        return loss, None, optimizer.opt_state[0].stats.grad_norm[...]
 
 
 jax.config.update("jax_num_cpu_devices", 4)

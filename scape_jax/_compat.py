@@ -4,16 +4,20 @@ Each function says why there is no public way. Where what it looks for is gone i
 advice, or asks for an argument.
 """
 
+import copy
 import inspect
 import re
+import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import jax
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
+
+_LIBRARIES = ("scape_jax", "pallas_kernels", "_scape_common", "optax", "jax", "flax", "equinox", "contextlib")
 
 
 def _iter_frames() -> Iterator[tuple[str, FrameType]]:
@@ -27,8 +31,7 @@ def _iter_frames() -> Iterator[tuple[str, FrameType]]:
 
 def warn(message: str) -> None:
     """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
-    ours = ("scape_jax", "pallas_kernels", "_scape_common", "optax", "jax", "flax", "equinox", "contextlib")
-    depth = next((i for i, (package, _) in enumerate(list(_iter_frames())) if package not in ours), 1)
+    depth = next((i for i, (package, _) in enumerate(list(_iter_frames())) if package not in _LIBRARIES), 1)
     warnings.warn(message, stacklevel=depth + 1)
 
 
@@ -67,6 +70,34 @@ def literal_value(x: Any) -> Any:
     """Returns the value of a tracer that stands for a constant, or None."""
     literal = getattr(x, "val", None) if isinstance(x, jax.core.Tracer) else None
     return literal.val if isinstance(literal, Literal) else None
+
+
+def tracer_variable(x: Any) -> Var | None:
+    """Returns the jaxpr variable for which a tracer stands, or None."""
+    variable = getattr(x, "val", None) if isinstance(x, jax.core.Tracer) else None
+    return variable if isinstance(variable, Var) else None
+
+
+def trace_reader(x: Any) -> Callable[[], list[JaxprEqn]] | None:
+    """Returns a function that lists the equations of a tracer's trace, including those that are added later.
+
+    The function holds tracers, so there is none while JAX checks for leaked ones.
+    """
+    try:
+        # JAX replaces the frame's list when the trace ends, and a shallow copy keeps the filled one.
+        return None if jax.check_tracer_leaks.value else copy.copy(x._trace.frame).get_eqns
+    except AttributeError:
+        return None
+
+
+def user_line(eqn: JaxprEqn) -> str:
+    """Returns the file and line outside JAX and its libraries at which an equation was traced, or "the step"."""
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in _LIBRARIES)
+    prefixes = tuple(file.removesuffix("__init__.py") for file in files if file)
+    frames = getattr(eqn.source_info.traceback, "frames", ())
+    return next(
+        (f"{x.file_name}:{x.line_num}" for x in frames if not x.file_name.startswith(prefixes)), "the step"
+    )
 
 
 def program_results(ctx: Any) -> list[tuple[Any, str]]:

@@ -1,6 +1,8 @@
 """Builds a worker's local step between two exchanges, for any optax transformation and any model."""
 
 import functools
+import math
+import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -10,6 +12,7 @@ import optax
 from jax.tree_util import Partial
 
 from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
+from _scape_common.adapters.masked_mean_guard import guard_masked_means
 from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
 from _scape_common.typing import Batch, Filter, Params, Scalar
@@ -106,6 +109,8 @@ def make_local_step(
     def compute_gradients(params: Params, rest: Rest, batch: Batch, share: Scalar) -> LossAndGrads:
         if not has_custom_grad:
             shares = _make_weighting(loss_fn, batch, accumulate, share)
+            num_shards = accumulate * math.prod(map(jax.lax.axis_size, _island.get()))
+            rest = guard_masked_means(rest, loss_fn, num_shards, warnings.warn)
             return accumulate_gradients(
                 loss_fn, params, rest, batch, accumulate=accumulate, has_aux=has_aux, share=shares
             )

@@ -2,7 +2,7 @@
 
 Two differences are expected. Workers draw different random numbers, so both sides draw from a fixed pattern whose period is
 the local batch size. Batch normalization uses local statistics, so such a model is compared on a batch in which all workers
-have the same rows.
+have the same rows, and gets a warning.
 """
 
 import contextlib
@@ -18,12 +18,15 @@ import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
+from _scape_common.jaxpr_analysis import BATCH, LOCAL_KEY, Operation, summed_axes
 from _scape_common.mesh.user_mesh import find_mesh, typed_spec
 from _scape_common.typing import PyTree
+from scape_jax._compat import warn
 from scape_jax._grad.data_parallel import differentiate_on_workers
-from scape_jax._grad.jaxpr_analysis import BATCH, LOCAL_KEY, Operation, summed_axes
 from scape_jax._grad.local_loss import LossTrace
 from scape_jax._grad.loss_call import Arrays, LossCall, LossSpec
+
+FLOAT32_TOLERANCE = 1e-3
 
 
 def check(loss: LossSpec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -39,12 +42,38 @@ def check(loss: LossSpec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None
         context.enter_context(jax.default_matmul_precision("highest"))
         if find_mesh((), call.arrays) is None and len(loss.axes) == 1:  # the workers that pmap will have
             context.enter_context(jax.set_mesh(jax.sharding.Mesh(jax.devices(), loss.axes)))
-        if problem := _describe_problem(call, args, kwargs):
+        result, traits = _compare_with_dense(call)
+        if problem := _describe_problem(call, args, kwargs, traits, result):
             raise ValueError(problem)
+    if caveat := _describe_caveat(result):
+        warn(caveat)
 
 
-def _describe_problem(call: LossCall, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
-    result, traits = _compare_with_dense(call)
+def _describe_caveat(result: "_ComparisonResult") -> str | None:
+    """Says what a comparison that found no mistake has left open."""
+    if result.parts == 1:
+        return (
+            "check compared nothing, since a single worker has the whole batch. Run it on several devices, for example "
+            "with JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4."
+        )
+    if result.untiled_error is not None:
+        return (
+            "the loss uses statistics of the batch, which each worker takes from its own rows, and the gradient is off by "
+            f"{result.untiled_error:.1%}. That is expected of batch normalization. Standardize data, such as advantages, "
+            "before the loss function. check could compare the rest only with equal rows on all workers."
+        )
+    if not dataclasses.replace(result, tolerance=FLOAT32_TOLERANCE).agrees():
+        return (
+            f"the loss is {result.loss:.6g} and not {result.dense_loss:.6g}, and the gradient is off by "
+            f"{result.relative_error:.1%}. In 16 bits or fewer, check cannot tell a mistake of that size from rounding. "
+            "Check once with the model in float32."
+        )
+    return None
+
+
+def _describe_problem(
+    call: LossCall, args: Any, kwargs: Any, traits: "_LossTraits", result: "_ComparisonResult"
+) -> str | None:
     if not result.is_finite:
         return "the loss or its gradient is not finite on this batch, also by jax.value_and_grad. Check with another one."
     if traits.shares_rng and result.parts > 1:
@@ -59,7 +88,7 @@ def _describe_problem(call: LossCall, args: tuple[Any, ...], kwargs: dict[str, A
         )
     start = (
         f"the workers' mean is not what jax.value_and_grad gives for the whole batch: the loss is {result.loss:.6g} and not "
-        f"{result.dense_loss:.6g}, and the gradient is off by {result.error_norm / max(result.norm, 1e-30):.1%}. "
+        f"{result.dense_loss:.6g}, and the gradient is off by {result.relative_error:.1%}. "
     )
     return start + _explain_mismatch(call, args, kwargs, traits, result)
 
@@ -68,9 +97,11 @@ def _compare_with_dense(call: LossCall) -> tuple["_ComparisonResult", "_LossTrai
     comparison, traits = _Comparison(call), _LossTraits.infer(call)
     result = comparison.run(call.arrays.batch)
     if traits.normalises and not traits.pairs_rows and result.is_finite and not result.agrees():
-        result = comparison.run([_tile_first_shard(x, result.parts) for x in call.arrays.batch])
+        tiled = comparison.run([_tile_first_shard(x, result.parts) for x in call.arrays.batch])
         # Summation order matters here, since many layers each divide by a small variance.
-        result = dataclasses.replace(result, tolerance=max(result.tolerance, 0.03))
+        result = dataclasses.replace(
+            tiled, tolerance=max(result.tolerance, 0.03), untiled_error=result.relative_error
+        )
     return result, traits
 
 
@@ -125,6 +156,11 @@ class _ComparisonResult:
     wrong_aux: str | None
     tolerance: float
     parts: int
+    untiled_error: float | None = None  # on the user's batch, if this result is for one with equal shards
+
+    @property
+    def relative_error(self) -> float:
+        return self.error_norm / max(self.norm, 1e-30)
 
     @property
     def is_finite(self) -> bool:
@@ -181,7 +217,11 @@ class _Comparison:
             and any(math.isclose(ours[name], x * self.parts**n, rel_tol=1e-3) for n in (1, -1))
         )
         eps = max(float(jnp.finfo(x).eps) for x in self._types if jnp.issubdtype(x, jnp.floating))
-        return _ComparisonResult(*numbers, next(wrong, None), min(max(1e-3, 4 * eps), 0.1), self.parts)  # type: ignore[call-arg]
+        tolerance = min(max(FLOAT32_TOLERANCE, 4 * eps), 0.1)
+        loss, dense_loss, norm, error, local_norm = numbers
+        return _ComparisonResult(
+            loss, dense_loss, norm, error, local_norm, next(wrong, None), tolerance, self.parts
+        )
 
     def _derandomize(self, x: Any, rows: int) -> Any:
         """Replaces random draws in a jaxpr or an equation's parameter by fixed patterns, and records the dtypes in it."""

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.gradients import LossAndGrads
@@ -41,6 +42,7 @@ def differentiate_on_workers(
         worker = _make_local_loss(call, lax.axis_size(axes), len(arrays.batch[0]) * lax.axis_size(axes))
         arrays = arrays._replace(trained=[mark_varying(x, axes) for x in arrays.trained])
         (loss, replicated, changes), (grads, rows) = _evaluate_and_reduce(worker, worker.evaluate, arrays)
+        grads = [checkpoint_name(g, SOURCE) for g in grads]  # an identity, which marks them in the trace
     else:
         mesh = find_mesh(axes, arrays)
         if mesh is None:

@@ -14,9 +14,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from _scape_common.adapters.gradients import UNWEIGHTED, LossAndGrads, accumulate_gradients
 from _scape_common.adapters.micro_batches import split_micro_batches
 from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, per_worker_keys
-from _scape_common.mesh.retrace import sum_over_workers
-from _scape_common.typing import Batch, Params
-from scape_jax._grad.jaxpr_analysis import (
+from _scape_common.jaxpr_analysis import (
     BATCH,
     LOCAL_KEY,
     TRAINED,
@@ -25,6 +23,8 @@ from scape_jax._grad.jaxpr_analysis import (
     constant_info,
     has_doubled,
 )
+from _scape_common.mesh.retrace import sum_over_workers
+from _scape_common.typing import Batch, Params
 from scape_jax._grad.loss_call import Arrays, LossCall
 from scape_jax._grad.masked_mean import MaskedMeans, make_weighting
 

@@ -51,7 +51,7 @@ def value_and_grad(
       Its method `check` takes the same arguments, outside of jit, and changes nothing. It compares the workers' mean loss
       and gradient with those of `jax.value_and_grad` on the whole batch. If they differ by more than dropout and batch
       statistics explain, or all workers draw the same random numbers, it raises a ValueError with the likely cause and its
-      fix.
+      fix. It warns if batch statistics, low precision or a single worker kept it from comparing exactly.
 
     Raises:
       ValueError: there is no such axis, no batch among the arguments, or its rows do not divide among the workers.
@@ -66,7 +66,7 @@ def value_and_grad(
       ...     loss, grads = grad_fn(params, batch)
       ...     updates, state = tx.update(grads, state, params)
       ...     return optax.apply_updates(params, updates), state, loss
-      >>> with jax.set_mesh(jax.sharding.Mesh(jax.devices()[:1], ("data",))):
+      >>> with jax.set_mesh(jax.sharding.Mesh(jax.devices()[:2], ("data",))):
       ...     params = {"w": jnp.ones((64, 128))}
       ...     grad_fn.check(params, jnp.ones((8, 64)))
       ...     params, state, loss = step(params, tx.init(params), jnp.ones((8, 64)))

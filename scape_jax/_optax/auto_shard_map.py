@@ -21,6 +21,7 @@ from scape_jax._core.flax_boxes import annotate_state
 from scape_jax._core.state_layout import StateLayout, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
+from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
 from scape_jax._optax.per_worker_gradient import SOURCE, PerWorkerGradient, is_per_worker_gradient
 from scape_jax._optax.placement import Placement, check_replicated_over_workers
 from scape_jax._optax.preflight import check_equal_on_workers
@@ -113,12 +114,16 @@ class ShardMapDispatcher:
         like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
         placement = self._find_placement((params, values), *like)
         warns = self.compresses and not self.optimizer.in_front
+        returns_mean = getattr(type(state), "hands_on", False)
         if placement is None:
             if warns and not self.workers:
                 updates = diagnostics.warn_if_multi_device(updates)
             elif warns:
                 diagnostics.check_not_averaged(updates, self.workers)
-            results, state = getattr(self.tx, method)(updates, state, params, **extra)
+            with jax.named_scope(SCOPE):
+                results, state = getattr(self.tx, method)(updates, state, params, **extra)
+            if returns_mean and self.workers and jax.lax.axis_size(self.workers) > 1:
+                results = audit_exchange(values, results, is_per_worker)
             return results, diagnostics.warn_if_state_unmapped(state, self.workers)
         if is_per_worker:
             diagnostics.check_not_clipped(values)
@@ -128,16 +133,12 @@ class ShardMapDispatcher:
         if "value" not in extra and any(s.stats.usual_loss is not None for s in communicating_states(state)):
             raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
         scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
-        results, state = (self._call_preprocessor if self.optimizer.in_front else self._call)(
-            placement,
-            method,
-            is_per_worker,
-            extra.get("level"),
-            treedef.unflatten(values),
-            state,
-            params,
-            scalars,
-        )
+        call = self._call_preprocessor if self.optimizer.in_front else self._call
+        level, grads = extra.get("level"), treedef.unflatten(values)
+        with jax.named_scope(SCOPE):
+            results, state = call(placement, method, is_per_worker, level, grads, state, params, scalars)
+        if returns_mean and any(placement.mesh.shape[a] > 1 for a in self.workers):
+            results = audit_exchange(values, results, is_per_worker)
         if is_per_worker and self.optimizer.in_front:
             results = jax.tree.map(lambda x: PerWorkerGradient(x, self.workers), results)
         return results, state

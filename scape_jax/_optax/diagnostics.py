@@ -21,6 +21,11 @@ from scape_jax._core.exchange import communicating_states
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.per_worker_gradient import is_averaged, is_per_worker_gradient, mixes_workers
 
+EXCHANGE_FIRST_ADVICE = (
+    "Take compress out of the chain, and call `grads, exchange_state = exchange.update(grads, exchange_state)` right after "
+    "computing the gradients, with `exchange = scape_jax.compress(...)` and `exchange_state = exchange.init(params)`."
+)
+
 
 def conversion_advice(axis_name: AxisName) -> str:
     return (
@@ -156,7 +161,8 @@ def check_not_averaged(grads: Grads, axes: tuple[str, ...]) -> None:
     if jax.lax.axis_size(axes) > 1 and any(is_averaged(x, axes) for x in jax.tree.leaves(grads)):
         warn(
             f"the gradients were averaged over axis_name={axes[0]!r} before the optimizer, which sends all of them, so "
-            "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself."
+            "compressing them saves nothing. Leave out their pmean: the optimizer averages them itself. If other "
+            "lines of the step read the mean, call the update of scape_jax.compress where the pmean stood."
         )
 
 
@@ -204,7 +210,8 @@ def check_not_clipped(values: list[Any]) -> None:
         raise ValueError(
             "per-worker gradients were scaled by a global statistic, as optax.clip_by_global_norm does. That is not the "
             "norm of their mean, which exists only after the exchange. Leave that out, and give the limit to the "
-            f"optimizer as clip_norm= (1.0 by default); it also skips steps that are not finite. {CHAIN_ORDER_ADVICE}"
+            f"optimizer as clip_norm= (1.0 by default); it also skips steps that are not finite. {CHAIN_ORDER_ADVICE} "
+            f"Or keep your step as it is: {EXCHANGE_FIRST_ADVICE}"
         )
 
 

@@ -10,18 +10,20 @@ import optax
 from jax import lax
 
 from _scape_common.adapters.gradients import accumulate_gradients
+from _scape_common.adapters.masked_mean_guard import guard_masked_means
 from _scape_common.adapters.model_state import per_worker_keys, synchronize_state
 from _scape_common.adapters.partition import EMPTY_REST, Changes, Rest
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
+from scape_jax._compat import warn
 from scape_jax._core import collectives
 from scape_jax._core.chain import apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.varying import AxisName, axis_tuple
-from scape_jax._grad.masked_mean import MaskedMeanGuard, make_weighting, mean_batch_weight
+from scape_jax._grad.masked_mean import make_weighting, mean_batch_weight
 
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
@@ -95,8 +97,7 @@ def loss_and_grads(
 
 
 def _guard_masked_means(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulate: int) -> Any:
-    is_divided = collectives.axis_size(axis_name) * accumulate > 1
-    return MaskedMeanGuard(rest) if is_divided and not hasattr(loss_fn, "batch_weight") else rest
+    return guard_masked_means(rest, loss_fn, collectives.axis_size(axis_name) * accumulate, warn)
 
 
 def _weighting_for_loss(

@@ -46,3 +46,20 @@ def test_clipping_is_of_the_mean(rows, expected):
     params = {"w": jnp.zeros(2)}
     params, _, _ = jax.jit(step.step)(params, step.init(params), jnp.array(rows))
     assert_close(params["w"], np.array(expected, np.float32))
+
+
+@pytest.mark.parametrize(("accumulate", "island"), [(2, 1), (1, 2)])
+def test_masked_mean_over_shards_warns_until_batch_weight_is_declared(accumulate, island):
+    def loss_fn(w, mask):
+        return jnp.sum(w * mask) / jnp.sum(mask)
+
+    def lower():
+        tx = scape_jax.adamw(0.1, axis_name="data" if island > 1 else None)
+        step = gj.make_local_step(loss_fn, tx, accumulate=accumulate)
+        run = gj.make_round(step, gj.gasloc(axis_name="worker"), gj.make_mesh(8 // island, island))
+        run.lower(run.abstract_state(jnp.ones((1, 3))), np.ones((8 // island, 1, 4, 3), np.float32))
+
+    with pytest.warns(UserWarning, match="batch_weight"):
+        lower()
+    loss_fn.batch_weight = jnp.sum
+    lower()

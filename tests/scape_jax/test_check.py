@@ -1,5 +1,7 @@
 """`value_and_grad(...).check` is quiet about a step that is right, and names the cause of one that is not."""
 
+import contextlib
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,7 +10,7 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
-from tests.helpers import assert_bit_equal, long, marked_long
+from tests.helpers import assert_bit_equal, long, make_mesh, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import KINDS, Module, batch_of, mesh_of, module_loss, numbers
 from tests.scape_jax.test_value_and_grad import ours
@@ -25,7 +27,7 @@ def normalised(h):
     return (h - h.mean((0, 1), keepdims=True)) / h.std((0, 1), keepdims=True)
 
 
-# What a model may do to its activations without an alarm, and without hiding a mistake.
+# What a model may do to its activations without an error, and without hiding a mistake.
 HARMLESS = {
     "nothing": lambda key, h: h,
     "both": lambda key, h: dropout(key, normalised(h)),
@@ -44,6 +46,7 @@ HARMLESS = {
     )(h),
     "bfloat16": lambda key, h: (h.astype(jnp.bfloat16) @ W.astype(jnp.bfloat16)).astype(jnp.float32),
 }
+CAVEATS = dict.fromkeys(["both", "batch statistics", "statistics under vmap"], "statistics of the batch")
 
 
 def recurrent(h):
@@ -80,7 +83,9 @@ def test_harmless_differences_do_not_hide_mistakes(harmless, mistake):
         words = "batch_axis="
     with jax.set_mesh(mesh_of()):
         if words is None:
-            assert grad_fn.check(W, X, jax.random.key(0)) is None
+            caveat = CAVEATS.get(harmless)
+            with pytest.warns(UserWarning, match=caveat) if caveat else contextlib.nullcontext():
+                assert grad_fn.check(W, X, jax.random.key(0)) is None
         else:
             with pytest.raises(ValueError, match=words):
                 grad_fn.check(W, X, jax.random.key(0))
@@ -142,7 +147,8 @@ def test_a_module_passes_and_stays_as_it_was(kind, accumulate):
     with jax.set_mesh(mesh_of(kind, data=2, model=2)):
         model = Module(nnx.Rngs(0))
         before = numbers(model)
-        ours(module_loss, accumulate=accumulate).check(model, jax.device_put(batch_of(0), P("data")))
+        with pytest.warns(UserWarning, match="statistics of the batch"):
+            ours(module_loss, accumulate=accumulate).check(model, jax.device_put(batch_of(0), P("data")))
     assert_bit_equal(numbers(model), before)
 
 
@@ -182,3 +188,29 @@ def test_check_refuses_calls_it_cannot_compare():
             jax.jit(grad_fn.check)(W, X)
         with pytest.raises(ValueError, match="not finite"), jax.disable_jit():
             jax.jit(grad_fn.check)(W, X * np.nan)
+
+
+def test_standardized_advantages_warn_with_the_size_of_the_error():
+    grad_fn = ours(lambda w, x: jnp.mean(jnp.cos(x @ w) * normalised(x)))
+    with jax.set_mesh(mesh_of()), pytest.warns(UserWarning, match=r"off by \d+\.\d%.* advantages"):
+        grad_fn.check(W, X)
+
+
+def test_small_mistake_warns_in_bfloat16_and_is_refused_in_float32():
+    def check(dtype):
+        def loss_fn(w, x):
+            h = jnp.square((x @ w).astype(dtype).astype(jnp.float32))
+            return h.mean() + 1e-5 * h.sum()
+
+        ours(loss_fn).check(W, X)
+
+    with jax.set_mesh(mesh_of()):
+        with pytest.warns(UserWarning, match="model in float32"):
+            check(jnp.bfloat16)
+        with pytest.raises(ValueError, match="sum over the rows"):
+            check(jnp.float32)
+
+
+def test_single_worker_warns_that_nothing_was_compared():
+    with jax.set_mesh(make_mesh(1)), pytest.warns(UserWarning, match="compared nothing"):
+        ours(lambda w, x: jnp.sum(x @ w)).check(W, X)

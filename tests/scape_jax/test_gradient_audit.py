@@ -1,0 +1,163 @@
+"""Steps that touch their gradients: `compress` in a chain warns, and calling it first gives the dense result."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import scape_jax
+from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
+
+draw = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.float32)
+# So narrow that nothing is quantized, and results can equal the dense ones.
+PARAMS, X = {"base": draw((6, 4)), "adapter": draw((6, 4))}, draw((16, 6))
+EXCHANGE = scape_jax.compress(axis_name="data")
+CHAIN = optax.chain(EXCHANGE, optax.sgd(1.0))
+WARNING = r"test_gradient_audit.py:\d+ uses gradients .*exchange\.update"
+STYLES = ["jit", "pmap", "pmap with jax.grad"]
+
+
+def loss_fn(params, x):
+    return jnp.mean((x @ (params["base"] + params["adapter"])) ** 2)
+
+
+def lower(style, use_gradients, loss_fn=loss_fn):
+    """Lowers a step that passes its gradients to `use_gradients`, and returns it with its arguments."""
+    grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
+    if style == "pmap with jax.grad":
+        grad_fn = jax.value_and_grad(loss_fn)
+
+    def step(params, x):
+        return use_gradients(grad_fn(params, x)[1], params)
+
+    if style == "jit":
+        with jax.set_mesh(make_mesh(4)):
+            return jax.jit(step).lower(PARAMS, X), (PARAMS, X)
+    args = jax.tree.map(lambda p: np.stack([p] * 4), PARAMS), X.reshape(4, 4, 6)
+    return jax.pmap(step, axis_name="data").lower(*args), args
+
+
+def update(grads, params, tx=CHAIN):
+    return tx.update(grads, tx.init(params), params)[0]
+
+
+MISTAKES = {
+    "index": lambda g: g.at[:2].set(0),
+    "clip by value": lambda g: jnp.clip(g, -1, 1),
+    "zero NaNs": jnp.nan_to_num,
+    "noise": lambda g: g + jax.random.normal(jax.random.key(0), g.shape),
+    "flatten and index": lambda g: g.ravel().at[0].set(0).reshape(g.shape),
+}
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_editing_gradients_before_the_chain_warns(style, mistake):
+    with pytest.warns(UserWarning, match=WARNING):
+        lower(style, lambda grads, params: update(jax.tree.map(MISTAKES[mistake], grads), params))
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("read", [optax.tree.norm, lambda g: jnp.isfinite(jax.tree.leaves(g)[0]).all()])
+def test_reading_gradients_warns_even_after_the_update(style, read):
+    with pytest.warns(UserWarning, match=WARNING):
+        lower(style, lambda grads, params: (update(grads, params), read(grads)))
+
+
+@pytest.mark.parametrize("style", STYLES[1:])
+def test_clipping_before_compress_warns_under_pmap(style):
+    with pytest.warns(UserWarning, match=WARNING):
+        lower(style, functools.partial(update, tx=optax.chain(optax.clip_by_global_norm(1.0), CHAIN)))
+
+
+def test_gradients_from_another_jit_are_audited():
+    with jax.set_mesh(make_mesh(4)), pytest.warns(UserWarning, match=WARNING):
+        grads = jax.eval_shape(scape_jax.value_and_grad(loss_fn, axis_name="data"), PARAMS, X)[1]
+        jax.jit(lambda grads, params: (update(grads, params), optax.tree.norm(grads))).lower(grads, PARAMS)
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_linear_edits_and_whitening_do_not_warn(style):
+    def step(grads, params):
+        scale = optax.tree.norm(params)
+        grads = jax.tree.map(
+            lambda g: jnp.where(scale > 0, (g + 2 * g).astype(jnp.bfloat16) / scale, 0), grads
+        )
+        return update(grads, params, optax.chain(scape_jax.whiten(axis_name="data"), CHAIN))
+
+    assert "audit" not in lower(style, step)[0].as_text()
+
+
+def test_audit_leaks_no_tracer_under_the_leak_checker():
+    with jax.checking_leaks():
+        assert "all_to_all" in lower("pmap with jax.grad", update)[0].as_text()
+
+
+@pytest.mark.parametrize("style", STYLES[:2])
+def test_exchanging_first_matches_the_dense_step(style):
+    def dense_lines(grads):
+        norm = optax.tree.norm(grads)
+        return norm, [jax.tree.map(lambda g, f=f: f(g / norm), grads) for f in MISTAKES.values()]
+
+    program, args = lower(style, lambda g, params: dense_lines(EXCHANGE.update(g, EXCHANGE.init(params))[0]))
+    with jax.set_mesh(make_mesh(4) if style == "jit" else None):
+        found = jax.device_get(program.compile()(*args))
+    found = found if style == "jit" else jax.tree.map(lambda x: x[0], found)
+    assert_close(found, jax.jit(lambda: dense_lines(jax.grad(loss_fn)(PARAMS, X)))(), "model")
+
+
+@long
+def test_loss_scaling_under_pmap_survives_an_overflow_on_one_worker():
+    target, tx = draw((32, 32)) / 6, optax.adam(1e-2)
+
+    @functools.partial(jax.pmap, axis_name="data")
+    def step(w, opt_state, exchange_state, scale, x):
+        scaled = lambda w: scale * jnp.mean((jnp.float16(x) @ jnp.float16(w) - x @ target) ** 2)  # noqa: E731
+        local = jax.grad(scaled)(w) / scale
+        grads, exchange_state = EXCHANGE.update(local, exchange_state)
+        finite = jnp.isfinite(grads).all()
+        updates, new_state = tx.update(grads, opt_state)
+        w, opt_state = optax.tree.where(finite, (w + updates, new_state), (w, opt_state))
+        return w, opt_state, exchange_state, scale * jnp.where(finite, 1.0, 0.5)
+
+    init = jax.pmap(lambda w: (w, tx.init(w), EXCHANGE.init(w), jnp.float32(2**12)), axis_name="data")
+    state, batches = init(np.zeros((4, 32, 32), np.float32)), draw((60, 4, 8, 32))
+    batches[[5, 20], 2] *= 1000
+    for x in batches:
+        state = jax.block_until_ready(step(*state, x))
+    w, *_, scale = jax.device_get(state)
+    assert_bit_equal(w[:3], w[1:])
+    assert scale.tolist() == [2**10] * 4 and np.mean((w[0] - target) ** 2) < 0.05 * np.mean(target**2)
+
+
+def freeze_base(tx):
+    return optax.partition(
+        {"train": tx, "frozen": optax.set_to_zero()}, {"base": "frozen", "adapter": "train"}
+    )
+
+
+def stopped_loss(params, x):
+    return loss_fn(params | {"base": jax.lax.stop_gradient(params["base"])}, x)
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize(
+    ("tx", "loss"),
+    [(optax.chain(EXCHANGE, freeze_base(optax.adam(0.1))), loss_fn), (CHAIN, stopped_loss)],
+    ids=["set_to_zero", "stop_gradient"],
+)
+def test_sending_frozen_parameters_warns_until_the_advice_is_followed(style, tx, loss):
+    with pytest.warns(UserWarning, match=r"50% .* frozen parameters, such as 'base'.*optax\.partition"):
+        lower(style, functools.partial(update, tx=tx), loss)
+    lower(style, functools.partial(update, tx=freeze_base(CHAIN)), loss)
+
+
+@pytest.mark.parametrize("workers", [4, 16])
+def test_make_train_step_warns_of_frozen_parameters(workers):
+    step = scape_jax.make_train_step(loss_fn, optax.chain(EXCHANGE, freeze_base(optax.adam(0.1))), workers)
+    with pytest.warns(UserWarning, match="frozen parameters"):
+        step.lower(PARAMS, step.abstract_state(PARAMS), X)
