@@ -45,7 +45,12 @@ LIMITS: dict[str, dict[str, Any]] = {
     "32 workers of 64 tokens": {"workers": 32},
     "8 times the batch": {"batch": 16384},
 }
-PARTS = ("main", "limits", "control", "rivals")
+# AdamW's default b1, many workers and few steps. The embedding's rate grows with the cube root of the run's shortening.
+HARD = Run(
+    "adamw", b1=0.9, workers=16, batch=8192, steps=400, local_steps=20, rate=0.0113, embedding_rate=0.0874,
+    exchange="compress", bits=2,
+)  # fmt: skip
+PARTS = ("main", "limits", "control", "rivals", "hard")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,8 +62,8 @@ class Settings:
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
-    """main has compress, limits varies the workers, text and batch, control shows what rounding alone does, and rivals has
-    the other exchanges."""
+    """main has compress, limits varies the workers, text and batch, control shows what rounding alone does, rivals has
+    the other exchanges, and hard has AdamW with b1 = 0.9, 16 workers and 400 large batches."""
     sizes: tuple[float, ...] = tuple(SEEDS)
     """Millions of parameters."""
 
@@ -81,6 +86,8 @@ def tasks(settings: Settings) -> Iterator[list[Run]]:
     """Runs that share a compiled step, in the order of the parts."""
     for part in settings.parts:
         for size in settings.sizes:
+            if part == "hard" and size == HARD.size:
+                yield from ([replace(x, seed=seed) for seed in SEEDS[size]] for x in (twin(HARD), HARD))
             for optimizer in OPTIMIZERS:
                 runs = [limit_run(optimizer, x) for x in LIMITS if part == "limits" and size == min(SEEDS)]
                 dense = dense_run(optimizer, size)
@@ -119,6 +126,12 @@ def limits_table(study: Study[Run]) -> Iterator[Row]:
             yield {"setting": limit} | cells
 
 
+def hard_table(study: Study[Run]) -> Iterator[Row]:
+    dense, gap = (_cell(study, run, SEEDS[HARD.size]) for run in (twin(HARD), HARD))
+    if gap:
+        yield {"loss in float32": dense, "`compress`": gap}
+
+
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the tables."""
     for name, known in (("parts", PARTS), ("sizes", SEEDS)):
@@ -134,7 +147,7 @@ def main(settings: Settings) -> None:
                     study.result(run)
     elif not journal.exists():
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
-    for name, table in (("sizes", sizes_table), ("limits", limits_table)):
+    for name, table in (("sizes", sizes_table), ("limits", limits_table), ("hard", hard_table)):
         if rows := list(table(Study[Run](journal))):
             write_table(settings.out, name, rows)
 

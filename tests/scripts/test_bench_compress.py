@@ -43,3 +43,19 @@ def test_a_rival_learns_and_has_about_our_bytes(name):
     )
     _, losses, _ = by_make_train_step(tree_loss, optax.chain(front, optax.adamw(3e-3)), tree(), 30)
     assert 0.95 * ours < sent < 1.2 * ours and np.mean(losses[-4:]) < 0.5 * losses[0]
+
+
+def test_the_hard_part_runs_alone_and_gets_a_table(tmp_path, monkeypatch):
+    runs = []
+
+    def train(text, snapshots, run):
+        runs.append(run)
+        return {"loss": 3 + run.bits / 100}
+
+    monkeypatch.setattr(compress, "train", train)
+    (tmp_path / "manifest.json").write_text('{"parts": {}}')
+    compress.main(compress.Settings(out=tmp_path, text=tmp_path, parts=("hard",)))
+    assert [(x.b1, x.batch, x.steps) for x in runs] == [(0.9, 8192, 400)] * 6 and runs[-1].workers == 16
+    assert json.loads((tmp_path / "tables.json").read_text()) == {
+        "hard": [{"loss in float32": "3.000 ± 0.000", "`compress`": "+0.020 ± 0.000"}]
+    }

@@ -1,1 +1,1 @@
-"""The six scripts of public_scripts.py."""
+"""The scripts and models of public_scripts.py."""

@@ -1,4 +1,4 @@
-"""The six scripts, shrunk. Each function takes the folder of sources, the exchange for the front, and the number of steps.
+"""The scripts, shrunk. Each function takes the folder of sources or tokens, the exchange, and the number of steps.
 
 Held-out losses are without dropout. Flax's mnist and Keras normalize with the statistics of the held-out images, since their
 running statistics, with a momentum of 0.99, lag far behind in so short a run.
@@ -22,6 +22,7 @@ from flax import linen, nnx
 from flax.training import checkpoints  # noqa: F401  It must not take the stand-in for TensorFlow.
 
 import scape_jax
+from scape_gasloc.data.token_file import open_tokens
 
 WORKERS, AXIS = 4, "batch"  # the axis has its name from Flax's imagenet
 FLAX, HAIKU = "flax-0.12.8", "dm_haiku-0.0.17"
@@ -183,6 +184,10 @@ def haiku_rnn(sources: pathlib.Path, front: Any, steps: int) -> Task:
     )
 
 
+def _variables(model: Any) -> list[list[np.ndarray]]:
+    return [[x.numpy() for x in some] for some in (model.trainable_variables, model.non_trainable_variables)]
+
+
 def keras_guide(sources: pathlib.Path, front: Any, steps: int) -> Task:
     """The network of François Chollet's "Multi-GPU distributed training with JAX", with Keras's own Adam."""
     os.environ["KERAS_BACKEND"] = "jax"
@@ -198,10 +203,6 @@ def keras_guide(sources: pathlib.Path, front: Any, steps: int) -> Task:
         stack += [layers.GlobalAveragePooling2D(), layers.Dense(256, "relu")]
         return keras.Sequential([*stack, layers.Dropout(0.5), layers.Dense(10)])
 
-    def init(seed: int) -> Any:
-        new = network(seed)
-        return [[x.numpy() for x in some] for some in (new.trainable_variables, new.non_trainable_variables)]
-
     def loss(params: Any, others: Any, key: Any, x: jax.Array, y: jax.Array) -> Any:
         with mock.patch.object(model.layers[-2], "rate", 0.0 if key is None else 0.5):
             logits, others = model.stateless_call(params, others, x, training=True)
@@ -214,4 +215,52 @@ def keras_guide(sources: pathlib.Path, front: Any, steps: int) -> Task:
     model, adam = network(0), keras.optimizers.Adam(1e-3)
     adam.build(model.trainable_variables)
     first = [x.numpy() for x in adam.variables]
-    return _under_jit(optax.chain(front, optax.GradientTransformation(lambda _: first, update)), init, loss)
+    tx = optax.chain(front, optax.GradientTransformation(lambda _: first, update))
+    return _under_jit(tx, lambda seed: _variables(network(seed)), loss)
+
+
+def _adamw(rate: float, steps: int) -> optax.GradientTransformation:
+    """Returns the usual optimizer of a GPT, for models that come without a script."""
+    schedule = optax.warmup_cosine_decay_schedule(0.0, rate, steps // 5, steps, rate / 10)
+    is_matrix = functools.partial(jax.tree.map, lambda x: x.ndim > 1)
+    adamw = optax.adamw(schedule, b1=0.9, b2=0.95, weight_decay=0.1, mask=is_matrix)
+    return optax.chain(optax.clip_by_global_norm(1.0), adamw)
+
+
+def transformers_gpt2(text: pathlib.Path, front: Any, steps: int) -> Task:
+    """Trains Hugging Face's GPT-2, which has one matrix for queries, keys and values, and a tied head."""
+    import transformers
+
+    vocab_size = open_tokens(text / "train.tokens", verify=False).vocab_size
+    config = transformers.GPT2Config(vocab_size=vocab_size, n_positions=32, n_embd=96, n_layer=2, n_head=4)
+    model = transformers.FlaxGPT2LMHeadModel(config, _do_init=False)
+
+    def loss(params: Any, _: None, key: Any, x: jax.Array, y: jax.Array) -> Any:
+        return optax.softmax_cross_entropy_with_integer_labels(model(x, params=params).logits, y).mean(), None
+
+    init = jax.jit(lambda seed: (model.init_weights(jax.random.key(seed), (1, 1)), None))
+    return _under_jit(optax.chain(front, _adamw(0.004, steps)), init, loss)
+
+
+def keras_hub_mixtral(text: pathlib.Path, front: Any, steps: int) -> Task:
+    """Trains KerasHub's Mixtral, which routes to two of eight stacked experts. Each worker balances its own tokens."""
+    os.environ["KERAS_BACKEND"] = "jax"
+    import keras
+    from keras_hub.models import MixtralBackbone, MixtralCausalLM
+
+    vocab_size = open_tokens(text / "train.tokens", verify=False).vocab_size
+    sizes = {"hidden_dim": 64, "intermediate_dim": 48, "num_query_heads": 4, "num_key_value_heads": 4}
+
+    def network(seed: int) -> Any:
+        keras.utils.set_random_seed(seed)
+        return MixtralCausalLM(MixtralBackbone(vocab_size, num_layers=2, num_experts=8, top_k=2, **sizes))
+
+    def loss(params: Any, others: Any, key: Any, x: jax.Array, y: jax.Array) -> Any:
+        inputs = {"token_ids": x, "padding_mask": np.ones(x.shape, np.int32)}
+        logits, others, balancing = model.stateless_call(
+            params, others, inputs, training=key is not None, return_losses=True
+        )
+        return optax.softmax_cross_entropy_with_integer_labels(logits, y).mean() + sum(balancing), others
+
+    model = network(0)
+    return _under_jit(optax.chain(front, _adamw(0.006, steps)), lambda seed: _variables(network(seed)), loss)
