@@ -219,7 +219,7 @@ def test_every_import_is_a_declared_dependency():
         and (top[:5], path.name[:5]) != ("torch", "torch")  # the benches' peers: "ecosystem", or torchft.txt
         and (top, path.name) != ("examples", "torch_worker.py")  # the hook is a contestant of the race
         # See bench/_public/requirements.txt.
-        and not (top in ("keras", "keras_hub", "mlxtend", "transformers") and "public" in str(path))
+        and not (top in ("keras", "keras_hub", "mlxtend") and "public" in str(path))
     }
     assert not missing
 

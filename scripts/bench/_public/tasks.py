@@ -229,8 +229,7 @@ def _adamw(rate: float, steps: int) -> optax.GradientTransformation:
 
 def transformers_gpt2(text: pathlib.Path, front: Any, steps: int) -> Task:
     """Trains Hugging Face's GPT-2, which has one matrix for queries, keys and values, and a tied head."""
-    import transformers
-
+    transformers: Any = importlib.import_module("transformers")  # mypy would check against version 5
     vocab_size = open_tokens(text / "train.tokens", verify=False).vocab_size
     config = transformers.GPT2Config(vocab_size=vocab_size, n_positions=32, n_embd=96, n_layer=2, n_head=4)
     model = transformers.FlaxGPT2LMHeadModel(config, _do_init=False)
