@@ -4,40 +4,24 @@ Each function says why there is no public way. Where what it looks for is gone i
 advice, or asks for an argument.
 """
 
+import contextlib
 import copy
-import inspect
 import re
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import jax
 from jax.extend.core import JaxprEqn, Literal, Var
 
-_LIBRARIES = ("scape_jax", "pallas_kernels", "_scape_common", "optax", "jax", "flax", "equinox", "contextlib")
-
-
-def _iter_frames() -> Iterator[tuple[str, FrameType]]:
-    """Yields the top-level package and the frame of each caller, from the innermost outwards."""
-    here = inspect.currentframe()
-    frame = here and here.f_back
-    while frame is not None:
-        yield str(frame.f_globals.get("__name__")).partition(".")[0], frame
-        frame = frame.f_back
-
-
-def warn(message: str) -> None:
-    """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
-    depth = next((i for i, (package, _) in enumerate(list(_iter_frames())) if package not in _LIBRARIES), 1)
-    warnings.warn(message, stacklevel=depth + 1)
+from _scape_common._compat import LIBRARIES, OUR_LIBRARIES, iter_frames
+from _scape_common._compat import warn as warn
 
 
 def optax_callers() -> list[str]:
     """Returns the qualified names of the optax functions on the stack, since wrappers are otherwise invisible."""
-    return [frame.f_code.co_qualname for package, frame in _iter_frames() if package == "optax"]
+    return [frame.f_code.co_qualname for package, frame in iter_frames() if package == "optax"]
 
 
 def running_chains(function: str) -> Iterator[dict[str, Any]]:
@@ -46,7 +30,7 @@ def running_chains(function: str) -> Iterator[dict[str, Any]]:
     A chain tells its links nothing of each other.
     """
     names = [f"{chain}.<locals>.{function}" for chain in ("chain", "named_chain")]
-    for package, frame in _iter_frames():
+    for package, frame in iter_frames():
         if package == "jax":  # beyond lies another trace
             return
         if package == "optax" and frame.f_code.co_qualname in names:
@@ -55,7 +39,7 @@ def running_chains(function: str) -> Iterator[dict[str, Any]]:
 
 def is_in_pmap() -> bool:
     """Returns whether `pmap` is on the stack, since from the inside it looks like any `shard_map`."""
-    return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in _iter_frames())
+    return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in iter_frames())
 
 
 def tracer_origin(x: Any) -> tuple[str | None, dict[str, Any], list[Any]]:
@@ -78,26 +62,35 @@ def tracer_variable(x: Any) -> Var | None:
     return variable if isinstance(variable, Var) else None
 
 
-def trace_reader(x: Any) -> Callable[[], list[JaxprEqn]] | None:
-    """Returns a function that lists the equations of a tracer's trace, including those that are added later.
+def trace_readers(x: Any) -> list[Callable[[], list[JaxprEqn]]]:
+    """Returns functions that list the equations of a tracer's trace and of those around it, including later equations.
 
-    The function holds tracers, so there is none while JAX checks for leaked ones.
+    The functions hold tracers, so there are none while JAX checks for leaked ones.
     """
-    try:
-        # JAX replaces the frame's list when the trace ends, and a shallow copy keeps the filled one.
-        return None if jax.check_tracer_leaks.value else copy.copy(x._trace.frame).get_eqns
-    except AttributeError:
-        return None
+    readers = []
+    with contextlib.suppress(AttributeError):  # also raised beyond the outermost trace
+        trace = x._trace
+        while not jax.check_tracer_leaks.value:
+            # JAX replaces the frame's list when the trace ends, and a shallow copy keeps the filled one.
+            readers.append(copy.copy(trace.frame).get_eqns)
+            trace = trace.parent_trace
+    return readers
 
 
-def user_line(eqn: JaxprEqn) -> str:
-    """Returns the file and line outside JAX and its libraries at which an equation was traced, or "the step"."""
-    files = (getattr(sys.modules.get(name), "__file__", None) for name in _LIBRARIES)
-    prefixes = tuple(file.removesuffix("__init__.py") for file in files if file)
-    frames = getattr(eqn.source_info.traceback, "frames", ())
-    return next(
-        (f"{x.file_name}:{x.line_num}" for x in frames if not x.file_name.startswith(prefixes)), "the step"
-    )
+def _path_prefixes(packages: tuple[str, ...]) -> tuple[str, ...]:
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in packages)
+    return tuple(file.removesuffix("__init__.py") for file in files if file)
+
+
+def user_line(eqn: JaxprEqn) -> str | None:
+    """Returns the file and line outside JAX and its libraries at which an equation was traced, or None if we traced it."""
+    ours, libraries = _path_prefixes(OUR_LIBRARIES), _path_prefixes(LIBRARIES)
+    for frame in getattr(eqn.source_info.traceback, "frames", ()):
+        if frame.file_name.startswith(ours):
+            return None
+        if not frame.file_name.startswith(libraries):
+            return f"{frame.file_name}:{frame.line_num}"
+    return None
 
 
 def program_results(ctx: Any) -> list[tuple[Any, str]]:

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common._compat import warn
 from _scape_common.adapters.partition import Rest
 from _scape_common.jaxpr_analysis import (
     BATCH,
@@ -60,7 +61,6 @@ class MaskedMeanGuard:
     """Wraps a model's `Rest` to warn if the loss is a masked mean, for steps that need `batch_weight` for that."""
 
     rest: Rest
-    warn: Callable[[str], None] = dataclasses.field(metadata={"static": True})
 
     def run(self, loss_fn: Callable[..., Any], trained: Params, batch: Batch, has_aux: bool) -> Any:
         model = trained, self.rest
@@ -87,13 +87,11 @@ class MaskedMeanGuard:
         if find_masked_means(
             dataclasses.replace(flow, results=flow.results[:1]), doubled_flow, flow.results[0]
         ):
-            self.warn(MASKED_MEAN_WARNING)
+            warn(MASKED_MEAN_WARNING)
         results = jax.core.eval_jaxpr(closed.jaxpr, closed.consts, *jax.tree.leaves((model, batch)))
         return jax.tree.structure(like).unflatten(results)
 
 
-def guard_masked_means(
-    rest: Rest, loss_fn: Callable[..., Any], num_shards: int, warn: Callable[[str], None]
-) -> Any:
+def guard_masked_means(rest: Rest, loss_fn: Callable[..., Any], num_shards: int) -> Any:
     """Wraps `rest` in a `MaskedMeanGuard` if the batch is split and the loss declares no `batch_weight`."""
-    return MaskedMeanGuard(rest, warn) if num_shards > 1 and not hasattr(loss_fn, "batch_weight") else rest
+    return MaskedMeanGuard(rest) if num_shards > 1 and not hasattr(loss_fn, "batch_weight") else rest

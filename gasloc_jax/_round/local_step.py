@@ -2,7 +2,6 @@
 
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -110,7 +109,7 @@ def make_local_step(
         if not has_custom_grad:
             shares = _make_weighting(loss_fn, batch, accumulate, share)
             num_shards = accumulate * math.prod(map(jax.lax.axis_size, _island.get()))
-            rest = guard_masked_means(rest, loss_fn, num_shards, warnings.warn)
+            rest = guard_masked_means(rest, loss_fn, num_shards)
             return accumulate_gradients(
                 loss_fn, params, rest, batch, accumulate=accumulate, has_aux=has_aux, share=shares
             )

@@ -5,91 +5,43 @@ identity primitive. Dead-code elimination records which of its results are unuse
 """
 
 import dataclasses
-import enum
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import numpy as np
-from jax.extend.core import JaxprEqn, Literal, Primitive, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Primitive, Var
 from jax.interpreters import ad, batching, mlir, partial_eval
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Grads
 from scape_jax import _compat
 from scape_jax._optax.diagnostics import EXCHANGE_FIRST_ADVICE
-from scape_jax._optax.per_worker_gradient import SOURCE
+from scape_jax._optax.gradient_flow import GradientFlow, Kind, computes_gradients, contains, shape_of
 
 SCOPE = "scape_jax"  # the named scope of our transformations, which may read per-worker gradients
 MAX_FROZEN_SHARE = 0.1  # of the entries; less is not worth a warning
 
-_UNARY_LINEAR = {
-    "convert_element_type", "copy", "name", "neg", "pvary", "reshard", "sharding_constraint", "stop_gradient",
-}  # fmt: skip
+
+def _is_exchange(eqn: JaxprEqn) -> bool:
+    return contains(eqn, lambda inner: inner.primitive is _audit_p)
 
 
-class _Kind(enum.Enum):
-    """Classifies a traced value. A GRADIENT is per-worker, and its mean is what the dense step would have had."""
-
-    GRADIENT = enum.auto()
-    ZERO = enum.auto()
-    OTHER = enum.auto()
-
-
-def _commutes_with_mean(primitive: str, operands: list[_Kind]) -> bool:
-    """Returns whether an operation on gradients is elementwise and linear, so that it may precede their average."""
-    if primitive == "mul":
-        return operands.count(_Kind.GRADIENT) == 1
-    if primitive == "div":
-        return operands[1] is not _Kind.GRADIENT
-    if primitive in ("add", "add_any", "sub", "select_n"):
-        return _Kind.OTHER not in operands[primitive == "select_n" :]
-    return primitive in _UNARY_LINEAR
-
-
-def _gives_zero(primitive: str, operands: list[_Kind]) -> bool:
-    if primitive == "mul":
-        return _Kind.ZERO in operands
-    return primitive in (*_UNARY_LINEAR, "broadcast_in_dim", "reshape", "div") and operands[0] is _Kind.ZERO
-
-
-class _GradientFlow:
-    """Follows gradients and zeros through a trace, and records the operations that misread a per-worker gradient."""
-
-    def __init__(self, sources: set[Var]):
-        self.sources = sources
-        self.kinds = dict.fromkeys(sources, _Kind.GRADIENT)
-        self.misuses: list[JaxprEqn] = []
-
-    def kind(self, atom: Var | Literal) -> _Kind:
-        if isinstance(atom, Literal):
-            return _Kind.OTHER if np.any(atom.val) else _Kind.ZERO
-        return self.kinds.get(atom, _Kind.OTHER)
-
-    def visit(self, eqn: JaxprEqn, caller: JaxprEqn) -> None:
-        """Classifies an equation's results. `caller` is the outermost equation around it, which has the user's line."""
-        name, operands = eqn.primitive.name, [self.kind(x) for x in eqn.invars]
-        results = [_Kind.OTHER] * len(eqn.outvars)
-        if name in ("jit", "shard_map"):
-            (body,) = jaxprs_in_params(eqn.params)
-            self.kinds.update(zip(body.invars, operands, strict=True))
-            for inner in body.eqns:
-                self.visit(inner, caller)
-            results = [self.kind(x) for x in body.outvars]
-        elif _gives_zero(name, operands):
-            results = [_Kind.ZERO]
-        elif _Kind.GRADIENT in operands and _commutes_with_mean(name, operands):
-            results = [_Kind.GRADIENT]
-        # A pmean that was kept has its own warning, and its result may be read.
-        elif _Kind.GRADIENT in operands and not name.startswith("psum") and not _is_backward_pass(caller):
-            self.misuses.append(caller)
-        for var, kind in zip(eqn.outvars, results, strict=True):
-            self.kinds[var] = _Kind.GRADIENT if var in self.sources and kind is _Kind.OTHER else kind
-
-
-def _is_backward_pass(eqn: JaxprEqn) -> bool:
-    return "transpose(" in str(eqn.source_info.name_stack)
+def _describe_misuse(flow: GradientFlow) -> str | None:
+    """Returns the warning for the first line of the user's that misreads a per-worker gradient, if there is one."""
+    checks = [] if flow.combines_flags else flow.finite_checks
+    if not (line := next(filter(None, map(_compat.user_line, flow.misuses + checks)), None)):
+        return None
+    message = (
+        f"{line} uses gradients that scape_jax.compress has not averaged. They are per-worker gradients, so a norm, "
+        "clipping, a check for non-finite values, a mask or an index does not mean what it did in the dense step. "
+        f"{EXCHANGE_FIRST_ADVICE}"
+    )
+    if checks and not flow.has_worker_axis:
+        message += (
+            " For a built-in check, as in DynamicScale, add `is_finite = jax.lax.pmin(is_finite, axis_name)`."
+        )
+    return message
 
 
 @dataclasses.dataclass(eq=False)
@@ -99,51 +51,55 @@ class _Audit:
     Attributes:
       sizes: the name and the number of entries of each gradient leaf.
       inputs: the variables of these leaves, as the exchange got them.
-      read_trace: returns the equations of the trace, or is None if they are not available.
+      readers: return the equations of the exchange's trace and of those around it, as far as they are available.
       is_per_worker: whether the leaves have a worker axis, which also identifies them among a jit's arguments.
-      in_pmap: whether any backward pass gives per-worker gradients. Elsewhere only `value_and_grad` is known to.
     """
 
     sizes: list[tuple[str, int]]
     inputs: list[Any]
-    read_trace: Callable[[], list[JaxprEqn]] | None
+    readers: list[Callable[[], list[JaxprEqn]]]
     is_per_worker: bool
-    in_pmap: bool
 
     def __repr__(self) -> str:
         return "audit"
 
     def find_sources(self, eqns: list[JaxprEqn]) -> set[Var]:
-        """Returns the unmodified gradients from which the exchange's inputs were computed."""
-        pending, sources = {x for x in self.inputs if isinstance(x, Var)}, set()
+        """Returns the unmodified gradients in a trace from which the exchange's inputs were computed."""
+        inputs = {x for x in self.inputs if isinstance(x, Var)}
+        pending, sources = set(inputs), set()
         for eqn in reversed(eqns):
-            if results := pending.intersection(eqn.outvars):
-                pending -= results
-                if eqn.params.get("name") == SOURCE or (self.in_pmap and _is_backward_pass(eqn)):
-                    sources |= results
-                else:
+            results = pending.intersection(eqn.outvars)
+            pending -= results
+            if _is_exchange(eqn):
+                # The exchange may be inside a jit or a cond, and its gradients outside.
+                if eqn.primitive.name in ("jit", "cond") and contains(
+                    eqn, lambda x: x.params.get("audit") is self
+                ):
                     pending.update(x for x in eqn.invars if isinstance(x, Var))
-        if self.is_per_worker and not sources:
+            elif results and contains(eqn, computes_gradients):
+                sources |= results
+            elif results:
+                pending.update(x for x in eqn.invars if isinstance(x, Var))
+        if self.is_per_worker and not sources and any(x.params.get("audit") is self for x in eqns):
             sources = pending
         # The loss and the auxiliary values come from the same call.
-        shapes = {x.aval.shape for x in self.inputs if isinstance(x, Var)}  # type: ignore[attr-defined]
-        return {x for x in sources if getattr(x.aval, "shape", None) in shapes}
+        shapes = set(map(shape_of, inputs)) - {()}
+        return {x for x in sources if shape_of(x) in shapes}
+
+    def follow_gradients(self, eqns: list[JaxprEqn]) -> GradientFlow:
+        flow = GradientFlow(self.find_sources(eqns), self.is_per_worker)
+        for eqn in eqns if flow.sources else ():
+            if SCOPE not in str(eqn.source_info.name_stack) and not _is_exchange(eqn):
+                flow.visit(eqn, eqn)
+        return flow
 
     def report(self, used: tuple[int, ...]) -> None:
         """Emits the warnings, given the indices of the mean's leaves that the step uses."""
-        eqns = self.read_trace() if self.read_trace else []
-        self.read_trace = None  # the jaxpr outlives the trace, and must not keep its tracers alive
-        flow = _GradientFlow(self.find_sources(eqns))
-        for eqn in eqns if flow.sources else ():
-            if SCOPE not in str(eqn.source_info.name_stack):
-                flow.visit(eqn, eqn)
-        if flow.misuses:
-            _compat.warn(
-                f"{_compat.user_line(flow.misuses[0])} uses gradients that scape_jax.compress has not averaged. They are "
-                "per-worker gradients, so a norm, clipping, a check for non-finite values or an index does not mean what "
-                f"it did in the dense step. {EXCHANGE_FIRST_ADVICE}"
-            )
-        trained = {i for i in used if flow.kind(self.inputs[i]) is not _Kind.ZERO}
+        flows = [self.follow_gradients(read()) for read in self.readers]
+        self.readers = []  # the jaxpr outlives the traces, and must not keep their tracers alive
+        if message := next(filter(None, map(_describe_misuse, flows)), None):
+            _compat.warn(message)
+        trained = {i for i in used if all(flow.kind(self.inputs[i]) is not Kind.ZERO for flow in flows)}
         frozen = {name: size for i, (name, size) in enumerate(self.sizes) if i not in trained}
         share = sum(frozen.values()) / max(sum(size for _, size in self.sizes), 1)
         if trained and share > MAX_FROZEN_SHARE:
@@ -151,7 +107,7 @@ class _Audit:
                 f"{share:.0%} of the entries that scape_jax.compress sends belong to frozen parameters, such as "
                 f"{max(frozen, key=frozen.__getitem__)!r}, whose gradient is unused or always zero. To save their traffic "
                 'and residual, write optax.partition({"train": tx, "frozen": optax.set_to_zero()}, labels), with compress '
-                "inside tx."
+                "inside tx. If you call compress separately, wrap both it and the optimizer in this way."
             )
 
 
@@ -160,12 +116,13 @@ def audit_exchange(inputs: Sequence[jax.Array], mean: Grads, is_per_worker: bool
     leaves, treedef = jax.tree.flatten(mean)
     if not leaves or not isinstance(leaves[0], jax.core.Tracer):
         return mean
+    # Otherwise jax.grad has summed the gradients, which has its own warning.
+    is_unreduced = is_per_worker or jax.sharding.get_abstract_mesh().manual_axes or _compat.is_in_pmap()
     audit = _Audit(
         [(name, x.size) for name, x in named_leaves(mean)],
         [_compat.tracer_variable(x) for x in inputs],
-        _compat.trace_reader(leaves[0]),
+        _compat.trace_readers(leaves[0]) if is_unreduced else [],
         is_per_worker,
-        _compat.is_in_pmap(),
     )
     return treedef.unflatten(_audit_p.bind(*leaves, audit=audit, used=tuple(range(len(leaves)))))
 

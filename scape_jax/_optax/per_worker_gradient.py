@@ -17,6 +17,10 @@ from scape_jax._compat import literal_value, optax_callers, tracer_origin, warn
 # The name of the jitted function that computes the gradients. Provenance searches stop at it.
 SOURCE = "gradients_of_workers"
 
+UNARY_LINEAR = {
+    "convert_element_type", "copy", "name", "neg", "pvary", "reshard", "sharding_constraint", "stop_gradient",
+}  # fmt: skip
+
 _ADVICE = (
     "Give it to an optimizer of scape_jax with the same axis_name, before any transformation that reads parameters or a "
     "state. For an optimizer of optax, chain scape_jax.compress(axis_name) or scape_jax.all_reduce_gradients(axis_name) "
@@ -93,13 +97,19 @@ def _producing_primitive(x: Any) -> str | None:
     return tracer_origin(x)[0] if _tracer_inputs(x) else None
 
 
+def gives_zero(primitive: str | None, are_zero: Iterator[bool]) -> bool:
+    """Returns whether an operation's result is zero, given which of its operands are."""
+    if primitive == "mul":
+        return any(are_zero)
+    return primitive in (*UNARY_LINEAR, "broadcast_in_dim", "reshape", "div") and next(are_zero)
+
+
 def _is_zero(x: Any) -> bool:
     if not isinstance(x, jax.core.Tracer):
         return not bool(x.any())
     if (literal := literal_value(x)) is not None:
         return not np.any(literal)
-    keeps_zero = ("broadcast_in_dim", "convert_element_type", "mul", "neg", "reshard", "sharding_constraint")
-    return _producing_primitive(x) in keeps_zero and any(map(_is_zero, _tracer_inputs(x)))
+    return gives_zero(_producing_primitive(x), map(_is_zero, _tracer_inputs(x)))
 
 
 def _ancestors(start: Sequence[Any], follows: Callable[[jax.Array, jax.Array], bool]) -> Iterator[Any]:

@@ -16,7 +16,6 @@ from _scape_common.adapters.partition import EMPTY_REST, Changes, Rest
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
-from scape_jax._compat import warn
 from scape_jax._core import collectives
 from scape_jax._core.chain import apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
@@ -97,7 +96,7 @@ def loss_and_grads(
 
 
 def _guard_masked_means(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulate: int) -> Any:
-    return guard_masked_means(rest, loss_fn, collectives.axis_size(axis_name) * accumulate, warn)
+    return guard_masked_means(rest, loss_fn, collectives.axis_size(axis_name) * accumulate)
 
 
 def _weighting_for_loss(

@@ -59,7 +59,8 @@ def test_masked_mean_over_shards_warns_until_batch_weight_is_declared(accumulate
         run = gj.make_round(step, gj.gasloc(axis_name="worker"), gj.make_mesh(8 // island, island))
         run.lower(run.abstract_state(jnp.ones((1, 3))), np.ones((8 // island, 1, 4, 3), np.float32))
 
-    with pytest.warns(UserWarning, match="batch_weight"):
+    with pytest.warns(UserWarning, match="batch_weight") as caught:
         lower()
+    assert {x.filename for x in caught} == {__file__}
     loss_fn.batch_weight = jnp.sum
     lower()

@@ -18,23 +18,25 @@ PARAMS, X = {"base": draw((6, 4)), "adapter": draw((6, 4))}, draw((16, 6))
 EXCHANGE = scape_jax.compress(axis_name="data")
 CHAIN = optax.chain(EXCHANGE, optax.sgd(1.0))
 WARNING = r"test_gradient_audit.py:\d+ uses gradients .*exchange\.update"
-STYLES = ["jit", "pmap", "pmap with jax.grad"]
+STYLES = ["jit", "pmap", "pmap with jax.grad", "shard_map with jax.grad"]
 
 
 def loss_fn(params, x):
     return jnp.mean((x @ (params["base"] + params["adapter"])) ** 2)
 
 
-def lower(style, use_gradients, loss_fn=loss_fn):
+def lower(style, use_gradients, loss_fn=loss_fn, wrap=lambda grad_fn: grad_fn):
     """Lowers a step that passes its gradients to `use_gradients`, and returns it with its arguments."""
     grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
-    if style == "pmap with jax.grad":
+    if style.endswith("jax.grad"):
         grad_fn = jax.value_and_grad(loss_fn)
 
     def step(params, x):
-        return use_gradients(grad_fn(params, x)[1], params)
+        return use_gradients(wrap(grad_fn)(params, x)[1], params)
 
-    if style == "jit":
+    if style.startswith("shard_map"):
+        step = jax.shard_map(step, in_specs=(jax.P(), jax.P("data")), out_specs=jax.P(), check_vma=False)
+    if not style.startswith("pmap"):
         with jax.set_mesh(make_mesh(4)):
             return jax.jit(step).lower(PARAMS, X), (PARAMS, X)
     args = jax.tree.map(lambda p: np.stack([p] * 4), PARAMS), X.reshape(4, 4, 6)
@@ -49,7 +51,9 @@ MISTAKES = {
     "index": lambda g: g.at[:2].set(0),
     "clip by value": lambda g: jnp.clip(g, -1, 1),
     "zero NaNs": jnp.nan_to_num,
-    "noise": lambda g: g + jax.random.normal(jax.random.key(0), g.shape),
+    "zero non-finite entries": lambda g: jnp.where(jnp.isfinite(g), g, 0),
+    "prune by a product": lambda g: g * np.broadcast_to(PARAMS["base"] > 0, g.shape),
+    "prune by where": lambda g: jnp.where(PARAMS["base"] > 0, g, 0),
     "flatten and index": lambda g: g.ravel().at[0].set(0).reshape(g.shape),
 }
 
@@ -62,10 +66,45 @@ def test_editing_gradients_before_the_chain_warns(style, mistake):
 
 
 @pytest.mark.parametrize("style", STYLES)
-@pytest.mark.parametrize("read", [optax.tree.norm, lambda g: jnp.isfinite(jax.tree.leaves(g)[0]).all()])
-def test_reading_gradients_warns_even_after_the_update(style, read):
+def test_reading_gradients_warns_even_after_the_update(style):
     with pytest.warns(UserWarning, match=WARNING):
-        lower(style, lambda grads, params: (update(grads, params), read(grads)))
+        lower(style, lambda grads, params: (update(grads, params), optax.tree.norm(grads)))
+
+
+def accumulated(grad_fn):
+    def total(params, x):
+        add = lambda total, x: (optax.tree.add(total, grad_fn(params, x)[1]), None)  # noqa: E731
+        return None, jax.lax.scan(add, optax.tree.zeros_like(params), x.reshape(2, -1, 6))[0]
+
+    return total
+
+
+@pytest.mark.parametrize(
+    ("style", "wrap"), [("jit", jax.jit), (STYLES[2], jax.jit), (STYLES[2], accumulated)]
+)
+def test_gradients_are_followed_out_of_and_into_nested_functions(style, wrap):
+    nested = lambda grads, params: jax.jit(functools.partial(update))(grads, params)  # noqa: E731
+    lower(style, nested, wrap=wrap)
+    with pytest.warns(UserWarning, match=WARNING):
+        lower(style, lambda grads, params: (nested(grads, params), optax.tree.norm(grads)), wrap=wrap)
+
+
+def test_overflow_check_warns_unless_it_covers_all_workers():
+    def step(grads, params, combine=lambda flag: flag):
+        return update(grads, params), combine(jnp.isfinite(jax.tree.leaves(grads)[0]).all())
+
+    lower("jit", step)
+    lower("pmap", functools.partial(step, combine=lambda flag: jax.lax.pmin(flag, "data")))
+    for wrong in (step, functools.partial(update, tx=optax.apply_if_finite(CHAIN, 3))):
+        with pytest.warns(UserWarning, match=WARNING + ".*pmin"):
+            lower("pmap", wrong)
+
+
+def test_added_terms_warn_only_if_they_differ_between_workers():
+    lower("pmap", lambda grads, params: update(optax.tree.add_scale(grads, 0.1, params), params))
+    add_noise = lambda g: g + jax.random.normal(jax.random.key(0), g.shape)  # noqa: E731
+    with pytest.warns(UserWarning, match=WARNING):
+        lower("jit", lambda grads, params: update(jax.tree.map(add_noise, grads), params))
 
 
 @pytest.mark.parametrize("style", STYLES[1:])
@@ -134,6 +173,40 @@ def test_loss_scaling_under_pmap_survives_an_overflow_on_one_worker():
     assert scale.tolist() == [2**10] * 4 and np.mean((w[0] - target) ** 2) < 0.05 * np.mean(target**2)
 
 
+def test_dynamic_scale_of_flax_skips_on_all_workers_with_the_advised_pmin():
+    scale = pytest.importorskip("flax.training.dynamic_scale").DynamicScale()
+
+    def step(x):
+        _, is_finite, _, grads = scale.value_and_grad(loss_fn)(PARAMS, x)
+        return jnp.where(jax.lax.pmin(is_finite, "data"), sum(update(grads, PARAMS, EXCHANGE).values()), 0)
+
+    step, x = jax.pmap(step, "data"), X.reshape(4, 4, 6).copy()
+    assert np.asarray(step(x)).all()
+    x[2] *= 1e20
+    assert not np.asarray(step(x)).any()
+
+
+@long
+def test_a_pruned_dense_run_continues_from_its_state_with_a_separate_exchange():
+    tx, mask, x = optax.adam(1e-2), draw((64, 64)) > 0, draw((64, 64))
+    loss = lambda w, x: jnp.mean((x @ w - x) ** 2)  # noqa: E731
+
+    def apply(grads, w, opt_state):
+        updates, opt_state = tx.update(grads * mask, opt_state)
+        return w + updates, opt_state
+
+    def step(w, opt_state):
+        return apply(
+            update(scape_jax.value_and_grad(loss, axis_name="data")(w, x)[1], w, EXCHANGE), w, opt_state
+        )
+
+    saved = jax.device_get(jax.jit(lambda w: apply(jax.grad(loss)(w, x), w, tx.init(w)))(mask * x / 8))
+    with jax.set_mesh(make_mesh(4)):
+        w, opt_state = jax.device_get(jax.jit(step)(*saved))
+    assert jax.tree.map(np.shape, (w, opt_state)) == jax.tree.map(np.shape, saved)
+    assert not w[~mask].any() and loss(w, x) < loss(saved[0], x)
+
+
 def freeze_base(tx):
     return optax.partition(
         {"train": tx, "frozen": optax.set_to_zero()}, {"base": "frozen", "adapter": "train"}
@@ -154,6 +227,15 @@ def test_sending_frozen_parameters_warns_until_the_advice_is_followed(style, tx,
     with pytest.warns(UserWarning, match=r"50% .* frozen parameters, such as 'base'.*optax\.partition"):
         lower(style, functools.partial(update, tx=tx), loss)
     lower(style, functools.partial(update, tx=freeze_base(CHAIN)), loss)
+
+
+def test_frozen_advice_works_with_a_separate_exchange():
+    def step(grads, params):
+        grads = update(grads, params, freeze_base(EXCHANGE))
+        updates = update(grads, params, freeze_base(optax.adamw(0.1)))
+        return optax.apply_updates(params, updates), optax.tree.norm(grads)
+
+    lower("jit", step, stopped_loss)
 
 
 @pytest.mark.parametrize("workers", [4, 16])

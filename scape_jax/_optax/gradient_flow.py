@@ -1,0 +1,114 @@
+"""Follows per-worker gradients through a finished trace, to find the operations that take them for their mean."""
+
+import enum
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
+
+from scape_jax._optax.per_worker_gradient import SOURCE, UNARY_LINEAR, gives_zero
+
+
+class Kind(enum.Enum):
+    """Classifies a traced value."""
+
+    GRADIENT = enum.auto()  # per-worker, and its mean is what the dense step would have had
+    FINITE_FLAG = enum.auto()  # computed from whether one worker's gradient is finite
+    ZERO = enum.auto()
+    OTHER = enum.auto()
+
+
+def shape_of(atom: Any) -> tuple[int, ...]:
+    return getattr(atom.aval, "shape", ())
+
+
+def contains(eqn: JaxprEqn, matches: Callable[[JaxprEqn], bool]) -> bool:
+    """Returns whether an equation, or one in the functions that it calls, matches."""
+    bodies = jaxprs_in_params(eqn.params)
+    return matches(eqn) or any(contains(inner, matches) for body in bodies for inner in body.eqns)
+
+
+def computes_gradients(eqn: JaxprEqn) -> bool:
+    """Returns whether an equation is our `value_and_grad` or part of a backward pass."""
+    return eqn.params.get("name") == SOURCE or "transpose(" in str(eqn.source_info.name_stack)
+
+
+def _masks_entries(eqn: JaxprEqn, operands: list[Kind]) -> bool:
+    """Returns whether single entries of a gradient matrix are masked, which quantization does not keep at zero."""
+    is_product = eqn.primitive.name == "mul" or eqn.params.get("name") == "_where"
+    if not is_product or Kind.GRADIENT not in operands:
+        return False
+    masks = (x for x, kind in zip(eqn.invars, operands, strict=True) if kind is Kind.OTHER)
+    return any(sum(n > 1 for n in shape_of(x)[-2:]) == 2 for x in itertools.islice(masks, 1))
+
+
+class GradientFlow:
+    """Classifies the values of a trace, equation by equation.
+
+    Attributes:
+      sources: the unmodified gradients.
+      has_worker_axis: whether they hold the rows of all workers, as under `jit`.
+      misuses: the equations that do not commute with the exchange.
+      finite_checks: those that test gradients for overflow, which is right if the step `combines_flags` of all workers.
+    """
+
+    def __init__(self, sources: set[Var], has_worker_axis: bool):
+        self.sources, self.has_worker_axis = sources, has_worker_axis
+        self.kinds = dict.fromkeys(sources, Kind.GRADIENT)
+        self.misuses: list[JaxprEqn] = []
+        self.finite_checks: list[JaxprEqn] = []
+        self.combines_flags = False
+
+    def kind(self, atom: Var | Literal) -> Kind:
+        if isinstance(atom, Literal):
+            return Kind.OTHER if np.any(atom.val) else Kind.ZERO
+        return self.kinds.get(atom, Kind.OTHER)
+
+    def visit(self, eqn: JaxprEqn, caller: JaxprEqn) -> None:
+        """Classifies an equation's results. `caller` is the outermost equation around it, which has the user's line."""
+        operands = [self.kind(x) for x in eqn.invars]
+        if _masks_entries(eqn, operands) and not computes_gradients(caller):
+            self.misuses.append(caller)
+        if eqn.primitive.name in ("jit", "shard_map"):
+            (body,) = jaxprs_in_params(eqn.params)
+            self.kinds.update(zip(body.invars, operands, strict=True))
+            for inner in body.eqns:
+                self.visit(inner, caller)
+            results = [self.kind(x) for x in body.outvars]
+        else:
+            results = [self._classify(eqn, operands, caller)] * len(eqn.outvars)
+        for var, kind in zip(eqn.outvars, results, strict=True):
+            self.kinds[var] = Kind.GRADIENT if var in self.sources and kind is not Kind.ZERO else kind
+
+    def _classify(self, eqn: JaxprEqn, operands: list[Kind], caller: JaxprEqn) -> Kind:
+        name = eqn.primitive.name
+        if gives_zero(name, (x is Kind.ZERO for x in operands)):
+            return Kind.ZERO
+        if Kind.GRADIENT in operands:
+            if name == "is_finite":
+                self.finite_checks.append(caller)
+                return Kind.FINITE_FLAG
+            if Kind.FINITE_FLAG not in operands and self._commutes_with_mean(name, operands):
+                return Kind.GRADIENT
+            # A pmean that was kept has its own warning, and its result may be read.
+            if not name.startswith("psum") and not contains(caller, computes_gradients):
+                self.misuses.append(caller)
+        elif Kind.FINITE_FLAG in operands:
+            reduces_workers = name in ("reduce_and", "reduce_or") and 0 in eqn.params["axes"]
+            if not (reduces_workers if self.has_worker_axis else name in ("pmin", "pmax")):
+                return Kind.FINITE_FLAG
+            self.combines_flags = True
+        return Kind.OTHER
+
+    def _commutes_with_mean(self, primitive: str, operands: list[Kind]) -> bool:
+        """Returns whether an operation on gradients is elementwise and affine, so that it may precede their average."""
+        if primitive == "mul":
+            return operands.count(Kind.GRADIENT) == 1
+        if primitive == "div":
+            return operands[1] is not Kind.GRADIENT
+        if primitive in ("add", "add_any", "sub", "select_n"):
+            # With a worker axis, noise in the gradient's shape is drawn for each worker, and averages out.
+            return not self.has_worker_axis or Kind.OTHER not in operands[primitive == "select_n" :]
+        return primitive in UNARY_LINEAR
