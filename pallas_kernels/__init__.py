@@ -8,7 +8,8 @@
     masked        SCAPE                       CPU            all of these passes
     bits          all that send bits          GPU            packs and unpacks masks
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
-    low_rank      compress                    GPU            the low-rank split, and the dequantizing join
+    _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
+    low_rank      programs for version 0.2    GPU            a low-rank split with a rotation, and its inverse
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix

@@ -77,6 +77,14 @@ def trace_readers(x: Any) -> list[Callable[[], list[JaxprEqn]]]:
     return readers
 
 
+def trace_constants(x: Any) -> dict[Var, Any]:
+    """Returns the constants that a tracer's trace has so far."""
+    try:
+        return dict(x._trace.frame.constvar_to_val)
+    except AttributeError:
+        return {}
+
+
 def _path_prefixes(packages: tuple[str, ...]) -> tuple[str, ...]:
     files = (getattr(sys.modules.get(name), "__file__", None) for name in packages)
     return tuple(file.removesuffix("__init__.py") for file in files if file)

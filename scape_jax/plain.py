@@ -149,21 +149,24 @@ def compress_step(
 
     With G^n the gradient of worker n, of m >= n rows and columns, and E^n its residual:
 
-        V, U = the Q of Z and of Y                the low-rank bases of the shorter and of the longer side
+        V, U = the Q of Z and of Y                  the low-rank bases of the shorter and of the longer side
         X^n  = G^n + E^n
-             = A^n V^T + U B^nT + R^n             with A = X V and B = (X - A V^T)^T U; R is the remainder
-        A, B = mean_n of A^n and B^n in 4 bits    each column divided by its typical scale, from the R of Z or Y
-        R    = mean_n of R^n in `bits`            each column divided by the root of c, and each row rotated
+        A^n  = X^n V in 4 bits                      each part also corrects the quantization error of those before it
+        B^n  = (X^n - A^n V^T)^T U in 4 bits
+        R^n  = X^n - A^n V^T - U B^nT in `bits`     the remainder, with a scale for each row and each column
+        A, B = mean_n A^n and mean_n B^n in 4 bits
+        R    = mean_n R^n + (mean_n A^n - A) V^T in `bits`
         M    = A V^T + U B^T + R
-        E^n  = the same sum of the errors         so that mean_n E^n = mean_n X^n - M
-        Z    = 0.95 Z + M^T A / |M|^2             a power iteration on the replicated mean, which costs no traffic
-        Y    = 0.95 Y + (M - A V^T) B / |M|^2
-        c    = 0.95 c + sum_i R_ij^2 / |M|^2
+        E^n  = the quantization errors              so that mean_n E^n = mean_n X^n - M
+        Z    = 0.8 Z + M^T A / |M|^2                a power iteration on the replicated mean, which costs no traffic
+        Y    = 0.8 Y + (M - A V^T) B / |M|^2
+
+    docs/algorithms.md describes what `compress` adds for the first step, for weak rows and for non-finite gradients.
 
     Args:
-      e, g: (W, m, n), where W divides m and n, and 16 divides n. e is 0 at first.
-      z, y, c: (n, r), (m, s) and (n,). At first z and y are small and random, and c is small and positive.
-      signs: (n,) of +1 and -1, new in every step and the same on all workers.
+      e, g: (W, m, n), where W divides m and n. e is 0 at first.
+      z, y: (n, r) and (m, s), small and random at first.
+      c, signs: unused since version 0.3, and c is returned as it is.
 
     Example:
       >>> import jax, jax.numpy as jnp
@@ -174,46 +177,55 @@ def compress_step(
       True
     """
 
-    def scale(power: Array, floor: float) -> Array:
-        return jnp.diag(jnp.sqrt(power / power.mean() + floor))
-
     def orthonormalize(sketch: Array) -> tuple[Array, Array]:
-        q, r = jnp.linalg.qr(sketch)
-        return q * jnp.sign(r.diagonal())[None], scale(abs(r.diagonal()), 1e-4)
+        norms = jnp.linalg.norm(sketch, axis=0, keepdims=True)
+        unit = sketch / norms
+        r = jnp.linalg.cholesky(unit.T @ unit + 1e-4 * jnp.eye(norms.size), upper=True)
+        power = norms * r.diagonal()[None]
+        return unit @ jnp.linalg.inv(r), jnp.sqrt(power / power.mean() + 1e-4)
+
+    def is_owner(rows: int) -> Array:
+        return jnp.repeat(jnp.eye(len(g), dtype=bool), rows // len(g), axis=1)[..., None]
 
     with jax.default_matmul_precision("highest"):
         (v, v_scale), (u, u_scale), x = orthonormalize(z), orthonormalize(y), g + e
-        a = x @ v
-        b = (x - a @ v.T).mT @ u
-        rotation = (
-            jnp.kron(jnp.eye(len(c) // 16), _hadamard_transform(jnp.eye(16)))
-            @ scale(c, 1e-2)
-            @ jnp.diag(signs)
+        local_a = _quantize_factor(x @ v, v_scale[None])
+        local_b = _quantize_factor((x - local_a @ v.T).mT @ u, u_scale[None])
+        local_r = x - local_a @ v.T - u @ local_b.mT
+        sent = jnp.where(is_owner(len(u)), local_r, _quantize_remainder(local_r, len(g), bits))
+
+        # The reduce-scatter forms these means, and the all-gather sends them quantized.
+        a, b = _quantize_factor(local_a.mean(0), v_scale), _quantize_factor(local_b.mean(0), u_scale)
+        mean_r = sent.mean(0) + (local_a.mean(0) - a) @ v.T
+        r = _quantize_remainder(mean_r, len(g), bits)
+        m = a @ v.T + u @ b.T + r
+
+        error_r, error_b = (
+            is_owner(len(u)) * (mean_r - r)[None],
+            is_owner(len(v)) * (local_b.mean(0) - b)[None],
         )
-        r, error_r = _quantized_mean(x - a @ v.T - u @ b.mT, rotation, bits)
-        (a, error_a), (b, error_b) = _quantized_mean(a, v_scale, 4), _quantized_mean(b, u_scale, 4)
-        m, e = a @ v.T + u @ b.T + r, error_a @ v.T + u @ error_b.mT + error_r
+        e = local_r - sent + len(g) * (error_r + u @ error_b.mT)
         squares = jnp.sum(m**2)
-        z = 0.95 * z + m.T @ a / squares + 1e-6 * v
-        y = 0.95 * y + (m - a @ v.T) @ b / squares + 1e-6 * u
-        return m, e, z, y, 0.95 * c + jnp.sum(r**2, 0) / squares + 1e-6 / len(c)
+        return m, e, 0.8 * z + m.T @ a / squares, 0.8 * y + (m - a @ v.T) @ b / squares, c
 
 
-def _quantized_mean(x: Array, basis: Array, bits: int) -> tuple[Array, Array]:
-    """Averages rows (W, m, n) with quantization in `basis`, and returns the mean and each worker's error."""
+def _round_scale(scale: Array) -> Array:
+    return 2 ** (jnp.round(2 * jnp.log2(scale)) / 2)  # it is sent in one byte
 
-    def quantize(x: Array) -> Array:
-        step = abs(x).max(-1) / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * abs(x).mean(-1)
-        step = 2 ** (jnp.round(2 * jnp.log2(step)) / 2)[..., None]  # it is sent in one byte
-        half = 2 ** (bits - 1)
-        return step * (jnp.clip(jnp.floor(x / (step + 1e-30)), -half, half - 1) + 0.5)  # a row may be 0
 
-    x, (workers, rows, _) = x @ jnp.linalg.inv(basis), x.shape
-    is_owner = jnp.repeat(jnp.eye(workers, dtype=bool), rows // workers, axis=1)[..., None]
-    sent = jnp.where(is_owner, x, quantize(x))  # an owner's local rows are not sent
-    mean = sent.mean(0)  # the reduce-scatter
-    result = quantize(mean)  # the all-gather
-    return result @ basis, jnp.where(is_owner, workers * (mean - result)[None], x - sent) @ basis
+def _quantize_factor(x: Array, scales: Array) -> Array:
+    """Rounds each row of `x / scales` to 15 levels."""
+    step = _round_scale(abs(x / scales).max(-1, keepdims=True) / 6.3) * scales
+    return step * jnp.clip(jnp.floor(x / (step + 1e-30) + 0.499), -7, 7)  # a row may be 0
+
+
+def _quantize_remainder(x: Array, workers: int, bits: int) -> Array:
+    """Rounds each owner's block of rows to 2^bits levels, whose step is a row's scale times a column's."""
+    blocks, half = x.reshape(-1, x.shape[-2] // workers, x.shape[-1]), 2 ** (bits - 1)
+    columns = _round_scale(jnp.sqrt(jnp.mean(blocks**2, 1, keepdims=True)))
+    rows = jnp.sqrt(jnp.sum(blocks**2, 2, keepdims=True) / (jnp.sum(columns**2, 2, keepdims=True) + 1e-37))
+    step = _round_scale({1: 1.596, 2: 0.996, 4: 0.45}[bits] * rows) * columns
+    return (step * (jnp.clip(jnp.floor(blocks / (step + 1e-30)), -half, half - 1) + 0.5)).reshape(x.shape)
 
 
 def whiten_step(

@@ -12,7 +12,6 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
-from pallas_kernels.low_rank.reference import BLOCK
 from scape_gasloc import models
 from scape_gasloc.config._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS
@@ -60,7 +59,7 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
 # The same for `optimizer.bits` with its kernels, by tests/gpu_compile/compile_compress.py.
-_COMPRESS_BYTES = 100.0
+_COMPRESS_BYTES = 51.0
 
 
 def usable_share() -> float:
@@ -117,8 +116,8 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
 def compression_secs(device: Device, model: models.Config) -> float:
     """Estimates the seconds that `optimizer.bits` adds to a step, ignoring its small QR decompositions."""
     stacks = filter(None, leaf_stacks(models.abstract_params(model)))
-    # Five products with the low-rank bases and three rotations, in full precision: at a sixteenth of the peak.
-    operations = sum(x.count * x.long * x.short * (10 * sum(x.ranks) + 6 * BLOCK) for x in stacks)
+    # Five products with the low-rank bases, and a sixth at each refresh, in full precision: at a sixteenth of the peak.
+    operations = sum(x.count * x.long * x.short * 10.5 * sum(x.ranks) for x in stacks)
     moved = _COMPRESS_BYTES * models.num_params(model)
     products = 16 * operations / (UTILISATION * device.flops)
     return products + moved / (_MEMORY_SHARE * device.memory_bytes_per_sec)

@@ -1,128 +1,76 @@
-"""Implements a quantized all-reduce as a reduce-scatter followed by an all-gather.
+"""Packs everything that `compress` sends into one reduce-scatter and one all-gather."""
 
-Each worker owns an equal shard of the rows of every array. The quantization errors are returned to the caller for error
-feedback (DoubleSqueeze, arXiv 1905.05957). An owner's local shard is not sent and has no such error. Its slot holds W times
-the error of the requantized mean, so that the workers' errors average to exactly what the result lacks.
-"""
-
-import itertools
-import math
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels.low_rank import Coded
-from scape_jax._compress.quantize import decode_scales, quantize
+from _scape_common.typing import PyTree
+from pallas_kernels._compress.codes import pad_axis
 from scape_jax._core import collectives
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.varying import AxisName
 
 
-class AllReduceResult(NamedTuple):
-    """Holds the results of `quantized_all_reduce`. All but `errors` are bitwise identical on all workers."""
+class Payload(NamedTuple):
+    """Holds the operands or the results of `all_reduce`.
 
-    means: list[Coded]
-    errors: list[Coded]
-    exact: list[jax.Array]
-    flags: list[jax.Array]
+    Attributes:
+      quantized: uint8 arrays whose first axis has one shard for each worker.
+      exact: float32 arrays, which are averaged.
+      flags: bool arrays, which are reduced by logical or.
+      control: a few float32 scalars, which are sent to every owner and averaged.
+    """
+
+    quantized: PyTree
+    exact: PyTree
+    flags: PyTree
     control: jax.Array
 
 
-def quantized_all_reduce(
-    arrays: Sequence[jax.Array],
-    bits: Sequence[int],
-    exact: Sequence[jax.Array],
-    flags: Sequence[jax.Array],
-    control: jax.Array,
-    axis_name: AxisName,
-) -> AllReduceResult:
-    """Averages float32 arrays (..., n) over the workers, quantizing each to its number of `bits` in both directions.
+def all_reduce(
+    local: Payload, reduce: Callable[[PyTree], tuple[PyTree, Any]], axis_name: AxisName
+) -> tuple[Payload, Any]:
+    """Reduces a payload over the workers, with a result that is bitwise identical on all.
 
-    Args:
-      exact: float32 arrays that are averaged uncompressed.
-      flags: bool arrays that are reduced by logical or.
-      control: a few float32 scalars, which are sent to every owner and averaged.
+    `reduce` gets what all workers sent for this worker's shard of `quantized`. It returns the reduced shard, and a second
+    result that is passed on to the caller.
     """
-    workers, me = collectives.axis_size(axis_name), collectives.worker_index(axis_name)
-    shards = [_shard_rows(x.reshape(math.prod(x.shape[:-1]), x.shape[-1]), workers) for x in arrays]
-    floats = _shard_rows(_concatenate_flat(exact, jnp.float32), workers)
-    floats = jnp.concatenate([floats, jnp.tile(control[None], (workers, 1))], axis=1)
-    sent = [quantize(x, b) if x.size else () for x, b in zip(shards, bits, strict=True)]
-    message = [_float32_to_bytes(floats), sent]
+    workers = collectives.axis_size(axis_name)
+    floats = shard_rows(_concatenate_flat(local.exact, jnp.float32), workers)
+    floats = jnp.concatenate([floats, jnp.tile(local.control[None], (workers, 1))], axis=1)
+    message = _float32_to_bytes(floats), local.quantized
+    flags = shard_rows(jnp.packbits(_concatenate_flat(local.flags, bool)), workers)
 
-    words, flag_bits = scatter_to_owners(
-        _pack_message(message, 1),
-        _shard_rows(jnp.packbits(_concatenate_flat(flags, bool)), workers),
-        axis_name,
-    )
-    received, codes = _unpack_message(words, message)
-    reduced_shards, errors = [], []
-    for x, b, local, others in zip(shards, bits, sent, codes, strict=True):
-        reduced, error = _reduce_shard(x, local, others, me, b) if x.size else ((), _empty_codes(x))
-        reduced_shards.append(reduced)
-        errors.append(error)
+    words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name)
+    floats, received = _unpack_message(words, message)
+    reduced, kept = reduce(received)
+    shard = _float32_to_bytes(_bytes_to_float32(floats).mean(0)), reduced
 
-    words, flag_bits = gather_from_owners(
-        _pack_message([_float32_to_bytes(_bytes_to_float32(received).mean(0)), reduced_shards], 0),
-        flag_bits,
-        axis_name,
-    )
-    received, codes = _unpack_message(words, message)
-    means = [decode_scales(c) if c else _empty_codes(x) for x, c in zip(shards, codes, strict=True)]
-    floats, controls = jnp.split(_bytes_to_float32(received), [-control.size + floats.shape[1]], axis=1)
-    return AllReduceResult(
-        means=[_unshard_rows(x, like) for x, like in zip(means, arrays, strict=True)],
-        errors=[_unshard_rows(x, like) for x, like in zip(errors, arrays, strict=True)],
-        exact=_split_like(floats.reshape(-1), exact),
-        flags=_split_like(jnp.unpackbits(flag_bits.reshape(-1)).astype(bool), flags),
-        control=controls[0],
-    )
+    words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name)
+    floats, quantized = _unpack_message(words, message)
+    floats, controls = jnp.split(_bytes_to_float32(floats), [floats.shape[1] - local.control.size], axis=1)
+    flags = _split_like(jnp.unpackbits(flags.reshape(-1)).astype(bool), local.flags)
+    return Payload(quantized, _split_like(floats.reshape(-1), local.exact), flags, controls[0]), kept
 
 
-def _reduce_shard(
-    shards: jax.Array, sent: tuple[jax.Array, ...], received: tuple[jax.Array, ...], me: jax.Array, bits: int
-) -> tuple[Any, Coded]:
-    """Averages and requantizes the shard that this worker owns, and returns it with the local quantization errors."""
-
-    def without_local(codes: jax.Array, scales: jax.Array) -> Coded:
-        return decode_scales((codes, jnp.where((jnp.arange(len(shards)) == me)[:, None], 0, scales)))
-
-    local = lax.dynamic_index_in_dim(shards, me, keepdims=False)
-    # A reduction would first materialize the dequantized rows of all workers.
-    total, _ = lax.scan(
-        lambda total, x: (total + x.numbers(bits), None), local, without_local(*received), unroll=4
-    )
-    reduced = quantize(total / len(shards), bits)
-    error = total - len(shards) * decode_scales(reduced).numbers(bits)
-    codes, steps, _ = without_local(*sent)
-    return reduced, Coded(codes, -steps, lax.dynamic_update_index_in_dim(shards, error, me, 0))
-
-
-def _empty_codes(shards: jax.Array) -> Coded:
-    return Coded(jnp.zeros(shards.shape, jnp.uint8), jnp.zeros((*shards.shape[:-1], 1), jnp.float32))
-
-
-def _shard_rows(x: jax.Array, workers: int) -> jax.Array:
+def shard_rows(x: jax.Array, workers: int) -> jax.Array:
     """Pads the rows with zeros and splits them into one shard per worker, from (R, ...) to (W, R / W, ...)."""
-    x = jnp.pad(x, [(0, -len(x) % workers)] + [(0, 0)] * (x.ndim - 1))
-    return x.reshape(workers, len(x) // workers, *x.shape[1:])
+    rows = -(-len(x) // workers)
+    return pad_axis(x, 0, workers * rows).reshape(workers, rows, *x.shape[1:])
 
 
-def _unshard_rows(shards: Coded, like: jax.Array) -> Coded:
-    rows = like.shape[:-1]
-    return jax.tree.map(lambda x: lax.collapse(x, 0, 2)[: math.prod(rows)].reshape(*rows, x.shape[2]), shards)
+def _concatenate_flat(tree: PyTree, dtype: type) -> jax.Array:
+    return jnp.concatenate([jnp.zeros(0, dtype), *(x.reshape(-1) for x in jax.tree.leaves(tree))])
 
 
-def _concatenate_flat(arrays: Sequence[jax.Array], dtype: type) -> jax.Array:
-    return jnp.concatenate([jnp.zeros(0, dtype), *(x.reshape(-1) for x in arrays)])
-
-
-def _split_like(flat: jax.Array, like: Sequence[jax.Array]) -> list[jax.Array]:
-    ends = itertools.accumulate(x.size for x in like)
-    return [flat[end - x.size : end].reshape(x.shape) for x, end in zip(like, ends, strict=True)]
+def _split_like(flat: jax.Array, like: PyTree) -> PyTree:
+    leaves, treedef = jax.tree.flatten(like)
+    sizes = [x.size for x in leaves]
+    *pieces, _padding = lax.split(flat, [*sizes, flat.size - sum(sizes)])
+    return treedef.unflatten([piece.reshape(x.shape) for piece, x in zip(pieces, leaves, strict=True)])
 
 
 def _float32_to_bytes(floats: jax.Array) -> jax.Array:
@@ -133,13 +81,13 @@ def _bytes_to_float32(data: jax.Array) -> jax.Array:
     return lax.bitcast_convert_type(data, jnp.float32)
 
 
-def _pack_message(tree: list, axis: int) -> jax.Array:
-    """Concatenates the uint8 arrays of a pytree into one message, flattening each from `axis` on."""
-    return jnp.concatenate([lax.collapse(x, axis) for x in jax.tree.leaves(tree)], axis)
+def _pack_message(tree: PyTree, shards: int) -> jax.Array:
+    """Concatenates the uint8 arrays of a pytree into one row for each shard."""
+    return jnp.concatenate([x.reshape(shards, x.size // shards) for x in jax.tree.leaves(tree)], axis=1)
 
 
-def _unpack_message(words: jax.Array, like: list) -> list:
+def _unpack_message(words: jax.Array, like: PyTree) -> PyTree:
     """Splits the workers' packed messages (W, n) into a pytree with the shapes of `like`."""
     leaves, treedef = jax.tree.flatten(like)
-    pieces = lax.split(words, [x.size // len(x) for x in leaves], axis=1)
+    pieces = lax.split(words, [x.size // len(words) for x in leaves], axis=1)
     return treedef.unflatten([piece.reshape(x.shape) for piece, x in zip(pieces, leaves, strict=True)])

@@ -6,16 +6,17 @@ Stored states have these shapes, so a change needs a migration.
 import math
 from typing import Any, NamedTuple
 
+import jax
 import jax.numpy as jnp
+from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree
-from pallas_kernels.low_rank.reference import width_of
+from pallas_kernels._compress.blocks import Blocks
 from scape_jax._core.layout import is_norm_or_bias
-from scape_jax._core.matrices import Matrices, leaf_matrices
+from scape_jax._core.matrices import Matrices, infer_matrices
 from scape_jax._core.wire import (
     CONTROL_BYTES,
-    LOCAL_NORM_BYTES,
     WireBytes,
     num_entries,
     register_wire_bytes,
@@ -27,14 +28,8 @@ BITS = (1, 2, 4)
 FACTOR_BITS = 4
 MIN_SIDE, MIN_ENTRIES = 8, 256  # smaller matrices are sent uncompressed
 MAX_GROUP_ENTRIES = 1 << 25  # of leaves that are stacked together; it bounds the temporary arrays
-
-
-class Component(NamedTuple):
-    """Describes an array of a message whose rows are quantized with one scale each."""
-
-    rows: int
-    width: int
-    bits: int
+MIN_UNGROUPED_ENTRIES = 1 << 21  # of a leaf that is a stack already, and not worth copying into a larger one
+MAX_LAYERS = 128  # of stacked norm scales or biases
 
 
 class Stack(NamedTuple):
@@ -52,32 +47,75 @@ class Stack(NamedTuple):
 
     @property
     def memory(self) -> tuple[tuple[int, int], ...]:
-        """Returns the shapes of a matrix's replicated state, a sketch for each side and the power of each column."""
+        """Returns the shapes of a matrix's replicated state: a sketch for each side, and an unused vector.
+
+        Checkpoints of version 0.2 have that vector, and restore only into a state of their own shapes.
+        """
         return (self.short, self.ranks[0]), (self.long, self.ranks[1]), (self.short, 1)
 
-    def parts(self, bits: int) -> tuple[Component, Component, Component]:
-        """Returns the components that are sent: the row factors, the column factors and the remainder."""
-        rows, columns = self.count * self.long, self.count * self.short
-        right_rank, left_rank = self.ranks
-        return (
-            Component(rows, right_rank, FACTOR_BITS),
-            Component(columns, left_rank, FACTOR_BITS),
-            Component(rows, width_of(self.short), bits),
-        )
+    @property
+    def memory_entries(self) -> int:
+        return sum(map(math.prod, self.memory))
+
+    def blocks(self, workers: int, bits: int) -> Blocks:
+        """Cuts the matrices into the blocks that send least. More blocks need less padding, but more column scales."""
+        return min((Blocks(*self, n, workers, bits) for n in range(1, workers + 1)), key=self.shard_bytes)
+
+    def shard_bytes(self, blocks: Blocks) -> int:
+        """Returns the size of one worker's shard of both factors and the remainder, with their scales."""
+        a, b = (rank and rank * FACTOR_BITS // 8 + 1 for rank in self.ranks)
+        block = blocks.rows * (a + blocks.row_bytes + 1) + self.short
+        return blocks.owned * block + -(-self.count * self.short // blocks.workers) * b
+
+
+class Group(NamedTuple):
+    """Joins leaves with equal matrix shapes into one stack. `members` and all arguments go by the index of a leaf."""
+
+    members: dict[int, Stack]
+
+    @property
+    def counts(self) -> list[int]:
+        return [x.count for x in self.members.values()]
+
+    @property
+    def stack(self) -> Stack:
+        stacks = list(self.members.values())
+        return stacks[0]._replace(count=sum(self.counts), is_wide=all(x.is_wide for x in stacks))
+
+    def stack_matrices(self, leaves: dict[int, jax.Array]) -> jax.Array:
+        matrices = []
+        for i, x in self.members.items():
+            sides = (x.short, x.long) if x.is_wide else (x.long, x.short)
+            matrices.append(self._orient(leaves[i].reshape(x.count, *sides), i))
+        return jnp.concatenate(matrices)
+
+    def unstack_matrices(self, stacked: jax.Array, like: dict[int, jax.Array]) -> dict[int, jax.Array]:
+        pieces = zip(self.members, lax.split(stacked, self.counts), strict=True)
+        return {i: self._orient(x, i).reshape(like[i].shape) for i, x in pieces}
+
+    def stack_memories(self, memories: dict[int, jax.Array]) -> jax.Array:
+        return jnp.concatenate([memories[i].reshape(x.count, -1) for i, x in self.members.items()])
+
+    def unstack_memories(self, stacked: jax.Array) -> dict[int, jax.Array]:
+        return {i: x.reshape(-1) for i, x in zip(self.members, lax.split(stacked, self.counts), strict=True)}
+
+    def _orient(self, x: jax.Array, leaf: int) -> jax.Array:
+        return x if self.members[leaf].is_wide == self.stack.is_wide else x.mT
 
 
 def leaf_stacks(tree: PyTree) -> list[Stack | None]:
     """Returns each leaf's view as a stack of matrices, or None if it is sent uncompressed."""
-    pairs = zip(named_leaves(tree), leaf_matrices(tree), strict=True)
-    return [
-        None if is_norm_or_bias(name) else _stack_for_shape(jnp.shape(x), kind) for (name, x), kind in pairs
-    ]
+    return [_leaf_stack(name, jnp.shape(x)) for name, x in named_leaves(tree)]
 
 
-def _stack_for_shape(shape: tuple[int, ...], kind: Matrices | None) -> Stack | None:
+def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
     size = math.prod(shape)
     if len(shape) < 2 or size < MIN_ENTRIES:
         return None
+    # The vectors of stacked layers have the shape of a thin matrix, such as LoRA's. Only their name tells them apart.
+    if min(shape[-2:]) <= MAX_LAYERS and is_norm_or_bias(name) and "kernel" not in name:
+        return None
+    kind = infer_matrices(name, shape, jnp.float32)
     if kind is None or kind.is_unclear or kind.short < MIN_SIDE or (kind.count > 1 and kind.long < 64):
         # Attention heads with unknown names, or a thin convolution, become one matrix that is as square as possible.
         rows = max((math.prod(shape[:i]) for i in range(1, len(shape))), key=lambda n: min(n, size // n))
@@ -87,25 +125,26 @@ def _stack_for_shape(shape: tuple[int, ...], kind: Matrices | None) -> Stack | N
     return Stack(kind.count, kind.long, kind.short, kind.rows < kind.columns)
 
 
-def group_by_shape(stacks: list[Stack | None]) -> list[tuple[Stack, list[int]]]:
-    """Groups leaves with equal matrix shapes as (stack, leaf indices), which saves compile time and padding."""
-    groups: dict[tuple[int, int], list[tuple[Stack, list[int]]]] = {}
-    for i, stack in enumerate(stacks):
-        if stack:
-            same_shape = groups.setdefault((stack.long, stack.short), [])
-            fits = (
-                same_shape
-                and (same_shape[-1][0].count + stack.count) * stack.long * stack.short <= MAX_GROUP_ENTRIES
-            )
-            joined, members = same_shape.pop() if fits else (stack._replace(count=0, is_wide=False), [])
-            same_shape.append((joined._replace(count=joined.count + stack.count), [*members, i]))
+def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
+    """Groups small leaves with equal matrix shapes, which saves compile time, kernel launches and padding."""
+    groups: dict[tuple[int, ...], list[Group]] = {}
+    for i, x in enumerate(stacks):
+        if x:
+            is_alone = x.count > 1 and x.count * x.long * x.short >= MIN_UNGROUPED_ENTRIES
+            same_shape = groups.setdefault((i,) if is_alone else (x.long, x.short), [])
+            if (
+                not same_shape
+                or (sum(same_shape[-1].counts) + x.count) * x.long * x.short > MAX_GROUP_ENTRIES
+            ):
+                same_shape.append(Group({}))
+            same_shape[-1].members[i] = x
     return [group for same_shape in groups.values() for group in same_shape]
 
 
 def state_entries(params: Params) -> int:
     """Returns the number of entries in one worker's `compress` state."""
     stacks = filter(None, leaf_stacks(params))
-    return num_entries(params) + sum(x.count * math.prod(shape) for x in stacks for shape in x.memory)
+    return num_entries(params) + sum(x.count * x.memory_entries for x in stacks)
 
 
 @register_wire_bytes("compress")
@@ -117,12 +156,11 @@ def sent_bytes(
     def shard_size(count: int) -> int:
         return -(-count // num_workers)
 
-    stacks = [stack for stack, _ in group_by_shape(leaf_stacks(params))]
-    parts = [part for stack in stacks for part in stack.parts(bits) if part.width]
-    quantized = sum(shard_size(part.rows) * (part.width * part.bits // 8 + 1) for part in parts)
-    flags = shard_size(-(-sum(x.count * (x.long + x.short) for x in stacks) // 8))
+    stacks = [group.stack for group in group_by_shape(leaf_stacks(params))]
+    quantized = sum(x.shard_bytes(x.blocks(num_workers, bits)) for x in stacks)
+    flags = shard_size(-(-sum(2 * x.count * (x.long + x.short) for x in stacks) // 8))
     uncompressed = num_entries(params) - sum(x.count * x.long * x.short for x in stacks)
-    exact = 4 * shard_size(uncompressed) + LOCAL_NORM_BYTES + CONTROL_BYTES
+    exact = 4 * shard_size(uncompressed) + 4 + CONTROL_BYTES  # with the squared norm
     message = quantized + flags + exact
     return step_bytes(
         params,

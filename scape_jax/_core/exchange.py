@@ -171,7 +171,7 @@ class Exchange:
         squares: `sum_of_squares` of the averaged gradient. Communicates 8 bytes among the devices of a worker, if it has
         several.
         """
-        squares, (num_nonfinite, loss) = _reduce_within_worker(squares, control, parts)
+        squares, (num_nonfinite, loss) = reduce_within_worker(squares, control, parts)
         norm = jnp.sqrt(squares)
         ok = (num_nonfinite == 0) & jnp.isfinite(norm) if self.skip_nonfinite else jnp.ones((), bool)
         loss_ema = old.usual_loss
@@ -214,7 +214,7 @@ class Exchange:
         """Returns this worker's squared gradient norm, clip factor and control scalars, reduced over its devices."""
         parts = gradients.parts
         squares = sum_of_squares(gradients.float32, None if parts is None else parts.copies)
-        squares, control = _reduce_within_worker(squares, gradients.control, parts)
+        squares, control = reduce_within_worker(squares, gradients.control, parts)
         return squares, clip_factor(jnp.sqrt(squares), self.clip_norm), control
 
     def decide_from_local_norms(
@@ -229,7 +229,7 @@ class Exchange:
         return grads if self.skip_nonfinite else [jnp.where(jnp.isfinite(g), g, 0.0) for g in grads]
 
 
-def _reduce_within_worker(
+def reduce_within_worker(
     squares: jax.Array, control: Control, parts: Parts | None
 ) -> tuple[jax.Array, Control]:
     """Reduces the squared norm and the control scalars over the devices of one worker."""

@@ -44,11 +44,15 @@ class Matrices:
 
 def leaf_matrices(tree: PyTree) -> list[Matrices | None]:
     """Returns each leaf's view as matrices, or None for vectors, norm scales, biases and non-floating arrays."""
-    return [_infer_matrices(name, jnp.shape(x), jnp.result_type(x)) for name, x in named_leaves(tree)]
+    return [
+        None if is_norm_or_bias(name) else infer_matrices(name, jnp.shape(x), jnp.result_type(x))
+        for name, x in named_leaves(tree)
+    ]
 
 
-def _infer_matrices(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Matrices | None:
-    if len(shape) < 2 or is_norm_or_bias(name) or not jnp.issubdtype(dtype, jnp.floating):
+def infer_matrices(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Matrices | None:
+    """Returns a parameter's view as matrices, or None if it has no such view."""
+    if len(shape) < 2 or not jnp.issubdtype(dtype, jnp.floating):
         return None
     *stack, rows, columns = shape
     # Stacked layers, experts and the window of a convolution come first. Attention has heads in an axis of their own.

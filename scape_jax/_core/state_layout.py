@@ -37,6 +37,14 @@ class StateLayout:
             bool(set(axes_in(spec)) & set(workers)) for spec in jax.tree.leaves(specs, is_leaf=is_spec)
         ]
 
+    def migrate(self, state: OptState) -> OptState:
+        """Adds the arrays that a state of an earlier release lacks."""
+        return (
+            fill_missing_memory(state, self.like)
+            if len(jax.tree.leaves(state)) < len(self._per_worker)
+            else state
+        )
+
     def check(self, state: OptState) -> None:
         """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""
         if tree_signature(state) == self._signature:
@@ -72,6 +80,23 @@ class StateLayout:
                 "converts it without losing its residuals."
             )
         raise ValueError(f"{rule}, got one of another model or of other settings: {differs}. {_ADVICE}")
+
+
+def fill_missing_memory(state: OptState, like: PyTree) -> OptState:
+    """Migrates states of `compress` from version 0.2, which had no memory for matrices with "norm" in their path.
+
+    Flax and Orbax restore None there. It becomes the initial memory, zeros in the shape that `like` has.
+    """
+    leaves, treedef = jax.tree.flatten_with_path(state, is_leaf=lambda x: x is None)
+    expected = jax.tree.leaves(like, is_leaf=lambda x: x is None)
+    if len(leaves) != len(expected):
+        return state
+
+    def fill(path: tuple[Any, ...], x: Any, wanted: Any) -> Any:
+        is_missing = x is None and wanted is not None and jax.tree_util.GetAttrKey("memory") in path
+        return np.zeros(wanted.shape, wanted.dtype) if is_missing else x
+
+    return treedef.unflatten(fill(*leaf, wanted) for leaf, wanted in zip(leaves, expected, strict=True))
 
 
 def infer_state_layout(

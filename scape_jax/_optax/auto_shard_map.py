@@ -221,6 +221,7 @@ class ShardMapDispatcher:
             like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)
         layout = self._state_layout(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
+        state = layout.migrate(state)
         # Inside, the boxes of Flax are those of the parameters again.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(layout.like)):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import JaxprEqn, Primitive, Var
 from jax.interpreters import ad, batching, mlir, partial_eval
 
@@ -53,12 +54,14 @@ class _Audit:
       inputs: the variables of these leaves, as the exchange got them.
       readers: return the equations of the exchange's trace and of those around it, as far as they are available.
       is_per_worker: whether the leaves have a worker axis, which also identifies them among a jit's arguments.
+      constants: the NumPy arrays among the constants of the exchange's trace.
     """
 
     sizes: list[tuple[str, int]]
     inputs: list[Any]
     readers: list[Callable[[], list[JaxprEqn]]]
     is_per_worker: bool
+    constants: dict[Var, np.ndarray]
 
     def __repr__(self) -> str:
         return "audit"
@@ -87,7 +90,7 @@ class _Audit:
         return {x for x in sources if shape_of(x) in shapes}
 
     def follow_gradients(self, eqns: list[JaxprEqn]) -> GradientFlow:
-        flow = GradientFlow(self.find_sources(eqns), self.is_per_worker)
+        flow = GradientFlow(self.find_sources(eqns), self.is_per_worker, self.constants)
         for eqn in eqns if flow.sources else ():
             if SCOPE not in str(eqn.source_info.name_stack) and not _is_exchange(eqn):
                 flow.visit(eqn, eqn)
@@ -123,6 +126,7 @@ def audit_exchange(inputs: Sequence[jax.Array], mean: Grads, is_per_worker: bool
         [_compat.tracer_variable(x) for x in inputs],
         _compat.trace_readers(leaves[0]) if is_unreduced else [],
         is_per_worker,
+        {k: x for k, x in _compat.trace_constants(leaves[0]).items() if isinstance(x, np.ndarray)},
     )
     return treedef.unflatten(_audit_p.bind(*leaves, audit=audit, used=tuple(range(len(leaves)))))
 

@@ -1,7 +1,6 @@
 """Follows per-worker gradients through a finished trace, to find the operations that take them for their mean."""
 
 import enum
-import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -35,28 +34,21 @@ def computes_gradients(eqn: JaxprEqn) -> bool:
     return eqn.params.get("name") == SOURCE or "transpose(" in str(eqn.source_info.name_stack)
 
 
-def _masks_entries(eqn: JaxprEqn, operands: list[Kind]) -> bool:
-    """Returns whether single entries of a gradient matrix are masked, which quantization does not keep at zero."""
-    is_product = eqn.primitive.name == "mul" or eqn.params.get("name") == "_where"
-    if not is_product or Kind.GRADIENT not in operands:
-        return False
-    masks = (x for x, kind in zip(eqn.invars, operands, strict=True) if kind is Kind.OTHER)
-    return any(sum(n > 1 for n in shape_of(x)[-2:]) == 2 for x in itertools.islice(masks, 1))
-
-
 class GradientFlow:
     """Classifies the values of a trace, equation by equation.
 
     Attributes:
       sources: the unmodified gradients.
       has_worker_axis: whether they hold the rows of all workers, as under `jit`.
+      constants: known values, up to casts and broadcasts.
       misuses: the equations that do not commute with the exchange.
       finite_checks: those that test gradients for overflow, which is right if the step `combines_flags` of all workers.
     """
 
-    def __init__(self, sources: set[Var], has_worker_axis: bool):
+    def __init__(self, sources: set[Var], has_worker_axis: bool, constants: dict[Var, np.ndarray]):
         self.sources, self.has_worker_axis = sources, has_worker_axis
         self.kinds = dict.fromkeys(sources, Kind.GRADIENT)
+        self.constants = dict(constants)
         self.misuses: list[JaxprEqn] = []
         self.finite_checks: list[JaxprEqn] = []
         self.combines_flags = False
@@ -69,7 +61,10 @@ class GradientFlow:
     def visit(self, eqn: JaxprEqn, caller: JaxprEqn) -> None:
         """Classifies an equation's results. `caller` is the outermost equation around it, which has the user's line."""
         operands = [self.kind(x) for x in eqn.invars]
-        if _masks_entries(eqn, operands) and not computes_gradients(caller):
+        is_cast = eqn.primitive.name in ("convert_element_type", "broadcast_in_dim", "pvary")
+        if is_cast and (value := self._constant(eqn.invars[0])) is not None:
+            self.constants[eqn.outvars[0]] = value
+        if self._masks_entries(eqn, operands) and not computes_gradients(caller):
             self.misuses.append(caller)
         if eqn.primitive.name in ("jit", "shard_map"):
             (body,) = jaxprs_in_params(eqn.params)
@@ -81,6 +76,19 @@ class GradientFlow:
             results = [self._classify(eqn, operands, caller)] * len(eqn.outvars)
         for var, kind in zip(eqn.outvars, results, strict=True):
             self.kinds[var] = Kind.GRADIENT if var in self.sources and kind is not Kind.ZERO else kind
+
+    def _constant(self, atom: Var | Literal) -> np.ndarray | None:
+        return np.asarray(atom.val) if isinstance(atom, Literal) else self.constants.get(atom)
+
+    def _masks_entries(self, eqn: JaxprEqn, operands: list[Kind]) -> bool:
+        """Returns whether single entries of a gradient may be masked. Only entire rows and columns stay at zero."""
+        is_product = eqn.primitive.name == "mul" or eqn.params.get("name") == "_where"
+        if not is_product or Kind.GRADIENT not in operands or Kind.OTHER not in operands:
+            return False
+        mask = eqn.invars[operands.index(Kind.OTHER)]
+        if (value := self._constant(mask)) is None:
+            return sum(n > 1 for n in shape_of(mask)[-2:]) == 2
+        return value.ndim > 1 and all(np.diff(value != 0, axis=axis).any() for axis in (-1, -2))
 
     def _classify(self, eqn: JaxprEqn, operands: list[Kind], caller: JaxprEqn) -> Kind:
         name = eqn.primitive.name

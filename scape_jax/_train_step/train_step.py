@@ -155,7 +155,7 @@ class TrainStep:
         if self._sharded is None:
             return params
         params, rest = partition_model(params, self._wrt)
-        layout = self._validate_against_layout(params, opt_state)
+        layout, opt_state = self._validate_against_layout(params, opt_state)
         return rest.join(layout.gather(params, opt_state))
 
     def __call__(
@@ -248,7 +248,7 @@ class TrainStep:
         """
         check_batch(batch, self.num_workers, self.accumulate)
         params, rest = partition_model(params, self._wrt)
-        layout = self._validate_against_layout(params, opt_state)
+        layout, opt_state = self._validate_against_layout(params, opt_state)
         level = getattr(layout.tx, "final_level", 0) if final else 0
         traced = self._build_program(level or None).trace(params, opt_state, rest, batch)
         return traced.lower(lowering_platforms=platforms)
@@ -300,16 +300,17 @@ class TrainStep:
             raise ValueError(f"{user} needs the parameters' shapes: call init(params) first.")
         return self._layout
 
-    def _validate_against_layout(self, params: Params, opt_state: OptState) -> StepLayout:
-        """Returns the step's layout, and raises ValueError if the parameters or the state do not match it."""
+    def _validate_against_layout(self, params: Params, opt_state: OptState) -> tuple[StepLayout, OptState]:
+        """Returns the step's layout and the migrated state, and raises ValueError if the arguments do not match."""
         layout = self._layout or self._layout_for(params)
         if not layout.matches_params(params):
             raise ValueError(
                 "params must be of the model that this step began with, got those of another: "
                 f"{describe_mismatch(params, layout.params_like)}. Make a step for each model."
             )
+        opt_state = layout.state.migrate(opt_state)
         layout.state.check(opt_state)
-        return layout
+        return layout, opt_state
 
     def _prepare_arguments(
         self, params: Params, opt_state: OptState, batch: Batch
@@ -321,7 +322,7 @@ class TrainStep:
         if check_on_host is not None:
             batch = check_on_host(batch)
         params, rest = partition_model(params, self._wrt)
-        layout = self._validate_against_layout(params, opt_state)
+        layout, opt_state = self._validate_against_layout(params, opt_state)
         return layout.place_working_copy(params), opt_state, self._replicate(rest), batch
 
     def _replicate(self, rest: Rest) -> Rest:

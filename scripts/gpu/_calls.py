@@ -12,7 +12,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from pallas_kernels import _compress
 from pallas_kernels._arg_specs import Call
+from pallas_kernels._compress import arg_specs as strip_specs
 from pallas_kernels._rows import BLOCK, Rows
 from pallas_kernels.apply_pass import Coefficients, Scalars, apply_pass
 from pallas_kernels.apply_pass import arg_specs as apply_specs
@@ -288,6 +290,16 @@ def _moved_tiles(call: Call) -> float:
     return _size(*call.arrays) + call.arrays[0].shape[1] * _size(sizes)
 
 
+def _compress_pass(
+    function: Any, calls: Mapping[str, Call], inputs: Any = strip_specs.random_inputs, **options: Any
+) -> Op:
+    def moved(call: Call) -> float:
+        results = jax.eval_shape(lambda *x: function(*x, **call.static, implementation="xla"), *call.arrays)
+        return _size(*call.arrays, *jax.tree.leaves(results))
+
+    return Op(function, calls, inputs, moved, **options)
+
+
 OPS = {
     "pack_rows": Op(pack_rows, bits_specs.PACK_ROWS, _bits_of, _moved_pack),
     "unpack_rows": Op(unpack_rows, bits_specs.UNPACK_ROWS, _words, _moved_unpack),
@@ -321,6 +333,17 @@ OPS = {
         one_bit.combine, one_bit_specs.COMBINE, in_bits.of_combine, in_bits.moved_combine, _first
     ),
     "decode_bits": Op(one_bit.decode, one_bit_specs.DECODE, in_bits.of_decode, in_bits.moved_decode),
+    "project_strips": _compress_pass(
+        _compress.project, strip_specs.PROJECT, follows=lambda call: {1: 0}, inexact=(1, 2, 3)
+    ),
+    "quantize_strips": _compress_pass(_compress.encode, strip_specs.ENCODE, inexact=(0,)),
+    "decode_strips": _compress_pass(_compress.decode, strip_specs.DECODE, inexact=(0,)),
+    "subtract_strips": _compress_pass(
+        _compress.subtract_sent, strip_specs.SUBTRACT_SENT, follows=_first, inexact=(0,)
+    ),
+    "inverse_cholesky": _compress_pass(
+        _compress.inverse_cholesky, strip_specs.INVERSE_CHOLESKY, strip_specs.random_gram, inexact=(0,)
+    ),
     "split_tiles": Op(split_tiles, tile_specs.SPLIT, _of_tiles, _moved_tiles, inexact=(0,)),
     "join_tiles": Op(join_tiles, tile_specs.JOIN, _of_tiles, _moved_tiles, inexact=(0, 1, 2)),
 }

@@ -1,8 +1,8 @@
-"""Compiles the exchange of `compress` for 8 H100s; one line of JSON for each program.
+"""Compiles the exchange of `compress` for llama500m on 16 H100s; one line of JSON for each program.
 
     python -m tests.gpu_compile.compile_compress
 
-prints the table of what it reads and writes.
+prints the table of what it reads and writes in an average step, with all iterations of its loops.
 """
 
 import json
@@ -15,15 +15,20 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
+from _scape_common.arrays.trees import named_leaves
+from scape_gasloc import models
+from scape_gasloc.config.presets import preset
+from scape_jax._compress.subspace import REFRESH_EVERY
 from tests.gpu_compile import deviceless
-from tests.gpu_compile.hlo import entry_operations
+from tests.gpu_compile.hlo import entry_operations, executed_operations
 
-WORKERS = 8
-# Two layers of llama500m's MLP: matrices of one shape, stored both ways round.
-SHAPES = {"up": (2, 1536, 4096), "down": (2, 4096, 1536), "norm": (2, 1536)}
+WORKERS = 16
+SHAPES = {
+    name: x.shape for name, x in named_leaves(models.abstract_params(preset("llama500m").model.build()))
+}
 ENTRIES = sum(map(math.prod, SHAPES.values()))
 # Name -> bits, implementation.
-PROGRAMS = {"bits=2": (2, None), "bits=1": (1, None), "bits=2, plain XLA": (2, "xla")}
+PROGRAMS = {"bits=2": (2, None), "bits=2, plain XLA": (2, "xla")}
 
 
 def floor(bits: int) -> float:
@@ -62,13 +67,15 @@ def program(
 def report(name: str) -> dict[str, Any]:
     bits, implementation = PROGRAMS[name]
     compiled = program(Mesh(np.array(deviceless.devices(WORKERS)), ("data",)), bits, implementation)
-    local = [op for op in entry_operations(compiled.as_text()) if not op.name.startswith(("all-", "async-"))]
+    executed = executed_operations(compiled.as_text(), 1 / REFRESH_EVERY)
+    local = [(times, op) for times, op in executed if not op.name.startswith(("all-", "async-"))]
     return {
         "program": name,
         "floor": floor(bits),
-        "moved": sum(op.bytes for op in local) / ENTRIES,
+        "moved": sum(times * op.bytes for times, op in local) / ENTRIES,
+        "launches": round(sum(times for times, _ in local)),
         "temp": compiled.memory_analysis().temp_size_in_bytes / ENTRIES,
-        "operations": [op.name for op in local],
+        "operations": [op.name for _, op in local],
         "kernels": deviceless.ptxas_reports(),
     }
 

@@ -156,7 +156,7 @@ def table(reports: list[dict[str, Any]]) -> Iterator[str]:
     for r in reports:
         yield (
             f"{r['program']:28} {r['floor']:7.2f} {r['moved']:7.2f} {r['moved'] / r['floor']:6.2f} "
-            f"{len(r['operations']):8} {r['temp']:6.2f}"
+            f"{r.get('launches', len(r['operations'])):8} {r['temp']:6.2f}"
         )
 
 

@@ -6,6 +6,7 @@ cost analysis has it. A kernel's operands count whole: what it really touches is
 
 import math
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
 _BYTES = {"pred": 1, "s8": 1, "u8": 1, "s16": 2, "u16": 2, "bf16": 2, "f16": 2, "s32": 4, "u32": 4, "f32": 4}
@@ -115,9 +116,37 @@ def _read(value: _Line, lines: list[_Line], computations: dict[str, list[_Line]]
 
 def entry_operations(text: str) -> list[Operation]:
     """The instructions of the entry computation that do something, in the order they are scheduled."""
+    return _operations("ENTRY", _computations(text))
+
+
+def executed_operations(text: str, true_share: float) -> list[tuple[float, Operation]]:
+    """(runs per step, instruction), also inside loops and branches, if each `cond` is true in this share of the steps."""
     computations = _computations(text)
+
+    def walk(name: str, times: float) -> Iterator[tuple[float, Operation]]:
+        attributes = {line.name: line.rest for line in computations[name]}
+        for op in _operations(name, computations):
+            rest = attributes[op.label]
+            if op.name == "while":
+                trips = int(re.search(r'"known_trip_count":\{"n":"(\d+)"', rest)[1])
+                yield from walk(re.search(r"body=%?([\w.\-]+)", rest)[1], times * trips)
+            elif op.name == "conditional":
+                listed = re.search(r"branch_computations=\{%?(\S+), %?(\S+)\}", rest)
+                named = (re.search(rf"{x}_computation=%?([\w.\-]+)", rest)[1] for x in ("false", "true"))
+                for branch, share in zip(
+                    listed.groups() if listed else named, (1 - true_share, true_share), strict=True
+                ):
+                    yield from walk(branch, times * share)
+            else:
+                assert op.name != "call", rest
+                yield times, op
+
+    return list(walk("ENTRY", 1))
+
+
+def _operations(computation: str, computations: dict[str, list[_Line]]) -> list[Operation]:
     types, found = {}, []
-    for line in computations["ENTRY"]:
+    for line in computations[computation]:
         types[line.name] = line.result
         if line.opcode in _NAMES_ONLY:
             continue

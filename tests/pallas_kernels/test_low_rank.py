@@ -1,4 +1,4 @@
-"""The passes of `compress` against NumPy in float64: in plain JAX, and by the interpreted kernels."""
+"""The low-rank split and join against NumPy in float64: in plain JAX, and by the interpreted kernels."""
 
 import functools
 

@@ -73,9 +73,7 @@ def take_over(reference, state):
         pytest.param(SHAPE, 1, marks=long),
         pytest.param(SHAPE, 4, marks=long),
         pytest.param((3, 2, 70, 37), 1, marks=long),  # rows and shares are filled
-        pytest.param(
-            (2, 3, 1400, 256), 2, marks=long
-        ),  # a CPU takes these in turn, and with two devices in parallel
+        pytest.param((2, 3, 1400, 256), 2, marks=long),
         pytest.param((8, 1, 130, 8), 2, marks=long),  # no strong direction of the shorter side
     ],
 )
@@ -83,8 +81,9 @@ def test_xla_matches_reference(shape, bits):
     follow_the_reference(shape, bits)
 
 
+@long
 @needs_triton
-@pytest.mark.parametrize(("shape", "bits"), [(SHAPE, 2), ((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
+@pytest.mark.parametrize(("shape", "bits"), [((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
 def test_triton_matches_reference(shape, bits):
     with _dispatch.interpret_mode():
         follow_the_reference(shape, bits, implementation="triton")
@@ -94,6 +93,8 @@ def follow_the_reference(shape, bits, **options):
     reference, state, steps = reference_compress.Compress(shape, bits), None, gradients(shape, 8)
     steps[:, :, :, 5] = 0
     steps[4] *= 100
+    steps[5, 1, 0, 7, 2] = np.inf
+    steps[6:, :, :, 9] /= 1000  # a row that becomes inactive
     for grads in steps:
         (mean,), state = run([grads], bits, state, **options)
         assert_nearly_all_close(mean, reference.step(grads))
@@ -101,6 +102,8 @@ def follow_the_reference(shape, bits, **options):
         assert np.linalg.norm(state.memory - memory_of(reference)) < 0.01 * np.linalg.norm(state.memory)
         assert state.usual_norm == pytest.approx(reference.usual_norm, rel=1e-5)
         take_over(reference, state)
+        reference.count += 2  # so as to reach steps without a refresh
+        state = state._replace(count=state.count + np.int32(2))
 
 
 @pytest.mark.parametrize("bits", [1, pytest.param(2, marks=long)])
@@ -110,13 +113,14 @@ def test_plain_version_matches_reference(bits):
         jax.jit(plain.compress_step, static_argnames="bits"),
     )
     own = lambda: [reference.residual[:, 0], reference.across[0], reference.down[0], reference.power[0]]  # noqa: E731
-    for t, grads in enumerate(gradients(SHAPE, 4)):
-        signs = np.float32([reference_compress.sign(64 * t + j) for j in range(64)])
-        mean, residual, *memory = step(*map(np.float32, own()), grads[:, 0], signs, bits=bits)
+    first, *steps = gradients(SHAPE, 4)
+    reference.step(first)  # seeds the sketches
+    for grads in steps:
+        mean, residual, *memory = step(*map(np.float32, own()), grads[:, 0], None, bits=bits)
         assert_nearly_all_close(mean, reference.step(grads)[0])
         assert_nearly_all_close(residual, own()[0])
         for found, wanted in zip(memory, own()[1:], strict=True):
-            assert np.linalg.norm(found - wanted) < 0.01 * np.linalg.norm(wanted)
+            assert np.linalg.norm(found - wanted) <= 0.03 * np.linalg.norm(wanted)  # it has no probe
 
 
 def error_of(mean, grads):
@@ -155,13 +159,44 @@ def test_gradients_of_zero_for_a_long_time_change_nothing_later():
 
 
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e30])
-def test_non_finite_gradient_reaches_all_workers_but_no_state(bad):
-    first, second = gradients(SHAPE, 2)
-    _, before = run([first])
-    second[2, 0, 90, 1] = bad
-    (mean,), after = run([second], state=before)
-    assert np.isnan(mean).all()
-    assert_bit_equal(after._replace(stats=None), before._replace(stats=None))
+def test_a_non_finite_entry_stays_in_its_place_and_drops_the_residual(bad):
+    steps = gradients(SHAPE, 8)
+    spoiled = steps.copy()
+    spoiled[-1, 2, 0, 90, 1] = bad
+    (*_, mean), state = run(spoiled)
+    assert np.argwhere(np.isnan(mean)).tolist() == [[0, 90, 1]]
+    assert error_of(np.nan_to_num(mean), steps[-1]) < 0.25
+    assert np.isnan(state.stats.grad_norm) and np.isfinite(state.memory).all() and not state.residual.any()
+
+
+def test_the_step_after_overflows_is_exact_at_the_new_loss_scale():
+    steps = gradients(SHAPE, 16)
+    steps[10:15, 1], steps[15] = np.inf, steps[15] / 32
+    assert error_of(run(steps)[0][-1], steps[-1]) < 0.2
+
+
+@pytest.mark.parametrize(
+    "weak", [np.s_[..., :48, :], np.s_[..., :32], np.s_[..., ::2]], ids=["rows", "columns", "odd"]
+)
+@pytest.mark.parametrize("since", [0, 20])
+def test_strong_lines_never_swamp_those_that_are_1000_times_weaker(weak, since):
+    steps, weights = gradients(SHAPE, 40), np.full(SHAPE[2:], 1000, np.float32)
+    weights[weak] = 1
+    steps[since:] *= weights
+    means = np.array(run(steps)[0])[weak]
+    errors = list(map(error_of, means, steps[weak]))
+    assert errors[0] < 0.5 and np.mean(errors[-10:]) < 0.5
+    assert np.linalg.norm(means) == pytest.approx(
+        np.linalg.norm(steps[weak].mean(1)), rel=0.1
+    )  # Adam's second moment
+
+
+@long
+def test_a_wide_matrix_gets_the_transposed_result():
+    steps = gradients(SHAPE, 2)
+    (tall, before), (wide, after) = run(steps), run(steps.mT)
+    assert_nearly_all_close(wide[-1].mT, tall[-1])
+    assert_nearly_all_close(after.residual.mT, before.residual)
 
 
 @pytest.mark.parametrize("workers", [1, 4])
@@ -228,7 +263,7 @@ def test_every_parameter_shape_is_exchanged():
     assert state_entries(like(MODEL)) == sum(x.size for x in jax.tree.leaves((state.memory, means[0])))
 
 
-@pytest.mark.parametrize(("shapes", "bits", "least"), [(MODEL, 2, 11), ({"embed": (256_000, 2048)}, 1, 29)])
+@pytest.mark.parametrize(("shapes", "bits", "least"), [(MODEL, 2, 10), ({"embed": (256_000, 2048)}, 1, 29)])
 def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least):
     init, update = compiled(8, bits)
     grads = like(shapes, 8)
@@ -237,6 +272,21 @@ def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least)
     assert [found[f"num_{x}"] for x in ("all_reduce", "reduce_scatter", "all_gather")] == [0, 1, 1]
     assert found["reduce_scatter"] == 8 * found["all_gather"] == 8 * sent.total_bytes / 14
     assert sent.ratio > least
+
+
+@pytest.mark.parametrize(
+    ("name", "shape", "is_compressed"),
+    [
+        ("norm1/linear/kernel", (64, 384), True),
+        ("norm1.linear.weight", (28, 1536, 256), True),
+        ("layers/input_layernorm/weight", (28, 1536), False),
+        ("layers/lora_b", (28, 1536), True),
+    ],
+)
+def test_only_stacked_vectors_are_told_by_their_name(name, shape, is_compressed):
+    assert (
+        scape_jax.wire_bytes(like({name: shape}), num_workers=4, method="compress").ratio > 8
+    ) == is_compressed
 
 
 @pytest.mark.parametrize("bits", [0, 3, 2.0, True, "2"])

@@ -115,7 +115,7 @@ def test_workers_skip_together_and_resume_with_fewer():
     params, state = jax.device_get((params, scape_jax.resize_workers(state, 2)))
     step = scape_jax.make_train_step(tree_loss, tx, mesh_of(data=2))
     _, state, metrics = trained(step, params, state, 20)
-    assert state[0].count == 24 and metrics[-1]["loss"] < metrics[3]["loss"]  # the first batches are not new
+    assert state[0].count == 25 and metrics[-1]["loss"] < metrics[3]["loss"]  # the first batches are not new
 
 
 @long

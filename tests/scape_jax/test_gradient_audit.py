@@ -65,6 +65,11 @@ def test_editing_gradients_before_the_chain_warns(style, mistake):
         lower(style, lambda grads, params: update(jax.tree.map(MISTAKES[mistake], grads), params))
 
 
+def test_a_mask_of_entire_rows_gets_no_warning():
+    mask_rows = lambda g: g * np.broadcast_to(PARAMS["base"][:, :1] > 0, g.shape)  # noqa: E731
+    assert lower(next(iter(STYLES)), lambda grads, params: update(jax.tree.map(mask_rows, grads), params))
+
+
 @pytest.mark.parametrize("style", STYLES)
 def test_reading_gradients_warns_even_after_the_update(style):
     with pytest.warns(UserWarning, match=WARNING):

@@ -12,8 +12,7 @@ import optax
 import scape_jax
 from pallas_kernels.low_rank.reference import rotated
 from scape_jax._compress.layout import Stack, leaf_stacks
-from scape_jax._compress.low_rank import column_signs
-from scape_jax._compress.transformation import from_tall_matrices, to_tall_matrices
+from scape_jax._compress.subspace import hash_to_signs
 from scripts.bench._lib.processes import ROOT
 
 # The bits of `compress` -> the levels of the plain quantiser, and their best distance on a bell curve, by mean |x|.
@@ -49,9 +48,9 @@ class _State(NamedTuple):
 
 
 def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
-    """(`compress` without its low-rank projection and with more levels instead, its bytes if no bit of a code is wasted).
+    """(A quantizer with no low-rank projection and more levels instead, its bytes if no bit of a code is wasted).
 
-    It keeps the rotation, the scale of each row, error feedback on both ways, and the owner's exact rows.
+    It has a Hadamard rotation, a scale for each row, error feedback on both ways, and the owner's exact rows.
     """
     levels, distance = _LEVELS[bits]
 
@@ -62,14 +61,15 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
     def exchanged(count: jax.Array, x: jax.Array, stack: Stack | None) -> tuple[jax.Array, jax.Array]:
         if stack is None:
             return jax.lax.pmean(x, "data"), jnp.zeros_like(x)
-        flips = column_signs(count, stack)
-        rows = rotated(to_tall_matrices(x, stack) * flips).reshape(-1, stack.short)
+        flips = hash_to_signs(jnp.uint32(count * stack.short + jnp.arange(stack.short)))[None, None]
+        tall = x.reshape(-1, stack.short, stack.long).mT if stack.is_wide else x.reshape(stack[:3])
+        rows = rotated(tall * flips).reshape(-1, stack.short)
         is_own = (jnp.arange(len(rows)) * workers // len(rows) == jax.lax.axis_index("data"))[:, None]
         sent = jnp.where(is_own, rows, rounded(rows))
         mean = jax.lax.pmean(sent, "data")
         results = rounded(mean), jnp.where(is_own, workers * (mean - rounded(mean)), rows - sent)
         back = [rotated(y.reshape(stack.count, stack.long, -1)) * flips for y in results]
-        mean, residual = (from_tall_matrices(y, stack, x.shape) for y in back)
+        mean, residual = ((y.mT if stack.is_wide else y).reshape(x.shape) for y in back)
         return mean, residual
 
     def step(grads: Any, fields: dict[str, Any], params: Any, count: jax.Array) -> Any:
