@@ -46,7 +46,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest test-oldest test-libraries lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo test test-all test-next test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -56,6 +56,7 @@ help:
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
+	@echo "make test-torch  test the hook for PyTorch, in an environment without JAX"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make docs    build the documentation site into $(SITE)"
@@ -142,6 +143,16 @@ test-libraries:
 		$(MAKE) gpu-compile -o .venv-libraries/.installed-test VENV=.venv-libraries PIP_INSTALL="$(LIBRARY_PIP) install --quiet" && \
 		$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/gpu_compile/test_cards.py
 	rm -rf .venv-libraries
+
+# The hook needs only torch, which would slow down mypy and every test process in the main environment. See `ecosystem` for
+# the pins that are left out.
+test-torch: .venv-torch/.complete
+	.venv-torch/bin/python -m pytest --noconftest $(CHOICE) $(PYTEST_FLAGS) tests/test_torch_hook.py
+.venv-torch/.complete: constraints.txt
+	"$(PYTHON)" -m venv --clear $(@D)
+	sed '/^# extra "cuda"/,$$d' constraints.txt > $(@D)/constraints.txt
+	$(TRAINER_INSTALL) -c $(@D)/constraints.txt torch numpy pytest
+	@touch "$@"
 
 lint: $(VENV)/.installed-dev
 	$(PY) -m ruff check .
@@ -248,5 +259,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 
 clean:
 	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
-		.s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
