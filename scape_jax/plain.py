@@ -166,7 +166,7 @@ def compress_step(
     Args:
       e, g: (W, m, n), where W divides m and n. e is 0 at first.
       z, y: (n, r) and (m, s), small and random at first.
-      c, signs: unused since version 0.3, and c is returned as it is.
+      c, signs: arguments of version 0.2 that are now unused. c is returned as it is.
 
     Example:
       >>> import jax, jax.numpy as jnp

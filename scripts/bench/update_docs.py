@@ -160,6 +160,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     ),
     "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
+    "compress_hard": _of("compress/tables.json", "hard"),
     "compress_limits": _of("compress/tables.json", "limits"),
     "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
