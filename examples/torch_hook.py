@@ -66,10 +66,10 @@ class CompressState:
 
 def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Replaces the bucket's gradients by their mean. The futures of a step complete with its last bucket."""
-    buffer = bucket.buffer()
+    buffer, parameters = bucket.buffer(), bucket.parameters()
     pipeline = state._pipeline = state._pipeline or _Pipeline(state, buffer.device)
     # DDP rebuilds its buckets after the first step, so a parameter is named by its place in that step.
-    names = [pipeline.names.setdefault(x, f"{bucket.index()}.{i}") for i, x in enumerate(bucket.parameters())]
+    names = [pipeline.names.setdefault(x, f"{bucket.index()}.{len(pipeline.names)}") for x in parameters]
     grads = {} if buffer.is_sparse else dict(zip(names, bucket.gradients(), strict=True))
     return pipeline.submit([buffer], grads, bucket.is_last())
 
