@@ -217,7 +217,7 @@ def test_every_import_is_a_declared_dependency():
         if (top := name.split(".")[0]) not in known
         and _canonical(DISTRIBUTION_OF.get(top, top)) not in declared
         and (top[:5], path.name[:5]) != ("torch", "torch")  # the benches' peers: "ecosystem", or torchft.txt
-        and (top, path.name) != ("examples", "torch_worker.py")  # the hook is a contestant of the race
+        and (top, path.name[:6]) != ("examples", "torch_")  # the benches measure the hook
         # See bench/_public/requirements.txt.
         and not (top in ("keras", "keras_hub", "mlxtend") and "public" in str(path))
     }

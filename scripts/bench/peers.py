@@ -12,6 +12,7 @@ On request:
 pretrained: step with a model from the hub, beside transformers.
 update: the optimizer alone, beside optax's clipping and AdamW as people run them.
 swarm: an exchange between two members over loopback, with the outer step, beside a copy of as many bytes over plain TCP.
+hook: examples/torch_hook.py's memory, time and fine-tuning loss. Its contestants share processes, and it needs iproute2.
 
 Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
 turn, so it does not change when the speed of the machine drifts.
@@ -40,10 +41,11 @@ from scape_gasloc.launch._cluster import _free_port
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
+from scripts.bench._peers import hook as _hook
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
-Part = Literal["step", "exchange", "compress", "whitening", "start", "pretrained", "update", "swarm"]
+Part = Literal["step", "exchange", "compress", "whitening", "start", "pretrained", "update", "swarm", "hook"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -130,8 +132,14 @@ CASES: dict[str, dict[str, Any]] = {
     },
     "update": {"25.5 M parameters": Task(1, 64, 257, length=1, batch=1)},  # of its own
     "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
+    "hook": _hook.CASES,
 }
-_PACKAGES = {"step": ("torch",), "pretrained": ("torch", "transformers"), "exchange": ("torch",)}
+_PACKAGES = {
+    "step": ("torch",),
+    "pretrained": ("torch", "transformers"),
+    "exchange": ("torch",),
+    "hook": ("torch", "transformers", "accelerate"),
+}
 
 
 @contextlib.contextmanager
@@ -260,9 +268,14 @@ def main(settings: Settings) -> dict[str, Any]:
     for part, name in chosen:
         print(f"{part}: {name} ...", flush=True)
         case, turns = CASES[part][name], settings.turns
-        figures = time_start(case, turns) if part == "start" else time_steps(case, CONTESTANTS[part], turns)
+        if part == "hook":
+            figures = _hook.measure(case, turns)
+        elif part == "start":
+            figures = time_start(case, turns)
+        else:
+            figures = time_steps(case, CONTESTANTS[part], turns)
         result.setdefault(part, {})[name] = figures
-        print(peers_table({name: figures}), flush=True)
+        print(figures if part == "hook" else peers_table({name: figures}), flush=True)
         if settings.out:
             save(settings.out, result, indent=1)
     return result

@@ -5,6 +5,7 @@ import importlib.util
 import pytest
 
 from scripts.bench import peers
+from scripts.bench._peers import hook
 from scripts.bench._peers.task import Task
 
 
@@ -21,3 +22,15 @@ def test_both_sides_train_the_same_model():
 def test_wrong_settings_start_nothing(wrong):
     with pytest.raises(SystemExit, match=f"{next(iter(wrong))} must be"):
         peers.main(peers.Settings(**wrong))
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs make ecosystem")
+def test_the_hooks_are_timed_over_a_slow_link():
+    try:
+        secs = hook.measure(Task(1, 256, 257, length=8, batch=1, processes=2, form="step"), turns=1)
+    except SystemExit as error:
+        if "links of a known speed" not in str(error):
+            raise
+        pytest.skip(str(error))
+    assert secs["bfloat16"][0] > 16 * 12 * 256**2 / 25e6 and len(secs["compress"]) == 1

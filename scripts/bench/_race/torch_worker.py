@@ -63,10 +63,10 @@ def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[tor
     return default_hooks.bf16_compress_hook(group, bucket)
 
 
-def ddp(model: Llama, exchange: str, rank: int) -> Any:
+def ddp(model: torch.nn.Module, exchange: str, rank: int) -> Any:
     """exchange: float32, bfloat16, compress, or PowerSGD, which takes the `rank`."""
-    # The last two take several collectives for each bucket, so one bucket has the fewest round trips.
-    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if exchange in ("compress", "PowerSGD") else {}
+    # PowerSGD waits for three collectives in each bucket, so one bucket has the fewest round trips.
+    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if exchange == "PowerSGD" else {}
     wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, **buckets)
     if exchange == "bfloat16":
         wrapped.register_comm_hook(None, in_bfloat16)
