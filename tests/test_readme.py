@@ -36,7 +36,8 @@ def scripts_of(page: Path) -> dict[str, str]:
     return found
 
 
-SCRIPTS = {name: code for page in PAGES for name, code in scripts_of(page).items()}
+# test_torch_hook.py runs the recipes for PyTorch, which need several ranks.
+SCRIPTS = {name: code for page in PAGES if page.stem != "pytorch" for name, code in scripts_of(page).items()}
 FIRST = next(iter(SCRIPTS))
 # It has a test of its own.
 CHECKPOINTS = SCRIPTS.pop("docs/own-loop.md, Checkpoints 1")

@@ -58,10 +58,12 @@ def test_compiled_hook_matches_reference(run):
         ("slices_lose_nothing", 3),
         ("counter_matches_the_kernel", 3),
         pytest.param("first_step_has_bounded_memory", 2, marks=pytest.mark.long),
+        pytest.param("embedding_has_bounded_memory", 1, marks=pytest.mark.long),
         ("host_never_waits", 2),
         ("overflow_drops_all_residuals", 2),
         ("sparse_embedding_is_exact", 2),
         ("other_dtypes_and_layouts", 2),
+        ("two_models_share_a_state", 2),
         ("one_rank_is_exact", 1),
         ("wrong_use_is_refused", 1),
     ],
@@ -91,6 +93,22 @@ def test_overlap_keeps_the_bits(run, option, extra_steps):
 @pytest.mark.parametrize("nodes", ["aabb", "abaa"])
 def test_nodes_reduce_densely_first(run, nodes):
     run("nodes_reduce_first", nodes, ranks=4)
+
+
+@pytest.mark.parametrize(
+    ("section", "package"),
+    [
+        ("DDP", "torch"),
+        ("FSDP2", "torch"),
+        pytest.param("Hugging Face Trainer", "transformers", marks=pytest.mark.long),
+        pytest.param("Accelerate", "accelerate", marks=pytest.mark.long),
+        pytest.param("Lightning", "lightning", marks=pytest.mark.long),
+    ],
+)
+def test_recipe_trains_compressed(run, section, package):
+    if not importlib.util.find_spec(package):
+        pytest.skip(f"{package} is not installed: make ecosystem")
+    run("recipe_trains", section, ranks=4 if section == "FSDP2" else 2)
 
 
 def test_hook_imports_only_torch():

@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from examples import torch_hook
 from examples.torch_hook import CompressState, average_gradients, compress_hook
 from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
+from tests.torch_hook_recipes import train_by_recipe
 
 # By its path, since its package imports JAX.
 Reference = runpy.run_path(str(Path(__file__).parents[1] / "scape_jax/reference_compress.py"))["Compress"]
@@ -30,6 +31,7 @@ Reference = runpy.run_path(str(Path(__file__).parents[1] / "scape_jax/reference_
 
 def main(rank, ranks, folder, case, arguments):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    os.chdir(folder)
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder}/store", timedelta(seconds=280), ranks, rank)
     globals()[case](*arguments)
@@ -171,6 +173,12 @@ def first_step_has_bounded_memory():
     assert 1024 * (kernel_count("status", "VmHWM") - before) < 28 * 32 * 1024**2
 
 
+def embedding_has_bounded_memory():
+    from scripts.bench._peers.torch_hooks import count_memory
+
+    assert 1e8 < count_memory([(151936, 896)])["temporary_bytes"] < 1e9
+
+
 def host_never_waits():
     model = hooked(layers())
     for step in range(3):
@@ -289,6 +297,16 @@ def nodes_reduce_first(nodes):
     assert state.sent_bytes == pytest.approx(alone.sent_bytes, rel=0.01)
     average_gradients(apart := CompressState(node=str(rank)), grads)
     assert apart.sent_bytes > 0
+
+
+def recipe_trains(section):
+    assert_replicated(train_by_recipe(section))
+
+
+def two_models_share_a_state():
+    state = CompressState()
+    first, second = (backward(hooked(layers(), state), draw(0, 8, 64)) for _ in range(2))
+    assert_equal(first, second)
 
 
 def one_rank_is_exact():
