@@ -148,6 +148,25 @@ def _beside_pytorch(part: str) -> Iterator[Row]:
         yield {"": name.replace("programs kept", "from the compilation cache")} | shown
 
 
+def _torch_hook() -> Iterator[Row]:
+    cases = read("peers.json")["hook"]
+    before, dense, ours = (cases["distilgpt2"][x] for x in ("before", "dense", "compress"))
+
+    def ratio(case: str, *forms: str) -> str:
+        own, other = (1e3 * np.median(cases[case][x]) for x in forms)
+        return f"{own / other:.2f} ({own:,.0f} / {other:,.0f} ms)"
+
+    temporary, state = (cases["memory"][f"{x}_bytes"] / 1e9 for x in ("temporary", "state"))
+    rows = {
+        "temporary memory; state": f"{temporary:.2f} GB; {state:.2f} GB",
+        "CPU time of an exchange, over PowerSGD's at rank 32": ratio("CPU time", "compress", "PowerSGD"),
+        "the same with `compiled=True`": ratio("CPU time", "compiled", "PowerSGD"),
+        "step time at 25 Mbit/s, over the bfloat16 hook's": ratio("slow link", "compress", "bfloat16"),
+        "distilgpt2's share of the dense gain in held-out loss": f"{100 * (before - ours) / (before - dense):.1f} %",
+    }
+    return ({"measure": name, "result": x} for name, x in rows.items())
+
+
 def _of(file: str, name: str) -> Callable[[], Iterable[Row]]:
     """A table that a bench has written."""
     return lambda: read(file)[name]
@@ -166,6 +185,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "compress_step": lambda: _beside_pytorch("compress"),
     "headline": _race_summary,
     "race": _race,
+    "torch_hook": _torch_hook,
     "whitening": lambda: _whitening_rows("methods"),
     "whitening_settings": lambda: _whitening_rows("settings"),
     "whitening_limits": _of("whitening/tables.json", "limits"),
