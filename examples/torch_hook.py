@@ -63,6 +63,10 @@ class CompressState:
             raise TypeError("A process group cannot be pickled. Save the state_dict() of this CompressState.")
         return vars(self) | {"group": None, "_pipeline": None, "_restored_step": self._step}
 
+    def __setstate__(self, saved: dict[str, Any]) -> None:
+        # Version 0.2 keyed its matrices by parameter objects, which match nothing after unpickling.
+        vars(self).update(saved if "_step" in saved else vars(CompressState(saved["bits"])))
+
 
 def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Replaces the bucket's gradients by their mean. The futures of a step complete with its last bucket."""
