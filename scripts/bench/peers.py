@@ -38,6 +38,7 @@ from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _cli
 from scape_gasloc.launch._cluster import _free_port
+from scape_jax._compress.subspace import REFRESH_EVERY
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
@@ -122,7 +123,11 @@ CASES: dict[str, dict[str, Any]] = {
         "4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True),
         "2, with the GPT on 8 tokens": Task(6, 384, 257, length=8, batch=1, processes=2),
     },
-    "compress": {"11 M, 2 processes of 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, processes=2)},
+    "compress": {
+        "11 M, 2 processes of 16 x 128 bytes": Task(
+            6, 384, 257, length=128, batch=16, processes=2, period=REFRESH_EVERY
+        )
+    },
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
     "start": {name: name for name in ("demo", "scape-demo")},
     "pretrained": {
