@@ -23,9 +23,8 @@ from scape_jax._compress.layout import FACTOR_BITS
 from scape_jax._compress.subspace import Basis
 from scape_jax._core.exchange import Implementation
 
-MAX_LEVEL = (
-    7  # of a factor. Its levels include 0, so that a dominant direction adds no noise along the others.
-)
+# A factor's levels include 0, so that a dominant direction adds no noise along the others.
+MAX_LEVEL = 7
 PEAK_LEVEL = 6.3  # of a row's largest entry, which leaves room for the rounding of the scale
 
 

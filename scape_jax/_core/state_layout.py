@@ -37,13 +37,12 @@ class StateLayout:
             bool(set(axes_in(spec)) & set(workers)) for spec in jax.tree.leaves(specs, is_leaf=is_spec)
         ]
 
-    def migrate(self, state: OptState) -> OptState:
-        """Adds the arrays that a state of an earlier release lacks."""
-        return (
-            fill_missing_memory(state, self.like)
-            if len(jax.tree.leaves(state)) < len(self._per_worker)
-            else state
-        )
+    def migrate_and_check(self, state: OptState) -> OptState:
+        """Returns the checked state, with the arrays that an earlier release lacked. A current one is flattened once."""
+        if tree_signature(state) != self._signature:
+            state = fill_missing_memory(state, self.like)
+            self.check(state)
+        return state
 
     def check(self, state: OptState) -> None:
         """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""

@@ -18,7 +18,7 @@ from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.flax_boxes import annotate_state
-from scape_jax._core.state_layout import StateLayout, infer_state_layout
+from scape_jax._core.state_layout import StateLayout, fill_missing_memory, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
 from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
@@ -221,7 +221,7 @@ class ShardMapDispatcher:
             like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)
         layout = self._state_layout(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
-        state = layout.migrate(state)
+        state = fill_missing_memory(state, layout.like)
         # Inside, the boxes of Flax are those of the parameters again.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(layout.like)):

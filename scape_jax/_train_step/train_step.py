@@ -308,9 +308,7 @@ class TrainStep:
                 "params must be of the model that this step began with, got those of another: "
                 f"{describe_mismatch(params, layout.params_like)}. Make a step for each model."
             )
-        opt_state = layout.state.migrate(opt_state)
-        layout.state.check(opt_state)
-        return layout, opt_state
+        return layout, layout.state.migrate_and_check(opt_state)
 
     def _prepare_arguments(
         self, params: Params, opt_state: OptState, batch: Batch
