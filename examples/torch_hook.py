@@ -8,7 +8,9 @@ Optimizer, clipping and learning rate stay as they were. docs/pytorch.md has rec
 Each of the W workers owns one block of rows of every matrix, so the rule does not depend on DDP's buckets.
 """
 
+import copy
 import functools
+import gc
 import math
 import socket
 import warnings
@@ -19,8 +21,11 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.futures import Future
 from torch.nn.functional import pad
+from torch.nn.parallel import DistributedDataParallel
 
+EXACT, FLAGS = 32, 0  # unused, but programs written for version 0.2 may import them
 # These bound the temporary memory. A chunk shares its collectives, and at most three chunks are in flight.
 _STACK_ENTRIES, _CHUNK_ENTRIES = 1 << 22, 1 << 24
 _MAX_ENTRY = 2.0**56  # larger entries count as not finite, since sums of their squares would overflow
@@ -38,6 +43,8 @@ class CompressState:
       compiled: whether to use torch.compile. If that fails, the hook warns and runs eagerly.
     """
 
+    _SAVED = "matrices", "sent_bytes", "_step", "_peak_norm", "_keep_residual", "_bucket", "_squares"
+
     def __init__(self, bits: int = 2, group: Any = None, *, node: str | None = None, compiled: bool = False):
         if bits not in _STEP_SIZES:
             raise ValueError(f"bits must be 1, 2 or 4, got {bits!r}.")
@@ -45,18 +52,17 @@ class CompressState:
         self.sent_bytes, self._step, self._restored_step = 0, 0, -1
         self.matrices: dict[str, list[Tensor]] = {}  # the residual E and the sketches Z and Y
         self._peak_norm, self._keep_residual = torch.zeros(()), torch.ones((), dtype=torch.bool)
+        self._bucket, self._squares = -1, list[Tensor]()  # the open step's latest bucket and squared norms
         self._pipeline: _Pipeline | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what this rank needs to resume. Every rank saves its own, since their residuals differ."""
-        spikes = {"peak_norm": self._peak_norm, "keep_residual": self._keep_residual}
-        return {"matrices": dict(self.matrices), "step": self._step, "sent_bytes": self.sent_bytes, **spikes}
+        return {name.lstrip("_"): copy.copy(getattr(self, name)) for name in self._SAVED}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Resumes from the `state_dict` of the same rank, model and DDP options."""
-        self.matrices, self.sent_bytes = dict(saved["matrices"]), saved["sent_bytes"]
-        self._peak_norm, self._keep_residual = saved["peak_norm"], saved["keep_residual"]
-        self._step = self._restored_step = saved["step"]
+        vars(self).update({name: copy.copy(saved[name.lstrip("_")]) for name in self._SAVED})
+        self._restored_step = self._step
 
     def __getstate__(self) -> dict[str, Any]:
         if self.group not in (None, dist.group.WORLD):
@@ -65,17 +71,21 @@ class CompressState:
 
     def __setstate__(self, saved: dict[str, Any]) -> None:
         # Version 0.2 keyed its matrices by parameter objects, which match nothing after unpickling.
-        vars(self).update(saved if "_step" in saved else vars(CompressState(saved["bits"])))
+        vars(self).update(saved if "_step" in saved else saved | vars(CompressState(saved["bits"])))
 
 
 def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """Replaces the bucket's gradients by their mean. The futures of a step complete with its last bucket."""
+    """Replaces the bucket's gradients by their mean. A hook that wraps this one gets a completed future."""
     buffer, parameters = bucket.buffer(), bucket.parameters()
-    pipeline = state._pipeline = state._pipeline or _Pipeline(state, buffer.device)
+    if state._pipeline is None:
+        state._pipeline = _Pipeline(state, buffer.device)
+        state._pipeline.deferrable = _deferrable_parameters(state, buffer.device)
+    pipeline = state._pipeline
     # DDP rebuilds its buckets after the first step, so a parameter is named by its place in that step.
     names = [pipeline.names.setdefault(x, f"{bucket.index()}.{len(pipeline.names)}") for x in parameters]
     grads = {} if buffer.is_sparse else dict(zip(names, bucket.gradients(), strict=True))
-    return pipeline.submit([buffer], grads, bucket.is_last())
+    defer = parameters[0] in pipeline.deferrable
+    return pipeline.submit([buffer], grads, bucket.index(), bucket.is_last(), defer)
 
 
 def average_gradients(state: CompressState, gradients: Iterable[Tensor]) -> None:
@@ -84,7 +94,23 @@ def average_gradients(state: CompressState, gradients: Iterable[Tensor]) -> None
     if not grads or any(x is None or x.is_sparse or not x.is_contiguous() for x in grads.values()):
         raise ValueError("gradients must be one or more dense, contiguous tensors.")
     state._pipeline = state._pipeline or _Pipeline(state, grads["0"].device)
-    state._pipeline.submit(list(grads.values()), grads, is_last=True).wait()
+    state._pipeline.submit(list(grads.values()), grads, index=0, is_last=True, defer=False).wait()
+
+
+def _deferrable_parameters(state: CompressState, device: torch.device) -> set[Tensor]:
+    """Returns the parameters whose futures may stay open until the last bucket, which overlap needs.
+
+    That would hang if a wrapping hook waited for one, or if DDP skipped the last bucket. A bucket reveals neither, so this
+    looks for the models themselves, once. Unless every rank finds one, nothing overlaps.
+    """
+    parameters: set[Tensor] = set()
+    for model in (x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)):
+        is_unwrapped = getattr(model, "_comm_hooks", None) == [(compress_hook, state)]
+        if is_unwrapped and not getattr(model, "skip_all_reduce_unused_params", False):
+            parameters.update(model.parameters())
+    fewest = torch.full((1,), len(parameters), device=device)
+    dist.all_reduce(fewest, dist.ReduceOp.MIN, state.group)
+    return parameters if fewest.item() else set()
 
 
 class _Pipeline:
@@ -102,17 +128,22 @@ class _Pipeline:
         self.stream = self.backend.Stream()  # so that the backward pass never waits for the network
         self.names: dict[Tensor, str] = {}
         self.exchanges: list[Iterator[bool]] = []
-        self.buckets: list[tuple[torch.futures.Future[Tensor], list[Tensor]]] = []
-        self.squares: list[Tensor] = []
+        self.buckets: list[tuple[Future[Tensor], list[Tensor]]] = []
+        self.deferrable: set[Tensor] = set()
 
-    def submit(self, buffers: list[Tensor], grads: dict[str, Tensor], is_last: bool) -> torch.futures.Future:
-        """Starts to average `grads`, which are views of `buffers`."""
+    def submit(
+        self, buffers: list[Tensor], grads: dict[str, Tensor], index: int, is_last: bool, defer: bool
+    ) -> Future:
+        """Starts to average `grads`, which are views of `buffers`. With `defer`, the last bucket completes the future."""
         # A future that knows its device makes the consumer's stream wait for ours.
-        future: Any = torch.futures.Future(devices=[] if self.device.index is None else [self.device])
+        future: Any = Future(devices=[] if self.device.index is None else [self.device])
         self.buckets.append((future, buffers))
         self.stream.wait_stream(self.backend.current_stream(self.device))
         no_autocast = torch.autocast(self.device.type, enabled=False)
         with self.backend.stream(self.stream), torch.no_grad(), no_autocast:
+            if index <= self.state._bucket:  # the previous step skipped its last bucket
+                self._end_step()
+            self.state._bucket = index
             if buffers[0].is_sparse:
                 self._advance(self._average_sparse(buffers[0]))
             elif self.ranks > 1:
@@ -120,30 +151,35 @@ class _Pipeline:
                     dist.reduce(x.mul_(self.workers / self.ranks), group=self.node_group, group_dst=0)
                 for chunk in _batches(_pieces(grads), _CHUNK_ENTRIES) if self.worker >= 0 else ():
                     self._advance(self._average_chunk(chunk))
-            if is_last:
-                self._finish_step()
+            if is_last or not defer:
+                self._complete_futures(is_last)
         return future
 
     def _advance(self, *new: Iterator[bool]) -> None:
         started = [x for x in new if next(x)]  # first, so that the link is busy while the others compute
         self.exchanges = [x for x in self.exchanges if next(x, False)] + started
 
-    def _finish_step(self) -> None:
-        while self.exchanges:
-            self._advance()
+    def _end_step(self) -> None:
         state = self.state
-        if self.squares:
+        if state._squares:
             # The residual of a spike would swamp the next gradients, as would that of a loss scale that overflowed.
-            norm, peak = torch.stack(self.squares).sum().sqrt(), state._peak_norm.to(self.device)
+            peak, *squares = (x.to(self.device) for x in (state._peak_norm, *state._squares))
+            norm = torch.stack(squares).sum().sqrt()
             limit, is_finite = torch.where(peak > 0, 8 * peak, norm), norm.isfinite()
             state._keep_residual = is_finite & (norm <= limit)
             state._peak_norm = norm.minimum(limit).maximum(0.95 * peak).where(is_finite & (norm > 0), peak)
+        state._step, state._bucket, state._squares = state._step + 1, -1, []
+
+    def _complete_futures(self, is_last: bool) -> None:
+        while self.exchanges:
+            self._advance()
+        if is_last:
+            self._end_step()
         for future, buffers in self.buckets:
             for x in buffers if self.node_group and not buffers[0].is_sparse else ():
                 dist.broadcast(x, group=self.node_group, group_src=0)
             future.set_result(buffers[0])
-        self.buckets, self.squares = [], []
-        state._step += 1
+        self.buckets = []
 
     def _average_sparse(self, grad: Tensor) -> Iterator[bool]:
         """Sends the rows that were used uncompressed, as DDP does."""
@@ -171,7 +207,7 @@ class _Pipeline:
 
         shards, *messages = yield from self._all_to_all([mean.view(torch.uint8), *messages])
         *means, squares = shards.flatten().view(torch.float32)[: len(exact)].split([*map(len, vectors), 1])
-        self.squares.append(squares.clone())
+        self.state._squares.append(squares.clone())
         for vector, mean in zip(vectors, means, strict=True):
             vector.copy_(mean)
         while stacks:

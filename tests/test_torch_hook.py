@@ -64,6 +64,7 @@ def test_compiled_hook_matches_reference(run):
         ("sparse_embedding_is_exact", 2),
         ("other_dtypes_and_layouts", 2),
         ("two_models_share_a_state", 2),
+        ("programs_for_version_0_2_work", 2),
         ("one_rank_is_exact", 1),
         ("wrong_use_is_refused", 1),
     ],

@@ -3,6 +3,7 @@
 import copy
 import io
 import os
+import pickle
 import random
 import re
 import runpy
@@ -263,6 +264,60 @@ def overlap_keeps_the_bits(options, extra_steps):
     dist.all_to_all_single = watch
     assert_equal(train(0.01), train(25))
     assert max(overlaps) == 2 and len(threads) == 1
+
+
+def wrapper_may_wait():
+    """Only one rank wraps the hook, as for a log."""
+
+    def wrapper(state, bucket):
+        future = compress_hook(state, bucket)
+        assert future.done()
+        return future
+
+    plain = hooked(layers(), bucket_cap_mb=0.02)
+    wrapped = hooked(layers(), hook=compress_hook if dist.get_rank() else wrapper, bucket_cap_mb=0.02)
+    for step in range(3):
+        assert_equal(backward(wrapped, draw(step, 8, 64)), backward(plain, draw(step, 8, 64)))
+
+
+def last_bucket_may_be_skipped():
+    """Steps must still end, or the spike's residual would stay. The run resumes right after the spike."""
+
+    def build(state, skip):
+        module = nn.Sequential(nn.Identity(), nn.Linear(64, 64))
+        module[0].unused = nn.Parameter(torch.zeros(64, 64))
+        options = {"find_unused_parameters": True, "skip_all_reduce_unused_params": skip}
+        return hooked(module, state, bucket_cap_mb=0.01, **options)
+
+    def train(skip):
+        model = build(state := CompressState(), skip)
+        for step, scale in enumerate([1, 1000, 1, 1]):
+            if skip and step == 2:
+                saved, state = state.state_dict(), CompressState()
+                state.load_state_dict(saved)
+                model = build(state, skip)
+            model.zero_grad()
+            model(scale * draw(step, 8, 64)).sum().backward()
+            yield model.module[1].weight.grad.clone()
+        assert len(state.matrices) == (1 if skip else 2)
+
+    assert_equal(list(train(skip=True)), list(train(skip=False)))
+
+
+def old_pickle_starts_afresh():
+    old = {"bits": 4, "group": None, "matrices": {layers()[0].weight: {"e": torch.ones(64, 64)}}, "epoch": 3}
+    with mock.patch.object(CompressState, "__getstate__", lambda _: old):
+        data = pickle.dumps(CompressState())
+    state = pickle.loads(data)
+    assert not state.matrices and state.epoch == 3
+    assert_equal(*(backward(hooked(layers(), x), draw(0, 8, 64)) for x in (state, CompressState(4))))
+
+
+def programs_for_version_0_2_work():
+    assert (torch_hook.EXACT, torch_hook.FLAGS) == (32, 0)
+    wrapper_may_wait()
+    last_bucket_may_be_skipped()
+    old_pickle_starts_afresh()
 
 
 def other_dtypes_and_layouts():
