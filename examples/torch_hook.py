@@ -125,7 +125,7 @@ class _Pipeline:
         self.group, self.node_group, self.workers = _worker_groups(state, device)
         self.worker = dist.get_rank(self.group)  # -1 if another rank sends for this node
         self.backend = torch.get_device_module(device)
-        self.stream = self.backend.Stream()  # so that the backward pass never waits for the network
+        self.stream = self.backend.Stream(device.index)  # so that the backward pass never waits for the link
         self.names: dict[Tensor, str] = {}
         self.exchanges: list[Iterator[bool]] = []
         self.buckets: list[tuple[Future[Tensor], list[Tensor]]] = []
@@ -163,7 +163,7 @@ class _Pipeline:
         state = self.state
         if state._squares:
             # The residual of a spike would swamp the next gradients, as would that of a loss scale that overflowed.
-            peak, *squares = (x.to(self.device) for x in (state._peak_norm, *state._squares))
+            peak, *squares = (_fetch(x, self.device) for x in (state._peak_norm, *state._squares))
             norm = torch.stack(squares).sum().sqrt()
             limit, is_finite = torch.where(peak > 0, 8 * peak, norm), norm.isfinite()
             state._keep_residual = is_finite & (norm <= limit)
@@ -294,7 +294,7 @@ class _Stack:
         residual, self.z, self.y = map(torch.stack, zip(*states, strict=True))
         self.bases = *_basis(self.z), *_basis(_shard(self.y, self.workers).flatten(1, 2))
         blocks = (_shard(x, self.workers) for x in (torch.stack([*self.grads.values()]).float(), residual))
-        keep = self.state._keep_residual.to(residual.device)
+        keep = _fetch(self.state._keep_residual, residual.device)
         message, self.x, self.error, self.squares = self._run(_encode, *blocks, keep, self.state.bits)
         shards = [_shard(x, self.workers) for x in message]
         self.rows, self.shapes = [x.shape[1] for x in message], [x[:, 0].shape for x in shards]
@@ -332,12 +332,19 @@ class _Stack:
 
 def _matrix_state(state: CompressState, name: str, grad: Tensor) -> list[Tensor]:
     if name in state.matrices:
-        return [x.to(grad.device) for x in state.matrices.pop(name)]
+        return [_fetch(x, grad.device) for x in state.matrices.pop(name)]
     if state._restored_step == state._step > 0:
         raise ValueError("The loaded state_dict belongs to another model, other nodes or other DDP options.")
     m, n = grad.shape
     shapes = (m, n), (n, min(2 * (n // 32), 32)), (m, min(2 * math.ceil(n / 32), 48))
     return [grad.new_zeros(shape, dtype=torch.float32) for shape in shapes]
+
+
+def _fetch(x: Tensor, device: torch.device) -> Tensor:
+    """Readies state for our stream. The stream that loaded it must not reuse its memory before ours has read it."""
+    if x.is_cuda:
+        x.record_stream(torch.cuda.current_stream(x.device))
+    return x.to(device, non_blocking=x.is_cpu)
 
 
 def _encode(bases: Sequence[Tensor], blocks: Tensor, residual: Tensor, keep: Tensor, bits: int) -> tuple:
