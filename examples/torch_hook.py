@@ -30,6 +30,7 @@ EXACT, FLAGS = 32, 0  # unused, but programs written for version 0.2 may import 
 _STACK_ENTRIES, _CHUNK_ENTRIES = 1 << 22, 1 << 24
 _MAX_ENTRY = 2.0**56  # larger entries count as not finite, since sums of their squares would overflow
 _STEP_SIZES = {1: 1.596, 2: 0.996, 4: 0.45}  # by bits, for entries with a root mean square of 1
+_TAG = 0x5CA9E  # keeps our messages apart from the program's own
 _compile = functools.cache(lambda stage: torch.compile(stage, dynamic=True))  # for all shapes at once
 
 
@@ -216,11 +217,16 @@ class _Pipeline:
     def _all_to_all(self, messages: list[Tensor]) -> Generator[bool, None, Sequence[Tensor]]:
         """Exchanges bytes that have a row for each worker, or one row for all."""
         sent = torch.cat([x.expand(self.workers, -1) for x in messages], 1)
-        received = torch.empty_like(sent)
-        work = dist.all_to_all_single(received, sent, group=self.group, async_op=True)
+        received, others = sent.clone(), [i for i in range(self.workers) if i != self.worker]
+        if sent.is_cpu:  # gloo's all-to-all sends before it offers to receive, so two ranks would take turns
+            works = [dist.irecv(received[i], group=self.group, tag=_TAG, group_src=i) for i in others]
+            works += [dist.isend(sent[i], group=self.group, tag=_TAG, group_dst=i) for i in others]
+        else:
+            works = [dist.all_to_all_single(received, sent, group=self.group, async_op=True)]
         self.state.sent_bytes += sent[1:].numel()
         yield True
-        work.wait()  # with NCCL only the stream waits
+        for work in filter(None, works):
+            work.wait()  # with NCCL only the stream waits
         return received.split([x.shape[1] for x in messages], 1)
 
 

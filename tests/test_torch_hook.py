@@ -60,6 +60,7 @@ def test_compiled_hook_matches_reference(run):
         pytest.param("first_step_has_bounded_memory", 2, marks=pytest.mark.long),
         pytest.param("embedding_has_bounded_memory", 1, marks=pytest.mark.long),
         ("host_never_waits", 2),
+        ("collective_of_gpus_keeps_the_bits", 2),
         ("overflow_drops_all_residuals", 2),
         ("sparse_embedding_is_exact", 2),
         ("other_dtypes_and_layouts", 2),

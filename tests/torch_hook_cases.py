@@ -241,12 +241,11 @@ def resumes(pickled):
 
 def overlap_keeps_the_bits(options, extra_steps):
     """Compares with one bucket, while the ranks lag at random and one may run out of batches."""
-    start, threads, overlaps = dist.all_to_all_single, set(), []
+    start, threads, overlaps = dist.isend, set(), []
 
-    def watch(*arguments, group, async_op):
-        assert async_op
+    def watch(*arguments, **keywords):
         threads.add(threading.get_ident())
-        return start(*arguments, group=group, async_op=True)
+        return start(*arguments, **keywords)
 
     def train(bucket_cap_mb):
         state = CompressState()
@@ -261,9 +260,16 @@ def overlap_keeps_the_bits(options, extra_steps):
         with model.join(enable=extra_steps > 0):
             return [backward(model, draw(step, 8, 64)) for step in range(4 + extra_steps * dist.get_rank())]
 
-    dist.all_to_all_single = watch
+    dist.isend = watch
     assert_equal(train(0.01), train(25))
     assert max(overlaps) == 2 and len(threads) == 1
+
+
+def collective_of_gpus_keeps_the_bits():
+    wanted = backward(hooked(layers()), draw(0, 8, 64))
+    torch.Tensor.is_cpu, dist.all_to_all_single = False, mock.Mock(wraps=dist.all_to_all_single)
+    assert_equal(backward(hooked(layers()), draw(0, 8, 64)), wanted)
+    assert [x.kwargs["async_op"] for x in dist.all_to_all_single.call_args_list] == [True, True]
 
 
 def wrapper_may_wait():
