@@ -30,12 +30,14 @@ EXACT, FLAGS = 32, 0  # unused, but programs written for version 0.2 may import 
 _STACK_ENTRIES, _CHUNK_ENTRIES = 1 << 22, 1 << 24
 _MAX_ENTRY = 2.0**56  # larger entries count as not finite, since sums of their squares would overflow
 _STEP_SIZES = {1: 1.596, 2: 0.996, 4: 0.45}  # by bits, for entries with a root mean square of 1
-_TAG = 0x5CA9E  # keeps our messages apart from the program's own
+_TAG = 0x5CA9  # keeps our messages apart from the program's own
 _compile = functools.cache(lambda stage: torch.compile(stage, dynamic=True))  # for all shapes at once
 
 
 class CompressState:
     """Holds one rank's residuals and sketches. `sent_bytes` counts what it has sent to other workers.
+
+    If you wrap a module in DDP again, with other options or another hook, give it a new state.
 
     Args:
       bits: 1, 2 or 4, for each entry of the remainder.
@@ -105,7 +107,8 @@ def _deferrable_parameters(state: CompressState, device: torch.device) -> set[Te
     looks for the models themselves, once. Unless every rank finds one, nothing overlaps.
     """
     parameters: set[Tensor] = set()
-    for model in (x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)):
+    classes = DistributedDataParallel, *DistributedDataParallel.__subclasses__()
+    for model in (x for x in gc.get_referrers(*classes) if type(x) in classes):
         is_unwrapped = getattr(model, "_comm_hooks", None) == [(compress_hook, state)]
         if is_unwrapped and not getattr(model, "skip_all_reduce_unused_params", False):
             parameters.update(model.parameters())
