@@ -247,8 +247,9 @@ def _worker_groups(state: CompressState, device: torch.device) -> tuple[Any, Any
         nodes.setdefault(node, []).append(rank)
     if len(nodes) in (1, ranks):
         return state.group, None, ranks
-    node_group, _ = dist.new_subgroups_by_enumeration(list(nodes.values()))
-    return dist.new_group([x[0] for x in nodes.values()]), node_group, len(nodes)
+    backend = dist.get_backend(state.group)
+    node_group, _ = dist.new_subgroups_by_enumeration(list(nodes.values()), backend=backend)
+    return dist.new_group([x[0] for x in nodes.values()], backend=backend), node_group, len(nodes)
 
 
 def _pieces(grads: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
