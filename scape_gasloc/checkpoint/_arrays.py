@@ -30,34 +30,59 @@ _CONFIG = {"manifest_kind": "single", "max_inline_value_bytes": 1024, "max_decod
 _UNSUPPORTED_PATH = re.compile(r"^/(gs|s3|az|hf)/|[\\\udc80-\udcff]|\.__lock")
 
 T = TypeVar("T")
+Block = tuple[tuple[int, int], ...]  # start and stop along each axis
+ReadBlock = Callable[
+    [str, Any, Block], np.ndarray
+]  # from an array's path, its abstract leaf and a block of it
 
 
 def read(item: Place, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
     """Reads arrays by path, with the shardings of the `wanted` leaves. Each process reads only its local shards."""
-    with _kvstore_spec(item) as spec:
+    with block_reader(item) as read_block:
+        return {path: _read_array(read_block, path, leaf) for path, leaf in wanted.items()}
+
+
+def block_of(index: Any, shape: tuple[int, ...]) -> Block:
+    """Returns the bounds of a shard, given its slices."""
+    return tuple(part.indices(size)[:2] for part, size in zip(index, shape, strict=True))
+
+
+@contextlib.contextmanager
+def block_reader(item: Place) -> Iterator[ReadBlock]:
+    """Yields a function that reads blocks of an item's arrays. Nothing is opened before its first call."""
+
+    @functools.cache
+    def database() -> ts.KvStore:
+        spec = stack.enter_context(_kvstore_spec(item))
         if (item / INDEX).is_file():
-            database = _retry(item, lambda: ts.KvStore.open({"driver": "ocdbt", "base": spec}).result())
-        else:  # earlier versions wrote none below a folder with brackets in its name
-            database, _ = _retry(item, lambda: _merge_databases(spec, _ocdbt_names(names_below(item))))
-        return {path: _read_array(item, database, path, leaf) for path, leaf in wanted.items()}
+            return _retry(item, lambda: ts.KvStore.open({"driver": "ocdbt", "base": spec}).result())
+        # Earlier versions wrote no index below a folder with brackets in its name.
+        return _retry(item, lambda: _merge_databases(spec, _ocdbt_names(names_below(item))))[0]
+
+    @functools.cache
+    def open_array(path: str, shape: tuple[int, ...], dtype: np.dtype) -> ts.TensorStore:
+        spec = {"driver": "zarr", "fill_missing_data_reads": False}  # what is missing would be zeros
+        options: dict[str, Any] = {"kvstore": database() + f"{path}/", "dtype": dtype}
+        return _retry(item, lambda: ts.open(spec, open=True, read=True, shape=shape, **options).result())
+
+    def read_block(path: str, leaf: Any, block: Block) -> np.ndarray:
+        stored = open_array(path, leaf.shape, np.dtype(leaf.dtype))
+        return _retry(item, lambda: stored[tuple(slice(*pair) for pair in block)].read().result())
+
+    with contextlib.ExitStack() as stack:
+        yield read_block
 
 
-def _read_array(item: Place, database: ts.KvStore, path: str, leaf: Any) -> jax.Array:
+def _read_array(read_block: ReadBlock, path: str, leaf: Any) -> jax.Array:
     if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):  # stored as raw key data
         data = jax.eval_shape(jax.random.key_data, leaf)
         like = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=leaf.sharding)
-        key_data = _read_array(item, database, path, like)
+        key_data = _read_array(read_block, path, like)
         return jax.random.wrap_key_data(key_data, dtype=leaf.dtype)
-    spec = {"driver": "zarr", "fill_missing_data_reads": False}  # what is missing would be zeros
-    options: dict[str, Any] = {"kvstore": database + f"{path}/", "dtype": np.dtype(leaf.dtype)}
-    stored = _retry(item, lambda: ts.open(spec, open=True, read=True, shape=leaf.shape, **options).result())
-
-    @functools.cache  # replicas on several devices are read once
-    def read_block(bounds: tuple[tuple[int, int], ...]) -> np.ndarray:
-        return _retry(item, lambda: stored[tuple(slice(*pair) for pair in bounds)].read().result())
+    read_once = functools.cache(functools.partial(read_block, path, leaf))  # for replicas on several devices
 
     def read_shard(index: Any) -> np.ndarray:
-        return read_block(tuple(part.indices(size)[:2] for part, size in zip(index, leaf.shape, strict=True)))
+        return read_once(block_of(index, leaf.shape))
 
     sharding = leaf.sharding or jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
     return jax.make_array_from_callback(leaf.shape, sharding, read_shard, dtype=leaf.dtype)

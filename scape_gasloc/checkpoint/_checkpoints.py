@@ -19,17 +19,22 @@ import jax
 from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place
-from scape_gasloc.checkpoint import _arrays, _integrity, _parameters, _shared_fs
+from scape_gasloc.checkpoint import _integrity, _parameters, _shared_fs
+from scape_gasloc.checkpoint._common_step import newest_common
+from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
-from scape_gasloc.checkpoint._leaves import by_path, like, shapes
+from scape_gasloc.checkpoint._leaves import by_path, like, shapes, zeros_of
+from scape_gasloc.checkpoint._reader import Reader
 from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.checkpoint._saved import Saved
+from scape_gasloc.checkpoint._scattered import SHARDS, Scattered
 from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
 from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
+from scape_gasloc.distributed._peer_errors import lost_peer
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
 Resize = Callable[[Any, Any], tuple[Any, Any]]
@@ -44,7 +49,7 @@ class Restored:
     opt_state: Any
     data_state: dict[str, Any]
     totals: dict[str, float]
-    told: str = ""  # a note on how the state was resized for another number of workers
+    told: str = ""  # a note on how the state was adapted, as to another number of workers
     config: Config = dataclasses.field(default_factory=Config)  # of the run that saved it
 
 
@@ -57,7 +62,7 @@ class Checkpoints:
       folder: of the run, on a disk or in a bucket.
       keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
       own: whether this run is the only writer, and so removes what is left of an unfinished save.
-      held: the folder's lock, from `runs.held`.
+      held: the folder's lock, from `runs.held`. It knows whether the hosts have separate disks.
     """
 
     def __init__(
@@ -73,7 +78,9 @@ class Checkpoints:
         if held is not None:
             self.folder = held.guard_writes(self.folder)
         self._store = open_store(self.folder)
-        from_first(lambda: self._prepare_folder(own))
+        self._disks = held.disks if held else Disks()
+        self._not_on_this_disk: set[int] = set()
+        self._disks.on_each(lambda: self._prepare_folder(own))
         if isinstance(self.folder, Path) and not is_first():
             _shared_fs.wait_for_files(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
@@ -100,7 +107,8 @@ class Checkpoints:
         """Returns the step of the newest intact checkpoint, optionally before step `before`.
 
         The first process reads all its files for that. Of a bucket each process reads a share, and with `parameters_only`
-        just what `restore_params` needs. `note` is called for each newer checkpoint that is damaged.
+        just what `restore_params` needs. `note` is called for each newer checkpoint that is damaged. With separate disks it
+        is the newest that all of them have, if there is one.
 
         Raises:
           ValueError: there is none.
@@ -114,7 +122,12 @@ class Checkpoints:
         step, *problems = found
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
-        return int(step)
+        if not self._disks.are_separate:
+            return int(step)
+        common, lacking = newest_common(self.folder, [x for x in steps if x <= int(step)], self._disks, note)
+        if jax.process_index() in lacking:
+            self._not_on_this_disk.add(common)
+        return common
 
     def go_on_from(self, step: int) -> None:
         """Prepares the folder for resuming from `step`."""
@@ -130,17 +143,18 @@ class Checkpoints:
 
     def set_aside(self, after: int) -> None:
         """Moves checkpoints of later steps to FOLDER/damaged, since a resumed run will save these steps again."""
-        later = [step for step in self.steps if step > after]
-        if not later:
+        if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 
         def move() -> str:
-            for step in later:
-                self._store.move(step, DAMAGED_FOLDER)
+            for step in self._store.committed_steps():
+                # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
+                if step > after or after in self._not_on_this_disk:
+                    self._store.move(step, DAMAGED_FOLDER)
             return ""
 
         with self._writer.clearly():
-            from_first(move)
+            self._disks.on_each(move)
         self.steps = [step for step in self.steps if step <= after]
 
     def save(
@@ -171,6 +185,7 @@ class Checkpoints:
             "leaves": {item: shapes(leaves) for item, leaves in arrays.items()},
             "data": dict(data_state),
             "totals": dict(totals),
+            "processes": jax.process_count(),
         }
         self._writer.wait()
         if not self._copies and has_room_for_copies([x for item in arrays.values() for x in item.values()]):
@@ -204,9 +219,10 @@ class Checkpoints:
         resize: Resize | None = None,
         note: Callable[[str], Any] = print,
         before: int | None = None,
+        init: Callable[[], OptState] | None = None,
     ) -> Restored:
         """Restores the newest undamaged checkpoint; see `newest_whole` and `restore`."""
-        return self.restore(params, opt_state, config, self.newest_whole(note, before=before), resize)
+        return self.restore(params, opt_state, config, self.newest_whole(note, before=before), resize, init)
 
     def restore(
         self,
@@ -215,6 +231,7 @@ class Checkpoints:
         config: Config,
         step: int | None = None,
         resize: Resize | None = None,
+        init: Callable[[], OptState] | None = None,
     ) -> Restored:
         """Restores the state at `step` (default: the newest), with the shapes and shardings of the given trees.
 
@@ -224,22 +241,38 @@ class Checkpoints:
           step: one of `steps`.
           resize: turns (params, opt_state) of the saved number of workers into those of the given trees. Without it another
             number of workers is refused.
+          init: returns a new optimizer state, for the leaves that were on a lost disk or that `optimizer.bits` adds. Without
+            it such a checkpoint is refused.
 
         Raises:
           ValueError: the checkpoint does not fit; then nothing is allocated.
         """
         wanted = {"params": params, "opt_state": opt_state}
         saved, to_resize = self._validate(step, wanted, config, resize)
-        found = self._read_items(saved.step, to_resize or wanted)
+        reader = self._open(saved)
+        reader.require_params()
+        restarted = reader.restarted_leaves(init)  # first, so that two whole states are never in memory
+        # A resize needs leaves of the saved shapes in their place.
+        given = {
+            "params": {},
+            "opt_state": zeros_of(to_resize["opt_state"], restarted) if to_resize else restarted,
+        }
+        with self._explain_read_errors(saved.step):
+            found = {
+                item: reader.read(item, tree, given[item]) for item, tree in (to_resize or wanted).items()
+            }
+        notes = saved.change_notes(config) + reader.loss_notes()
         if resize and to_resize:
             shardings = jax.tree.map(lambda x: x.sharding, (params, opt_state))
             found = dict(zip(found, jax.jit(resize, out_shardings=shardings)(*found.values()), strict=True))
+            found["opt_state"] = like(opt_state, by_path(found["opt_state"]) | restarted)
+            notes.append(saved.resize_note(config))
         return Restored(
             step=saved.step,
             **found,
             data_state=saved.meta["data"],
             totals=saved.meta["totals"],
-            told=saved.resize_note(config) if to_resize else "",
+            told="\n".join(notes),
             config=update(Config(), saved.settings),
         )
 
@@ -259,7 +292,8 @@ class Checkpoints:
     ) -> tuple[Saved, dict[str, Any] | None]:
         """Validates a checkpoint against this run. Returns it, and the trees to read if they need resizing."""
         saved = self._load_metadata(step)
-        saved.check_bits(config)
+        if saved.switches_bits(config):
+            saved.switch_bits(wanted["opt_state"], config)
         saved.check_sharding(config)
         to_resize = saved.trees_to_resize(wanted, config) if resize else None
         resized = None
@@ -272,7 +306,14 @@ class Checkpoints:
     def restore_params(self, params: Params, config: Config, step: int | None = None) -> Any:
         """Restores only the parameters, with the shapes and shardings of `params`; see `_parameters.restore`."""
         saved = self._load_metadata(step)
-        read = lambda item, leaves: self._read_items(saved.step, {item: leaves})[item]  # noqa: E731
+        saved.check_worker(config.checkpoint.parameters_worker)
+        reader = self._open(saved)
+        reader.require_params(config.checkpoint.parameters_worker)
+
+        def read(item: str, leaves: dict[str, Any]) -> dict[str, Any]:
+            with self._explain_read_errors(saved.step):
+                return reader.read(item, leaves, {})
+
         return _parameters.restore(saved, read, params, config)
 
     def told_params(self, config: Config, step: int | None = None) -> str:
@@ -295,16 +336,18 @@ class Checkpoints:
         step = max(self.steps) if step is None else step
         folder = self.folder / str(step)
         with self._explain_read_errors(step):
+            if self._disks.are_separate:
+                return Saved(self.folder, step, json.loads(from_first((folder / META).read_text)))
             if isinstance(folder, Path) and not is_first():
                 _wait_until_visible(folder)
             meta = json.loads((folder / META).read_bytes())
         return Saved(self.folder, step, meta)
 
-    def _read_items(self, step: int, wanted: Mapping[str, Any]) -> dict[str, Any]:
-        """Reads each checkpoint item with the shapes and shardings of its tree in `wanted`."""
-        folder = self.folder / str(step)
-        with self._explain_read_errors(step):
-            return {item: like(x, _arrays.read(folder / item, by_path(x))) for item, x in wanted.items()}
+    def _open(self, saved: Saved) -> Reader:
+        if not self._disks.are_separate and SHARDS not in saved.meta:
+            return Reader(saved, None)
+        own = None if saved.step in self._not_on_this_disk else json.loads((saved.folder / META).read_bytes())
+        return Reader(saved, Scattered(saved.folder, saved.meta["leaves"], own))
 
     @contextlib.contextmanager
     def _explain_read_errors(self, step: int) -> Iterator[None]:
@@ -314,6 +357,8 @@ class Checkpoints:
         except BucketError:
             raise
         except Exception as error:  # a damaged file can make the layers below raise anything
+            if self._disks.are_separate and lost_peer(error):
+                raise
             others = [other for other in self.steps if other != step]
             advice = "There is no other one."
             if others:

@@ -1,6 +1,6 @@
 """Flattens pytrees by key path, and compares two sets of leaves or settings."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
@@ -21,6 +21,11 @@ def by_path(tree: PyTree) -> dict[str, Any]:
 def like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
     """Unflattens path-keyed `leaves` into the structure of `tree`."""
     return jax.tree.unflatten(jax.tree.structure(tree), [leaves[path] for path in by_path(tree)])
+
+
+def zeros_of(tree: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
+    """Returns zeros with the shapes and shardings of the leaves at these paths."""
+    return {p: jnp.zeros(x.shape, x.dtype, device=x.sharding) for p, x in by_path(tree).items() if p in paths}
 
 
 def _key_name(key: Any) -> str:

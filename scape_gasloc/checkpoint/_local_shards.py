@@ -13,17 +13,36 @@ import jax
 import orbax.checkpoint as ocp
 
 from scape_gasloc.checkpoint._arrays import safe_path
+from scape_gasloc.checkpoint._disks import Disks
+from scape_gasloc.checkpoint._scattered import SHARDS, blocks_of
 
 _FILE_BYTES = 1 << 27  # roughly; a file goes to a bucket from memory, and in one request
 
 
-def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any]) -> None:
-    """Writes the local shards to a new folder. Each shard is written by the process that holds its first replica."""
+def write(
+    folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Mapping[str, Any], disks: Disks
+) -> None:
+    """Writes the local shards to a new folder. Each shard is written by the first process on each disk that holds it."""
     index = jax.process_index()
+    leaves = [x for item in arrays.values() for x in item.values()]
+    if disks.are_separate:
+        ranks = disks.ranks_with(index)
+        earlier = ranks[: ranks.index(index)]
+        shards = {
+            name: {p: sorted(blocks_of(x, ranks)) for p, x in xs.items()} for name, xs in arrays.items()
+        }
+        meta = {**meta, SHARDS: shards}
+        arrays = {
+            name: unwritten
+            for name, xs in arrays.items()
+            if (unwritten := {p: x for p, x in xs.items() if blocks_of(x, [index]) - blocks_of(x, earlier)})
+        }
     alone = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
     handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
-    leaves = [x for item in arrays.values() for x in item.values()]
-    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, alone))
+    replica = (
+        None if disks.are_separate else 0
+    )  # None is Orbax's local checkpointing: whichever replica is here
+    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, alone, replica))
     handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=alone))
     # In the background it would signal to all processes that the folders are made, under one key for all.
     at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
@@ -43,9 +62,9 @@ def write(folder: Path, arrays: Mapping[str, Mapping[str, jax.Array]], meta: Map
 
 
 def _array_handler(
-    arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions
+    arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions, replica: int | None
 ) -> ocp.PyTreeCheckpointHandler:
-    """Returns an Orbax handler with which exactly one process writes each shard.
+    """Returns an Orbax handler that writes one replica of each shard.
 
     Orbax would let each replica write a share of it, and cut that out on the device, which takes longer than the rest of a
     save. Its global registry stays as it is: with this handler there, a user's own checkpoints would lose the type of keys.
@@ -56,7 +75,9 @@ def _array_handler(
     options = {"save_concurrent_gb": max_bytes / 1e9, "multiprocessing_options": alone}
     types = ocp.type_handlers
     handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
-    handlers[jax.Array] = types.ArrayHandler(primary_host=alone.primary_host, use_replica_parallel=False)
+    handlers[jax.Array] = types.ArrayHandler(
+        primary_host=alone.primary_host, replica_id=replica, use_replica_parallel=False
+    )
     registry = types.create_type_handler_registry(*handlers.items())
     return _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
 

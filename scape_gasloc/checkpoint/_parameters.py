@@ -28,7 +28,6 @@ Read = Callable[[str, dict[str, Any]], dict[str, Any]]
 def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
     """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
     workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
-    saved.check_worker(worker)
     if workers:
         wanted = {path: _add_worker_axis(x, workers) for path, x in wanted.items()}
     sharded = are_sharded(saved.meta)

@@ -23,6 +23,7 @@ except ImportError:  # Windows
 
 from scape_gasloc._buckets import BucketPath, no_patience
 from scape_gasloc._files import Place, names_below
+from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._host_collectives import from_first
 from scape_gasloc.report import CONFIG_FILE, SUMMARY_FILE
@@ -41,6 +42,7 @@ class LockedFolder:
 
     def __init__(self, files: Path):
         self.files = files
+        self.disks = Disks()
 
     def guard_writes(self, path: Place) -> Place:
         """Returns `path` in a form that rejects writes once the lock is lost."""
@@ -62,7 +64,7 @@ def held(folder: Place) -> Iterator[LockedFolder]:
     """
     with contextlib.ExitStack() as stack:
         if not isinstance(folder, BucketPath):
-            from_first(lambda: _acquire_file_lock(folder, stack))
+            from_first(lambda: acquire_file_lock(folder, stack))
             yield LockedFolder(folder)
             return
         lease = _Lease(folder)
@@ -85,7 +87,8 @@ def _tmp_prefix(folder: BucketPath) -> str:
     return f"scape-gasloc-{hashlib.sha256(str(folder).encode()).hexdigest()[:12]}-{jax.process_index()}-"
 
 
-def _acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
+def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
+    """Locks a folder on this host until `stack` closes. Raises ValueError if another run holds it."""
     if fcntl is None:  # Windows
         return ""
     path = folder / LOCK_FILE

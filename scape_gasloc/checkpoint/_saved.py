@@ -3,6 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+import jax
+
+from _scape_common.typing import OptState
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.checkpoint._leaves import by_path, changed, differences, like, parse_leaf, shapes
@@ -16,6 +19,7 @@ _RESUME = (
 )
 # These have no effect on what the buffers mean.
 _MAY_CHANGE = ("outer.measure", "outer.evaluate_workers", "outer.leaving_drift", "optimizer.bits")
+_OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
 class Saved:
@@ -30,6 +34,9 @@ class Saved:
         self.run, self.folder, self.step, self.meta = folder.parent, folder / str(step), step, meta
         self.settings = completed(meta["config"])
         self._name = f"the checkpoint of step {step} in {folder}"
+        # The leaves under this run's paths, and the stored path of each that the checkpoint has; see `switch_bits`.
+        self.leaves = {item: dict(meta["leaves"][item]) for item in _ITEMS}
+        self.stored_paths = {item: {path: path for path in self.leaves[item]} for item in _ITEMS}
 
     @property
     def workers(self) -> int:
@@ -38,7 +45,7 @@ class Saved:
 
     def trees_to_resize(self, wanted: Mapping[str, Any], config: Config) -> dict[str, Any] | None:
         """Returns `wanted` with the saved shapes if only the worker count differs, or else None."""
-        now, saved = dotted(config), self.meta["leaves"]
+        now, saved = dotted(config), self.leaves
         leaves = {name: by_path(tree) for name, tree in wanted.items()}
         if all(self.settings[key] == now[key] for key in ("mesh.worker", "mesh.data")):
             return None
@@ -69,7 +76,7 @@ class Saved:
             advice = "Set the model to the checkpoint's values, or start from other parameters."
         lines = []
         for name, tree in wanted.items():
-            saved = shapes(by_path(resized[name])) if resized else self.meta["leaves"][name]
+            saved = shapes(by_path(resized[name])) if resized else self.leaves[name]
             lines += differences(name, saved, shapes(by_path(tree)))
         if lines:
             settings = changed(self.meta["config"], dotted(config), sections) or ["no setting differs"]
@@ -78,18 +85,40 @@ class Saved:
                 f"settings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
             )
 
-    def check_bits(self, config: Config) -> None:
-        """Raises ValueError unless both runs or neither have the state of `optimizer.bits`."""
-        before = update(Config(), self.settings)
-        if bool(before._bits) != bool(config._bits):
-            flags = f"--optimizer.bits {before._bits}"
-            if before._bits and config.optimizer.bits:  # the islands have shrunk to one worker
-                flags = f"--mesh.data {before.mesh.data}"
-            raise ValueError(
-                f"{self._name} was made {'with' if before._bits else 'without'} the state of optimizer.bits, unlike this "
-                f"run (nothing was loaded). Resume with {flags}, or start from its parameters: "
-                f"--checkpoint.parameters_from {quoted(self.run)}."
-            )
+    def switches_bits(self, config: Config) -> bool:
+        """Returns whether only one of the two runs has the state of `optimizer.bits`."""
+        return bool(update(Config(), self.settings)._bits) != bool(config._bits)
+
+    def switch_bits(self, opt_state: OptState, config: Config) -> None:
+        """Renames the saved leaves to those of `opt_state`, which has gained or lost the state of `compress`.
+
+        With bits, a pair of that state and the optimizer's stands in the place of the optimizer's.
+        """
+        saved, wanted = self.meta["leaves"]["opt_state"], by_path(opt_state)
+        with_bits = wanted if config._bits else saved
+        pair = next(path for path in with_bits if path.endswith(_OF_COMPRESS)).removesuffix(_OF_COMPRESS)
+        stored, added = {}, {}
+        for path in with_bits:
+            dense = pair + path.removeprefix(f"{pair}1/") if path.startswith(pair) else path
+            if not path.startswith(f"{pair}0/"):
+                stored.update({path: dense} if config._bits else {dense: path})
+            elif config._bits:  # as if the saved islands had had it, so that their number may change too
+                shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
+                added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)
+        self.stored_paths["opt_state"] = stored
+        self.leaves["opt_state"] = {new: saved[old] for new, old in stored.items() if old in saved} | shapes(
+            added
+        )
+
+    def change_notes(self, config: Config) -> list[str]:
+        """Says if bits were switched, or if the run has another number of processes."""
+        notes, now = [], jax.process_count()
+        if self.switches_bits(config):
+            how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
+            notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")
+        if (before := self.meta.get("processes", now)) != now:
+            notes.append(f"the number of processes changes from {before} to {now}")
+        return notes
 
     def check_sharding(self, config: Config) -> None:
         """Raises ValueError if the state depends on the sharding within a worker, and that sharding has changed.
@@ -100,7 +129,10 @@ class Saved:
         keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if has_residual else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
         is_sharded = max(before[:2]) > 1 or max(now[:2]) > 1
-        if before != now and is_sharded and (has_residual or config.optimizer._depends_on_sharding):
+        is_per_device = all(
+            x.optimizer._depends_on_sharding for x in (update(Config(), self.settings), config)
+        )
+        if before != now and is_sharded and (has_residual or is_per_device):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
                 "devices a worker its state is of their shards. Resume with these, or start from its parameters: "
@@ -109,7 +141,9 @@ class Saved:
 
     def check_settings(self, config: Config) -> None:
         """Raises ValueError if other settings would give the same buffers another meaning, which no shape shows."""
-        free = _MAY_CHANGE
+        free: tuple[str, ...] = _MAY_CHANGE
+        if self.switches_bits(config):
+            free += ("optimizer.payload_dtype", "optimizer.dense")  # bits allow only their defaults
         if self.settings["mesh.worker"] != config.mesh.worker:
             free += ("outer.local_steps",)  # a list has a number for each worker
         found = changed(self.settings, dotted(config), ("model.", "optimizer.", "outer."), free)

@@ -24,7 +24,7 @@ _PARALLEL_UPLOADS = 4  # one connection does not saturate a data centre link
 
 
 class FolderStore:
-    """Stores checkpoints in RUN/checkpoints on a file system that all processes share.
+    """Stores checkpoints in RUN/checkpoints on a file system. Ranks count the processes that share it.
 
     attempt: a fresh token, equal on all ranks, for staging folder names. A host may have cached a name used before.
     """

@@ -27,9 +27,16 @@ from scape_gasloc._files import Place, names_below
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.checkpoint import _integrity, _local_shards
 from scape_gasloc.checkpoint._arrays import PART
+from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._run_lock import LockedFolder, TakenOver
 from scape_gasloc.checkpoint._stores import open_store
-from scape_gasloc.distributed._host_collectives import broadcast_text, from_first, gather_text, is_first
+from scape_gasloc.distributed._host_collectives import (
+    broadcast_text,
+    from_first,
+    gather_text,
+    is_first,
+    of_all,
+)
 from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
 _POLL_SECS = 0.05
@@ -130,7 +137,9 @@ class Writer:
             folder = dataclasses.replace(folder, patience=self._retry_timeout)
         elif (folder.parent / "config.json").is_file():
             self._marker = folder.parent / "config.json"
-        self._store = open_store(folder, from_first(lambda: secrets.token_hex(4)))
+        self._disks = held.disks if held else Disks()
+        self._attempt = from_first(lambda: secrets.token_hex(4))
+        self._store = open_store(folder, self._attempt)
         self._thread: threading.Thread | None = None
         self._unfinished: int | None = None
         self._is_awaited = False
@@ -162,26 +171,41 @@ class Writer:
 
     def _save(self, step: int, arrays: Arrays, meta: Mapping[str, Any], also_keep: Collection[int]) -> None:
         """Writes this process's shards in the background thread. Rank 0 then commits them and prunes old checkpoints."""
-        store, process = self._store, jax.process_index()
+        store, disks = self._store, self._disks
+        ranks = disks.ranks_with(jax.process_index())
+        process, is_other_primary = ranks.index(jax.process_index()), disks.is_primary and not is_first()
+        if disks.are_separate:
+            meta = {**meta, "attempt": self._attempt}  # by which a resume knows the parts of one checkpoint
         try:
             staged = store.staging_dir(step, process)
-            _local_shards.write(staged, arrays, meta)
+            _local_shards.write(staged, arrays, meta, disks)
             names = (name for name in names_below(staged) if not process or f"/{PART}" in name)
             sums = _integrity.checksum_files(staged, names)
             store.deliver(step, process, sums)
-            sums_by_rank = [json.loads(text) for text in gather_text("checkpoint", json.dumps(sums))]
+            texts = (of_all if disks.are_separate else gather_text)("checkpoint", json.dumps(sums))
+            sums_by_rank = [json.loads(texts[rank]) for rank in ranks if disks.is_primary]
+            # Rank 0 commits last and prunes first, so that every disk has its checkpoints whenever the run is killed.
+            if is_other_primary:
+                store.commit(step, sums_by_rank)
+            if disks.are_separate:
+                gather_text("checkpoint", "committed")
             if is_first():
                 if self._held is not None:  # a run that resumes from here finds its metrics up to this step
                     self._held.publish(self._retry_timeout)
                 store.commit(step, sums_by_rank)
                 self._unfinished = None
-                for old in store.committed_steps()[: -self._keep]:
-                    if old not in also_keep and (not self._keep_every or old % self._keep_every):
-                        store.remove(old)
+                self._prune(also_keep)
             broadcast_text("checkpoint", "counts")
             self._unfinished = None
+            if is_other_primary:
+                self._prune(also_keep)
         except BaseException as error:  # `check` raises it in the training thread
             self._error = error
+
+    def _prune(self, also_keep: Collection[int]) -> None:
+        for old in self._store.committed_steps()[: -self._keep]:
+            if old not in also_keep and (not self._keep_every or old % self._keep_every):
+                self._store.remove(old)
 
     def check(self) -> None:
         """Raises NotWritten if a save has failed or is bound to. Does not block."""
@@ -191,7 +215,7 @@ class Writer:
                 raise error
             if self._held is not None:
                 self._held.check()
-            if is_first() and isinstance(self._folder, Path):
+            if self._disks.is_primary and isinstance(self._folder, Path):
                 if not self._folder.is_dir() or not (self._marker is None or self._marker.is_file()):
                     raise FileNotFoundError("the folder is gone, or another one has its name")
 

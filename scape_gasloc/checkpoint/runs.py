@@ -39,31 +39,34 @@ def new_folder(config: Config) -> Place:
     """Makes the folder of a new run, with its config.json. Refuses a folder that already holds a run."""
     if config.run.folder:
         folder = place(config.run.folder)
-        if isinstance(folder, BucketPath):
-            folder.names()  # raises if there is no such bucket; some servers would make one for a typing error
-        if (folder / CONFIG_FILE).exists():
-            raise ValueError(
-                f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume "
-                f"{quoted(folder)} to continue it, or another folder."
-            )
-        if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
-            found = f"a link to {folder.readlink()}, which is not there" if folder.is_symlink() else "a file"
-            raise ValueError(
-                f"run.folder must be a folder, but {folder} is {found}. Name another, or remove it."
-            )
-        if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
-            raise ValueError(
-                f"{folder} already has a folder {CHECKPOINT_FOLDER}/, which a new run would overwrite. Name another "
-                "--run.folder."
-            )
-        if (folder / KEPT_FOLDER).exists():
-            raise ValueError(
-                f"{folder} already has a folder {KEPT_FOLDER}/, which a new run would overwrite. Name another --run.folder."
-            )
+        _require_unused(folder)
     else:
         folder = _create_numbered_folder(config.run.name)
     save_config(config, folder)
     return folder
+
+
+def _require_unused(folder: Place) -> None:
+    """Raises ValueError if a new run in this folder would overwrite something."""
+    if isinstance(folder, BucketPath):
+        folder.names()  # raises if there is no such bucket; some servers would make one for a typing error
+    if (folder / CONFIG_FILE).exists():
+        raise ValueError(
+            f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume "
+            f"{quoted(folder)} to continue it, or another folder."
+        )
+    if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
+        found = f"a link to {folder.readlink()}, which is not there" if folder.is_symlink() else "a file"
+        raise ValueError(f"run.folder must be a folder, but {folder} is {found}. Name another, or remove it.")
+    if names_below(folder / CHECKPOINT_FOLDER):  # the run would remove them as old or unfinished
+        raise ValueError(
+            f"{folder} already has a folder {CHECKPOINT_FOLDER}/, which a new run would overwrite. Name another "
+            "--run.folder."
+        )
+    if (folder / KEPT_FOLDER).exists():
+        raise ValueError(
+            f"{folder} already has a folder {KEPT_FOLDER}/, which a new run would overwrite. Name another --run.folder."
+        )
 
 
 def discard(folder: Place) -> None:

@@ -13,7 +13,7 @@ from scape_gasloc.config import Config, to_dict, update
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.data.tokenizer import get_tokenizer
+from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
@@ -101,10 +101,20 @@ def fit_to_devices(config: Config, chosen: Collection[str] | None, gpu: Device |
 
 def configure_resume(config: Config, folder: Place) -> Config:
     """Maps the text sources of a resumed run to the token files that it started with."""
-    stored = runs.load_config(folder).data.sources
-    if config.data.sources == stored or not config.checkpoint.parameters_from:
+    model = config.checkpoint.parameters_from
+    if not model:
         return config
-    return tokenize_sources(config, str(folder), known=stored)
+    # A host that joins later has neither the run's settings nor its tokenizer.
+    stored = runs.load_config(folder).data.sources if (folder / CONFIG_FILE).is_file() else ()
+    if config.data.sources != stored:
+        config = tokenize_sources(
+            config, str(folder) if (folder / KEPT_FOLDER).is_dir() else model, known=stored
+        )
+    if not stored and (source := preflight.lacking_source(config)):
+        raise ValueError(
+            f"this host has no tokens in {source}. Add the --data.source with which the run was started."
+        )
+    return config
 
 
 def tokenize_sources(

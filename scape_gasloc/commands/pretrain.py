@@ -13,7 +13,7 @@ Ctrl-C or SIGTERM saves a checkpoint after the current step and ends the run; a 
 resumes a run from its newest checkpoint with its saved settings, and --resume alone resumes the newest run. --run.folder,
 --resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
 
-To train on several machines, start the same command on each, with a --run.folder that all of them see. Under srun and mpirun
+To train on several machines, start the same command on each. They need not share a disk. Under srun and mpirun
 the processes find each other. Otherwise add --coordinator HOST:PORT --processes N --process I, or set
 JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID. They wait for each other for --start-timeout SECS, 300 by
 default. With --processes 1 each process trains on its own.
@@ -41,11 +41,13 @@ from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place, place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _finetuning, _settings
+from scape_gasloc.commands import _finetuning, _new_host, _settings
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
+from scape_gasloc.distributed._consistency import NO_SETTINGS
+from scape_gasloc.distributed._group import Flags
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
@@ -72,13 +74,7 @@ def main(arguments: list[str] | None = None) -> int:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         prepare_heap()
         try:
-            config, resumed, chosen = _parse(rest)
-            if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
-                # The weights are fetched before other processes wait for this one.
-                if not any(trained.hf_here(source).glob("*.safetensors")):
-                    raise ValueError(
-                        f"there are no .safetensors files in {source}. Save the model in that format."
-                    )
+            config, resumed, chosen = _prepare_start(rest, flags)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
@@ -86,13 +82,12 @@ def main(arguments: list[str] | None = None) -> int:
             _print_error(f"error: {error}")
             call_off(flags, str(error), start_secs)
             return 2
-        keep_heap_for(config)  # before the threads that join the processes
-        processes = join(flags=flags, settings=settings.dotted(config), timeout_secs=start_secs)
+        config, processes = _join(config, resumed, rest, flags, start_secs)
         if not resumed:
             config = _finetuning.set_up_data(config, chosen, processes)
         else:
             config = _finetuning.configure_resume(config, resumed)
-        prepare_for(config, processes, runs.cpu_devices(resumed) if resumed else None)
+        prepare_for(config, processes, _new_host.cpu_devices_of_first(resumed) if resumed else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _silence_native_stdout()
         require_same_devices()
@@ -131,27 +126,71 @@ def main(arguments: list[str] | None = None) -> int:
     return outcome.exit_code
 
 
+def _prepare_start(
+    arguments: list[str], flags: Flags
+) -> tuple[settings.Config | None, Place | None, set[str] | None]:
+    """Calls `_parse` and fetches the model. The settings are None on a host that lacks the run to resume."""
+    resume = _split_arguments(arguments)[0].resume
+    if resume not in (None, _NEWEST) and _new_host.lacks_run(place(resume), flags):
+        return None, place(resume), None
+    config, resumed, chosen = _parse(arguments)
+    if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
+        # The weights are fetched before other processes wait for this one.
+        if not any(trained.hf_here(source).glob("*.safetensors")):
+            raise ValueError(f"there are no .safetensors files in {source}. Save the model in that format.")
+    return config, resumed, chosen
+
+
+def _join(
+    config: settings.Config | None, resumed: Place | None, arguments: list[str], flags: Flags, secs: float
+) -> tuple[settings.Config, int]:
+    """Joins the other processes. Returns the settings, from rank 0 if this host has none, and the number of processes."""
+    facts: dict[str, object] = {NO_SETTINGS: True, "run.folder": resumed}
+    if config is not None:
+        keep_heap_for(config)  # before the threads that join the processes
+        facts = settings.dotted(config)
+    processes = join(flags=flags, settings=facts | {"--resume": resumed is not None}, timeout_secs=secs)
+    if resumed and processes > 1:
+        first = _new_host.settings_of_first(config)
+        if config is None:
+            config = _parse(arguments, stored=first)[0]
+            _new_host.require_same_settings(first, config, flags)
+            keep_heap_for(config)
+    assert config is not None
+    return config, processes
+
+
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     """Returns the settings, and the folder of the run to resume."""
     return _parse(arguments)[:2]
 
 
-def _parse(
-    arguments: list[str], more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: []
-) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys."""
+def _split_arguments(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Separates --config, --config-file and --resume from the dotted flags."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
     first.add_argument("--config-file")
     first.add_argument("--resume", nargs="?", const=_NEWEST)
-    options, rest = first.parse_known_args(arguments)
+    return first.parse_known_args(arguments)
+
+
+def _parse(
+    arguments: list[str],
+    more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: [],
+    stored: settings.Config | None = None,
+) -> tuple[settings.Config, Place | None, set[str] | None]:
+    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys.
+
+    stored: stands in for the settings in the folder to resume.
+    """
+    options, rest = _split_arguments(arguments)
     folder, name = None, options.config or "demo"
     in_file = settings.read_values(options.config_file) if options.config_file else {}
     if options.resume is not None:
         if options.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
         folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
-        base = runs.load_config(folder)
+        base = stored or runs.load_config(folder)
     else:
         base = _settings.base_config(name, rest, in_file)
     base = _settings.apply_file(base, in_file, rest)

@@ -195,11 +195,11 @@ class OptimizerConfig(Settings):
             f"optimizer.bits needs optimizer.name {dense}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
-        for key in ("payload_dtype", "dense"):
+        for key, default in (("payload_dtype", "float32"), ("dense", " ".join(OptimizerConfig.dense))):
             require(
                 getattr(self, key) == getattr(OptimizerConfig, key),
                 f"optimizer.{key} must be left out with optimizer.bits, which decides how each parameter travels, got "
-                f"{getattr(self, key)}. Leave it out, or use --optimizer.bits 0.",
+                f"{getattr(self, key)}. Use --optimizer.{key} {default}, or --optimizer.bits 0.",
             )
 
 

@@ -13,6 +13,7 @@ import jax
 from scape_gasloc._compat import package_version
 
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
+NO_SETTINGS = "no settings"  # a fact of a process that will take those of process 0
 # Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
 _PER_HOST_SETTINGS = ("data.source", "data.cache")
 _PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
@@ -22,9 +23,14 @@ _MAX_SHOWN = 8  # processes or differences in a message
 _MAX_CHARACTERS = 100  # of a value in a message
 
 
+def common_settings(settings: Mapping[str, object]) -> dict[str, str]:
+    """Returns the settings that must be the same in all processes, as text."""
+    return {name: str(value) for name, value in settings.items() if name not in _PER_HOST_SETTINGS}
+
+
 def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
     """Collects this process's settings, code hashes and versions for the rendezvous, without starting JAX's devices."""
-    facts = {name: str(value) for name, value in settings.items() if name not in _PER_HOST_SETTINGS}
+    facts = common_settings(settings)
     on_cpu = "cpu" in (jax.config.jax_platforms, facts.get("mesh.platform"))
     command = getattr(sys.modules["__main__"], "__file__", None)
     if command:

@@ -22,6 +22,7 @@ from scape_gasloc._compat import coordination
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
 _MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
+_PIECE_BYTES = 1 << 22
 _TIMEOUT_MS = int(1000 * AFTER_ALL_SECS)
 _uses: dict[str, Iterator[int]] = collections.defaultdict(itertools.count)
 
@@ -64,6 +65,16 @@ def _broadcast(data: bytes, size: int) -> bytes:
     local = data[:size] if is_first() else b""
     message[: len(local)] = np.frombuffer(local, np.uint8)
     return np.asarray(multihost_utils.broadcast_one_to_all(message), np.uint8).tobytes()
+
+
+def broadcast_array(array: NDArray, source: int) -> NDArray:
+    """Broadcasts the array of rank `source` bit for bit. The others pass any array of its shape and dtype."""
+    # Pieces of few sizes need few programs, and little of the devices' memory.
+    piece_bytes = min(_PIECE_BYTES, max(_MESSAGE_BYTES, 1 << (array.nbytes - 1).bit_length()))
+    data = np.pad(array.ravel().view(np.uint8), (0, -array.nbytes % piece_bytes))
+    for piece in data.reshape(-1, piece_bytes).view(np.uint32):
+        piece[:] = multihost_utils.broadcast_one_to_all(piece, is_source=jax.process_index() == source)
+    return data[: array.nbytes].view(array.dtype).reshape(array.shape)
 
 
 def require_same(what: str, text: str) -> None:

@@ -14,7 +14,13 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from scape_gasloc.distributed._consistency import CANNOT_START, describe_mismatches, join_truncated, numbered
+from scape_gasloc.distributed._consistency import (
+    CANNOT_START,
+    NO_SETTINGS,
+    describe_mismatches,
+    join_truncated,
+    numbered,
+)
 from scape_gasloc.distributed._group import Group
 from scape_gasloc.distributed._peer_errors import Missing
 
@@ -182,7 +188,11 @@ class _RendezvousServer:
         for index, hello in sorted(self.present.items()):
             if CANNOT_START in hello["facts"]:
                 return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
-        found = describe_mismatches({index: hello["facts"] for index, hello in self.present.items()})
+        facts = {index: hello["facts"] for index, hello in self.present.items()}
+        for index, own in facts.items():
+            if NO_SETTINGS in own:
+                facts[index] = {name: own.get(name, value) for name, value in facts[0].items()}
+        found = describe_mismatches(facts)
         return found and (
             f"all processes must run the same, got differences:\n{found}\n"
             f"Processes: {self._format_present()}. Give all the same command, code and packages."

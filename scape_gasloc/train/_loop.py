@@ -52,6 +52,8 @@ class Loop:
             peak_share=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
         )
         run.progress.note(startup_text(run.setup, run.folder, state))
+        if run.held.disks.are_separate:
+            run.progress.note(f"the hosts do not share {run.folder}: each saves its state on its own disk")
         if state.told:
             run.progress.note(state.told)
 

@@ -134,7 +134,12 @@ def restore(
     """
     method = make_method(setup)
     before = None if back is None else back.first_step
-    saved = checkpoints.resume(*method.abstract(), setup.config, method.resize, note, before)
+
+    def init() -> Any:
+        # The leaves that can restart do not depend on the parameters' values.
+        return method.begin(models.init_params(setup.model, 0, setup.param_shardings))[1]
+
+    saved = checkpoints.resume(*method.abstract(), setup.config, method.resize, note, before, init)
     method.check(saved.step, note)
     loader = _make_loader(setup)
     loader.set_state(saved.data_state if back is None else saved.data_state | back.data_state)
@@ -148,6 +153,7 @@ def restore(
         totals["rollbacks"] = back.rollbacks + 1
         left_out = back.data_state["step"] - saved.data_state["step"]
         text = f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
+        text = "\n".join(filter(None, (text, saved.told)))
     return State(saved.step, saved.params, saved.opt_state, loader, totals, told=text, method=method)
 
 

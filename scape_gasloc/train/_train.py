@@ -18,13 +18,13 @@ from typing import Any, TextIO
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
-from scape_gasloc.checkpoint._shared_fs import require_shared
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announced
+from scape_gasloc.train._host_folders import set_up_folders
 from scape_gasloc.train._loop import Loop, try_write_report
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
@@ -39,7 +39,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
 
     The first Ctrl-C or SIGTERM ends the run after the current step or round, with a checkpoint. The second one ends the
     process at once, and so does the first until one step is done, since nothing is lost by that. Several processes that
-    train together all call this function with the same folder, shared or in a bucket: the first process writes and prints,
+    train together all call this function with the same folder, which need not be shared: the first process logs and prints,
     and a signal to any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the
     folder cannot be written, the run ends with exit code 74 and keeps the intact checkpoints. A run in which nothing
     was finite, or whose final validation loss is not, ends with exit code 1.
@@ -53,7 +53,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
             out = stack.enter_context(open(os.devnull, "w"))
         try:
             held = stack.enter_context(runs.held(folder))
-            require_shared(folder, lambda: None if resume else runs.discard(folder))
+            held.disks = set_up_folders(setup, folder, resume, stack)
         except OSError as error:
             return _write_failure_outcome(folder, finished(folder) if isinstance(folder, Path) else (), error)
         with contextlib.ExitStack() as training:
@@ -111,6 +111,7 @@ def _attempt(
         checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
+            checkpoints.set_aside(after=-1)  # another disk may have committed its part of the first
         with announced("setting up the parameters", note):
             is_stored = resume and checkpoints.steps
             state = restore(setup, checkpoints, run.note, back) if is_stored else start(setup, run.note)
@@ -129,18 +130,21 @@ def _attempt(
         try:
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
         except (ValueError, OSError):
-            if not resume and is_first():
+            if not resume and run.held.disks.is_primary:
                 runs.discard(folder)
             raise
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
-            if is_first():
+            if run.held.disks.is_primary:
                 origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
-                _run_tokenizer.keep(config, files, note, origin)
-                if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
-                    metrics.truncate_after(files / metrics.METRICS_FILE, -1)
+                # A host that joins a fine-tuning later does not know how the model is prompted.
+                if is_first() or state.source or not config.checkpoint.parameters_from:
+                    _run_tokenizer.keep(config, files, note, origin)
                 if resume:  # not earlier: some settings may be new, and the checkpoint had to fit them
                     runs.save_config(config, files)
+            if is_first():
+                if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
+                    metrics.truncate_after(files / metrics.METRICS_FILE, -1)
                 started = trackers.start(config.log.trackers, files, dotted(config))
                 secs, board = time.perf_counter() - began + state.totals["secs"], config.log.tensorboard
                 writer = metrics.MetricsWriter(

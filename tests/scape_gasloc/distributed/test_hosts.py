@@ -211,20 +211,10 @@ def test_other_python_patch_release_needs_token_files(corpus, tmp_path):
 
 
 @long
-def test_a_folder_that_is_not_shared_is_refused_before_the_first_step(corpus, tmp_path):
-    hosts = [Host(tmp_path / f"host{index}") for index in range(2)]
-    codes, told = ended(tmp_path, arguments_of(corpus, ADAMS), hosts)
-    assert codes == [2, 2]
-    assert all("must share the run's folder" in text and "process 1 on host1" in text for text in told)
-    assert "s3://" in told[0] and not (hosts[0].home / "run").exists()
-
-
-@long
-def test_a_run_that_one_host_cannot_see_is_called_off(corpus, tmp_path):
+def test_a_run_that_the_first_host_cannot_see_is_called_off(corpus, tmp_path):
     """The other one does not wait for it for five minutes."""
-    trained(tmp_path, arguments_of(corpus, ADAMS), two(tmp_path))
-    codes, told = ended(tmp_path, ["--resume", "run"], two(tmp_path, second={"shared": None}))
-    assert codes == [2, 2] and "process 1 on host1 cannot start: there is no run in" in told[0]
+    codes, told = ended(tmp_path, ["--resume", "run"], two(tmp_path))
+    assert codes == [2, 2] and "process 0 on host0 cannot start: there is no run in" in told[1]
 
 
 @contextlib.contextmanager

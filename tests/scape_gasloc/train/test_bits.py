@@ -12,10 +12,11 @@ import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.report import metrics
 from scape_gasloc.train import build, train
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train._state import abstract_state, restore
+from scape_gasloc.train._state import abstract_state, restore, save, start
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
@@ -64,6 +65,45 @@ def test_all_workers_skip_a_step_for_the_nan_or_the_spike_of_one():
         assert [np.any(x.data != before) for x in params["embed"].addressable_shards] == [moves, moves]
 
 
+@long
+@pytest.mark.parametrize(
+    "before, after",
+    [
+        (
+            {"optimizer.bits": 0, "optimizer.payload_dtype": "bfloat16"},
+            {"optimizer.payload_dtype": "float32"},
+        ),
+        ({"optimizer.whiten": True, "optimizer.name": "muon"}, {"optimizer.bits": 0}),
+        ({"optimizer.bits": 0, "optimizer.whiten": True}, {"mesh.data": 4}),
+        ({"optimizer.bits": 0}, {"mesh.fsdp": 2}),
+        ({"optimizer.bits": 0, **ISLANDS}, {"mesh.worker": 1}),
+        (ISLANDS, {"mesh.data": 1}),
+    ],
+    ids=str,
+)
+def test_switching_bits_keeps_moments_step_and_data_position(tmp_path, before, after):
+    config = tiny(write_corpus(tmp_path), **BITS | {"mesh.data": 2} | before)
+    setup = build(config)
+    old, numbers = start(setup), iter(range(1, 1000))
+    old.step, _ = 4, next(old.loader)
+    numbered = lambda x: jax.device_put(np.full(x.shape, next(numbers), x.dtype), x.sharding)  # noqa: E731
+    old.opt_state = jax.tree.map(numbered, old.opt_state)
+    with Checkpoints(tmp_path / "run") as checkpoints:
+        save(setup, old, checkpoints)
+        checkpoints.wait()
+        new = restore(build(settings.update(config, {"optimizer.bits": 2} | after)), checkpoints)
+
+    def values(state, *names):
+        leaves = by_path(state.opt_state).items()
+        return [np.unique(x).item() for path, x in leaves if {*names} & {*path.split("/")}]
+
+    with old.loader, new.loader:
+        assert new.step == 4 and new.loader.get_state() == old.loader.get_state()
+    assert values(new, "mu", "nu") == values(old, "mu", "nu") != []
+    assert set(values(new, "residual", "memory")) == (set() if config.optimizer.bits else {0})
+    assert f"bits is now {'off' if config.optimizer.bits else 'on'}" in new.told
+
+
 def losses_of(config, folder, resume=False):
     out = io.StringIO()
     if not resume:
@@ -84,16 +124,14 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
         with Checkpoints(folder) as checkpoints:
             return restore(build(settings.update(config, changes)), checkpoints)
 
-    with pytest.raises(ValueError, match=r"Resume with --optimizer.bits 2,"):
-        restored(optimizer={"bits": 0})
+    assert "bits is now off" in restored(optimizer={"bits": 0}).told
     if "mesh.fsdp" in more:
         with pytest.raises(ValueError, match="its state is of their shards"):
             restored(mesh={"data": 4})
         return
     assert restored(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps
     if more:
-        with pytest.raises(ValueError, match=r"Resume with --mesh.data 2,"):
-            restored(mesh={"data": 1})
+        assert "bits is now off" in restored(mesh={"data": 1}).told
         return
     assert restored(mesh={"data": 1}).step == config.run.steps
     wire = scape_jax.wire_bytes(

@@ -1,0 +1,104 @@
+"""Finds out which processes see the same run folder. A path does not tell, since each host may have its own there."""
+
+import contextlib
+import dataclasses
+import json
+import secrets
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import jax
+
+from scape_gasloc._files import Place, write_whole
+from scape_gasloc.checkpoint._shared_fs import sees
+from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
+
+
+@dataclasses.dataclass(frozen=True)
+class Disks:
+    """Groups the processes by the disk on which they find the run's folder. By default all share one.
+
+    Attributes:
+      primaries: for each rank, the lowest rank on its disk, which locks, commits and prunes there.
+    """
+
+    primaries: tuple[int, ...] = ()
+
+    @property
+    def are_separate(self) -> bool:
+        return any(self.primaries)
+
+    @property
+    def is_primary(self) -> bool:
+        return self.ranks_with(jax.process_index())[0] == jax.process_index()
+
+    def ranks_with(self, rank: int) -> list[int]:
+        """Returns the ranks on the disk of `rank`, in order."""
+        primaries = self.primaries or (0,) * jax.process_count()
+        return [other for other, primary in enumerate(primaries) if primary == primaries[rank]]
+
+    def on_each(self, make: Callable[[], str]) -> list[str]:
+        """Calls `make` once on each disk, and returns for every rank the result of its disk. All raise if one does."""
+        if not self.are_separate:
+            return [from_first(make)] * jax.process_count()
+        results = _on_all_ranks(make if self.is_primary else str)
+        return [results[primary] for primary in self.primaries]
+
+
+def find_disks(folder: Place) -> Disks:
+    """Groups the processes by the marker files that they see, and makes the folder where a host has none.
+
+    Raises:
+      ValueError: a process cannot write there, or sees another bucket. All raise the same.
+    """
+    if jax.process_count() == 1:
+        return Disks()
+    token, rank = from_first(lambda: secrets.token_hex(8)), jax.process_index()
+    markers = [f".seen-{token}-{index}" for index in range(rank + 1)]
+
+    def write_marker() -> str:
+        write_whole(folder / markers[rank], b"")
+        return ""
+
+    def probe() -> str:
+        try:
+            # It waits first, since a network file system may not show the folder itself yet.
+            if sees(folder, markers[0]) or isinstance(folder, Path):
+                return write_marker()
+            problem = "a file that process 0 wrote there does not appear"
+        except OSError as error:
+            problem = f"it cannot be written ({error})"
+        if isinstance(folder, Path):
+            raise ValueError(
+                f"every host needs the folder {folder}, but {problem}. Name another --run.folder."
+            )
+        raise ValueError(
+            f"all hosts must share the run's folder {folder}, but {problem}. Give all hosts the same endpoint, and keys "
+            "that may write there."
+        )
+
+    def lowest_visible() -> str:
+        return str(next((i for i in range(rank) if (folder / markers[i]).is_file()), rank))
+
+    from_first(write_marker)
+    try:
+        _on_all_ranks(str if is_first() else probe)
+        return Disks(tuple(map(int, _on_all_ranks(lowest_visible))))
+    finally:
+        with contextlib.suppress(OSError):  # which must not hide why it could not be written
+            (folder / markers[rank]).unlink()
+
+
+def _on_all_ranks(make: Callable[[], str]) -> list[str]:
+    """All-gathers the results of `make`. All processes raise the first ValueError or OSError, which names its host."""
+    try:
+        reply = {"result": make()}
+    except (ValueError, OSError) as error:
+        kind = "OSError" if isinstance(error, OSError) else "ValueError"
+        reply = {kind: f"process {jax.process_index()} on {socket.gethostname()}: {error}"}
+    replies = [json.loads(text) for text in of_all("disks", json.dumps(reply))]
+    for reply in replies:
+        if "result" not in reply:
+            raise OSError(reply["OSError"]) if "OSError" in reply else ValueError(reply["ValueError"])
+    return [reply["result"] for reply in replies]

@@ -1,0 +1,39 @@
+"""Gives the settings of a resumed run to a host that has no folder of it, since it is new or has lost its disk."""
+
+import json
+import os
+from pathlib import Path
+
+from scape_gasloc._files import Place
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.config import Config, dotted, to_dict, update
+from scape_gasloc.distributed._consistency import common_settings, describe_mismatches
+from scape_gasloc.distributed._group import Flags, describe
+from scape_gasloc.distributed._host_collectives import broadcast_text
+from scape_gasloc.report import CONFIG_FILE
+
+
+def lacks_run(folder: Place, flags: Flags) -> bool:
+    """Returns whether this process must take the settings of the run in `folder` from rank 0."""
+    is_missing = isinstance(folder, Path) and not (folder / CONFIG_FILE).is_file()
+    return is_missing and describe(os.environ, flags).index > 0
+
+
+def settings_of_first(own: Config | None) -> Config:
+    """Broadcasts the settings of rank 0, before the devices start."""
+    return update(Config(), json.loads(broadcast_text("settings", json.dumps(own and to_dict(own)))))
+
+
+def cpu_devices_of_first(folder: Place) -> int | None:
+    """Broadcasts `runs.cpu_devices` of rank 0, before the devices start."""
+    own = runs.cpu_devices(folder) if (folder / CONFIG_FILE).is_file() else None
+    return json.loads(broadcast_text("settings", json.dumps(own)))
+
+
+def require_same_settings(first: Config, own: Config, flags: Flags) -> None:
+    """Raises ValueError if this process's flags have changed the settings, which the rendezvous could not compare."""
+    by_rank = {0: first, describe(os.environ, flags).index: own}
+    if found := describe_mismatches({rank: common_settings(dotted(x)) for rank, x in by_rank.items()}):
+        raise ValueError(
+            f"all processes must run the same, got differences:\n{found}\nGive all the same command."
+        )

@@ -1,0 +1,60 @@
+"""Sets up the run's folder on the hosts that do not share that of rank 0."""
+
+import contextlib
+from pathlib import Path
+
+import jax
+
+from scape_gasloc import models
+from scape_gasloc._files import Place
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.checkpoint._disks import Disks, find_disks
+from scape_gasloc.checkpoint._run_lock import acquire_file_lock
+from scape_gasloc.checkpoint._scattered import blocks_of
+from scape_gasloc.distributed._host_collectives import is_first
+from scape_gasloc.report import CONFIG_FILE
+from scape_gasloc.train._setup import Setup
+
+
+def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.ExitStack) -> Disks:
+    """Gives each further disk a folder with the run's settings, and locks it until `stack` closes.
+
+    Raises:
+      ValueError: on all ranks, if a host cannot use the folder. Rank 0 then discards that of a new run.
+    """
+
+    def lock() -> str:
+        if is_first() or not isinstance(folder, Path):
+            return ""
+        if not resume:
+            runs._require_unused(folder)
+        return acquire_file_lock(folder, stack)
+
+    try:
+        disks = find_disks(folder)
+        if disks.are_separate:
+            _require_whole_model(setup, disks)
+            disks.on_each(lock)
+            if disks.is_primary and not (folder / CONFIG_FILE).exists():
+                runs.save_config(setup.config, folder)
+    except ValueError:
+        if is_first() and not resume:
+            runs.discard(folder)
+        raise
+    return disks
+
+
+def _require_whole_model(setup: Setup, disks: Disks) -> None:
+    """Refuses a run whose model could not be exported, since no disk would have all of it."""
+
+    def is_on_first_disk(x: jax.ShapeDtypeStruct, sharding: jax.sharding.Sharding) -> bool:
+        leaf = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+        return blocks_of(leaf, disks.ranks_with(0)) == blocks_of(leaf, range(jax.process_count()))
+
+    params = models.abstract_params(setup.model)
+    found = jax.tree.map(is_on_first_disk, params, jax.tree.broadcast(setup.param_shardings, params))
+    if setup.config.optimizer.sharded or not jax.tree.all(found):
+        raise ValueError(
+            "hosts over which the parameters are sharded must share the run's folder, but these have separate disks. Give "
+            "--run.folder on a shared file system, or in a bucket: --run.folder s3://BUCKET/RUN."
+        )

@@ -1,0 +1,164 @@
+"""Hosts that share no disk train, save and resume, also after one of them has lost its part."""
+
+import shutil
+
+import jax
+import numpy as np
+import pytest
+
+from scape_gasloc import models
+from scape_gasloc.checkpoint import Checkpoints, finished, runs
+from scape_gasloc.config import OptimizerConfig, update
+from scripts.bench._lib import hosts as _hosts
+from scripts.bench._lib.hosts import Host
+from scripts.bench._lib.processes import Group, losses
+from tests.helpers import long
+from tests.scape_gasloc.distributed.test_hosts import ROUNDS, SECS, STEPS, arguments_of, at_start
+from tests.scape_gasloc.runs_for_tests import environment, write_corpus
+
+pytestmark = [long, pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)]
+
+BITS = STEPS | {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": OptimizerConfig.dense}
+RESUME = ["--resume", "run"]
+
+
+def train(folder, arguments, disks="ab", codes=None, **variables):
+    """Returns the output of one process for each letter. Each finds the disk of that name at the same path."""
+    hosts, mount = [], folder / "mount"
+    for index, disk in enumerate(disks):
+        for path in (mount, folder / disk):
+            path.mkdir(exist_ok=True)
+        enter = ["sh", "-ec", f'mount --bind {folder / disk} {mount}; cd {mount}; exec "$@"', "sh"]
+        hosts.append(Host(folder / f"host{index}", inside=enter))
+    with Group(folder, tuple(arguments), hosts, environment() | {"SCAPE_NATIVE": "0"} | variables) as group:
+        found, told = group.codes(SECS), "\n".join(map(group.told, range(len(hosts))))
+    assert found == (codes or [0] * len(hosts)), told
+    return told
+
+
+def take_back_last_step(folder, disks):
+    (folder / "a/run/summary.json").unlink()
+    for disk in disks:
+        shutil.rmtree(folder / disk / "run/checkpoints/6")
+
+
+def parameters(run, **changes):
+    config = update(runs.load_config(run), changes)
+    with Checkpoints(run) as checkpoints:
+        return jax.device_get(checkpoints.restore_params(models.init_params(config.model.build()), config))
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("corpus"))
+
+
+@pytest.fixture(scope="module")
+def undisturbed(corpus, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("undisturbed")
+    assert "each saves its state on its own disk" in train(folder, arguments_of(corpus, BITS))
+    return folder
+
+
+@pytest.fixture
+def expected(undisturbed, tmp_path):
+    """The losses of a finished run, whose disks are copied to `tmp_path`."""
+    for disk in "ab":
+        shutil.copytree(undisturbed / disk, tmp_path / disk)
+    return losses(undisturbed / "a/run")
+
+
+def test_each_disk_is_pruned_and_has_the_whole_model(undisturbed):
+    first, second = undisturbed / "a/run", undisturbed / "b/run"
+    assert finished(first) == finished(second) == [4, 6]
+    np.testing.assert_equal(parameters(first), parameters(second))
+
+
+def test_a_damaged_part_leads_to_the_newest_step_that_all_have(expected, tmp_path):
+    take_back_last_step(tmp_path, "")
+    (tmp_path / "b/run/checkpoints/6/opt_state/manifest.ocdbt").write_bytes(b"")
+    assert "on the disk of process 1; resuming from step 4" in train(tmp_path, RESUME)
+    assert losses(tmp_path / "a/run") == expected
+
+
+@pytest.mark.parametrize("victim, step", [(0, 2), (0, 4), (1, 4)])
+def test_a_kill_between_the_commits_loses_nothing(victim, step, corpus, expected, tmp_path):
+    """Only one checkpoint is kept, so pruning too early would leave no common step."""
+    for disk in "ab":
+        shutil.rmtree(tmp_path / disk / "run")
+    site = at_start(
+        tmp_path,
+        "import os, sys, time\n"
+        "def die(event, args):\n"
+        f"    if event == 'os.rename' and str(args[1]).endswith('checkpoints/{step}'):\n"
+        "        time.sleep(1), os.kill(os.getpid(), 9)\n"
+        f"if os.environ['JAX_PROCESS_ID'] == '{victim}':\n"
+        "    sys.addaudithook(die)\n",
+    )
+    arguments = arguments_of(corpus, BITS | {"checkpoint.keep": 1})
+    train(tmp_path, arguments, codes=[75, -9] if victim else [-9, 75], **site)
+    assert ("resuming from step 2" if step == 4 else "from the beginning") in train(tmp_path, RESUME)
+    assert losses(tmp_path / "a/run") == expected and finished(tmp_path / "b/run") == [6]
+
+
+def test_hosts_that_swap_ranks_exchange_their_shards(expected, tmp_path):
+    take_back_last_step(tmp_path, "ab")
+    train(tmp_path, RESUME, "ba")
+    assert losses(tmp_path / "b/run") == {step: expected[step] for step in (5, 6)}
+
+
+@pytest.mark.parametrize("disks", ["ac", "a"])
+def test_the_first_disk_suffices_to_go_on(disks, expected, tmp_path):
+    take_back_last_step(tmp_path, "a")
+    told = train(tmp_path, [*RESUME, "--mesh.data", str(len(disks))], disks)
+    assert "resuming from step 4" in told and "such as residuals, restarts" in told
+    assert ("processes changes from 2 to 1" in told) == (disks == "a")
+    assert losses(tmp_path / "a/run") == pytest.approx(expected, abs=0.01)
+    np.testing.assert_equal(parameters(tmp_path / "a/run"), parameters(tmp_path / disks[-1] / "run"))
+
+
+def test_another_run_on_a_disk_is_neither_overwritten_nor_mixed_in(corpus, expected, tmp_path):
+    shutil.rmtree(tmp_path / "a/run")
+    told = train(tmp_path, arguments_of(corpus, BITS), codes=[2, 2])
+    assert "process 1 on host1: run.folder must not hold another run" in told
+    train(tmp_path, arguments_of(corpus, BITS), "ac")
+    take_back_last_step(tmp_path, "a")
+    assert "such as residuals, restarts" in train(tmp_path, RESUME)
+    assert len(list((tmp_path / "b/run/damaged").iterdir())) == 2
+
+
+def test_the_folder_is_locked_on_every_disk(expected, tmp_path):
+    with runs.held(tmp_path / "b/run"):
+        assert "process 1 on host1: a run's folder must be its own" in train(tmp_path, RESUME, codes=[2, 2])
+
+
+@pytest.mark.parametrize(
+    "changes, disks",
+    [(STEPS | {"mesh.data": 4}, "aabb"), (STEPS | {"mesh.fsdp": 2, "optimizer.name": "adamw"}, "ab")],
+    ids=["processes", "fsdp"],
+)
+def test_hosts_with_several_processes_or_devices_resume(changes, disks, corpus, tmp_path):
+    train(tmp_path, arguments_of(corpus, changes), disks)
+    expected = losses(tmp_path / "a/run")
+    assert len(list(tmp_path.glob("b/run/checkpoints/6/params/ocdbt.process_*"))) == 1
+    take_back_last_step(tmp_path, "a")
+    # Dense AdamW has no per-worker state, so even an empty disk changes nothing.
+    train(tmp_path, RESUME, "ac" if disks == "ab" else disks)
+    assert losses(tmp_path / "a/run") == expected
+
+
+def test_rounds_resume_and_a_disk_gives_only_its_own_workers(corpus, tmp_path):
+    train(tmp_path, arguments_of(corpus, ROUNDS | {"outer.name": "gasloc"}))
+    expected = losses(tmp_path / "a/run")
+    take_back_last_step(tmp_path, "a")
+    train(tmp_path, RESUME)
+    assert losses(tmp_path / "a/run") == expected
+    with pytest.raises(ValueError, match="--worker 1"):
+        parameters(tmp_path / "b/run")
+    own = parameters(tmp_path / "b/run", checkpoint={"parameters_from": "run", "parameters_worker": 1})
+    assert all(x.any() for x in jax.tree.leaves(own))
+
+
+def test_a_model_that_no_disk_would_hold_is_refused(corpus, tmp_path):
+    told = train(tmp_path, arguments_of(corpus, STEPS | {"optimizer.sharded": True}), codes=[2, 2])
+    assert "s3://" in told and not (tmp_path / "a/run").exists()
