@@ -149,9 +149,15 @@ class Loop:
         return result
 
     def _check_replicas(self) -> None:
-        """Raises ValueError if devices that must hold equal arrays do not."""
+        """Resynchronizes replicas that differ by rounding, and raises ValueError if they differ by more."""
         self._run.watchdog.begin_phase("comparison")
-        problem = self._replica_checker.difference((self._state.params, self._state.opt_state))
+        state, checker = self._state, self._replica_checker
+        if checker.difference((state.params, state.opt_state)) is None:
+            return
+        self._run.watchdog.begin_phase("resynchronization")  # which takes far longer on a slow link
+        (state.params, state.opt_state), distance, problem = checker.resynchronize(
+            (state.params, state.opt_state)
+        )
         if problem:
             saved = self._checkpoints.steps
             back = f"the checkpoint of step {saved[-1]}: --resume" if saved else "a new run"
@@ -159,6 +165,9 @@ class Loop:
                 f"replicas must be equal after step {self._state.step}, but {problem}. This state was not saved. Check that "
                 f"device, leave its node out, and continue from {back}."
             )
+        self._run.progress.note(
+            f"resynchronized the replicas at step {state.step}: they differed by {distance:.0e}, as by rounding"
+        )
 
     def _save_checkpoint(self) -> None:
         self._update_elapsed_secs()

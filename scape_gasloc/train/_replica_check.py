@@ -1,8 +1,11 @@
 """Checks that replicated arrays are identical across devices, to detect bit flips and diverging programs.
 
 In long runs on many chips, one chip's silent errors would spread through every collective. A 4-byte digest suffices.
+Unlike processors round differently, which does no harm but never heals, so such replicas are resynchronized.
 """
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -14,7 +17,10 @@ from jax.sharding import Mesh, PartitionSpec
 from _scape_common.arrays.digest import digest
 from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import PyTree
-from scape_gasloc.checkpoint._leaves import by_path
+from scape_gasloc.checkpoint._leaves import by_path, like
+
+# Of an array's largest entry. With `compress`, AVX2 and AVX-512 drift far less than that between two comparisons.
+_TOLERANCE = 1e-3
 
 
 class ReplicaChecker:
@@ -26,7 +32,32 @@ class ReplicaChecker:
 
     def difference(self, tree: PyTree) -> str | None:
         """Names the first leaf whose replicas differ and its devices, or returns None. Sends 4 bytes per leaf and device."""
-        leaves = by_path(tree)
+        return next(iter(self._differences(by_path(tree)).values()), None)
+
+    def resynchronize(self, tree: PyTree) -> tuple[Any, float, str | None]:
+        """Broadcasts the first replica of each leaf whose replicas differ, and donates that leaf.
+
+        Returns the tree, the largest relative difference, and a description of it if it is too large for rounding.
+        """
+        leaves, largest = by_path(tree), 0.0
+        for path, problem in self._differences(leaves).items():
+            x, sharding = leaves[path], leaves[path].sharding
+            if not jnp.issubdtype(x.dtype, jnp.floating):
+                return like(tree, leaves), np.inf, problem
+            broadcast = _make_broadcast(self._mesh, sharding.spec)
+            first, distance = broadcast(
+                jax.device_put(x, sharding.with_memory_kind("device"))
+            )  # it may be offloaded
+            leaves[path], largest = jax.device_put(first, sharding), max(largest, float(distance))
+            if float(distance) > max(_TOLERANCE, float(jnp.finfo(x.dtype).eps)):
+                return (
+                    like(tree, leaves),
+                    largest,
+                    f"{problem}, by {float(distance):.1e} of its largest entry",
+                )
+        return like(tree, leaves), largest, None
+
+    def _differences(self, leaves: dict[str, jax.Array]) -> dict[str, str]:
         specs = {path: getattr(x.sharding, "spec", PartitionSpec()) for path, x in leaves.items()}
         axes = self._mesh.axis_names
         if self._program is None:
@@ -40,14 +71,39 @@ class ReplicaChecker:
             self._program = jax.jit(mapped)
         digests = np.asarray(self._program(list(leaves.values())))
         digests = digests.reshape(*self._mesh.devices.shape, len(leaves))
+        found = {}
         for number, (path, spec) in enumerate(specs.items()):
             equal_along = tuple(i for i, name in enumerate(axes) if name not in axes_in(spec))
             of_leaf = digests[..., number]
             others = np.argwhere(of_leaf != _most_common(of_leaf, equal_along))
             if len(others):
                 places = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in others.tolist()]
-                return f"{path} differs on {', '.join(places[:4])}" + " and others" * (len(places) > 4)
-        return None
+                found[path] = f"{path} differs on {', '.join(places[:4])}" + " and others" * (len(places) > 4)
+        return found
+
+
+@functools.cache
+def _make_broadcast(mesh: Mesh, spec: PartitionSpec) -> Callable[[jax.Array], tuple[jax.Array, jax.Array]]:
+    """Builds a program that returns an array's first replica, and the others' relative distance from it.
+
+    The distance is in the maximum norm, in which a single corrupted entry of a large array still shows.
+    """
+    axes = tuple(name for name in mesh.axis_names if name not in axes_in(spec))
+
+    def broadcast(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+        own = x.astype(jnp.float32)
+        first = lax.psum(jnp.where(lax.axis_index(axes) == 0, own, 0), axes)
+        scale = jnp.max(jnp.abs(first), where=jnp.isfinite(first), initial=0)
+        is_equal = (own == first) | (jnp.isnan(own) & jnp.isnan(first))
+        distance = jnp.where(is_equal, 0, jnp.abs(own - first) / scale)
+        # A maximum over devices need not propagate NaN.
+        distance = jnp.where(jnp.isnan(distance), jnp.inf, distance)
+        return first.astype(x.dtype), lax.pmax(distance.max(), mesh.axis_names)
+
+    mapped = jax.shard_map(
+        broadcast, mesh=mesh, in_specs=spec, out_specs=(spec, PartitionSpec()), check_vma=False
+    )
+    return jax.jit(mapped, donate_argnums=0)
 
 
 def _most_common(values: np.ndarray, axes: tuple[int, ...]) -> np.ndarray:

@@ -191,6 +191,22 @@ def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
 
 
 @long
+@needs("cc")
+@pytest.mark.skipif(
+    "avx512f" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX-512"
+)
+def test_compress_finishes_on_hosts_that_round_differently(corpus, tmp_path):
+    source, hidden = Path(__file__).with_name("without_avx512.c"), {"LD_PRELOAD": str(tmp_path / "hide.so")}
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", hidden["LD_PRELOAD"], source], check=True)
+    if subprocess.run(["true"], env=os.environ | hidden).returncode:
+        pytest.skip("this processor cannot trap CPUID")
+    flags = "--optimizer.name adamw --optimizer.bits 2 --optimizer.dense norm bias scale --model.width 64"
+    arguments, plain = [*arguments_of(corpus, STEPS), *flags.split()], {"SCAPE_NATIVE": "0"}
+    told = trained(tmp_path, arguments, two(tmp_path, {"variables": plain}, {"variables": plain | hidden}))
+    assert "resynchronized the replicas" in told[0]
+
+
+@long
 def test_other_python_patch_release_needs_token_files(corpus, tmp_path):
     """It trains on token files. The built-in text, which is its library, is refused by name."""
     site = at_start(

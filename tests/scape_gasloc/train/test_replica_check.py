@@ -73,3 +73,24 @@ def test_an_empty_and_a_nan_are_equal_to_themselves():
         placed(mesh, (), lambda i: np.zeros((0, 2), np.float32)),
     ]
     assert ReplicaChecker(mesh).difference(tree) is None
+
+
+@pytest.mark.parametrize("dtype", [np.float32, jnp.bfloat16])
+def test_a_difference_in_the_last_bit_is_resynchronized_within_islands(dtype):
+    mesh = mesh_of(*ISLANDS)
+    own = lambda i: (20 - X[None] + i // 3).astype(dtype)  # noqa: E731
+    drifted, checker = (
+        placed(mesh, ("worker",), lambda i: flipped(own(i)) if i == 4 else own(i)),
+        ReplicaChecker(mesh),
+    )
+    tree, distance, problem = checker.resynchronize([drifted])
+    assert problem is None and distance > 0 and checker.difference(tree) is None
+    np.testing.assert_array_equal(tree[0], np.concatenate([own(0), own(3)]), strict=True)
+
+
+@pytest.mark.parametrize("device", [0, 1])
+@pytest.mark.parametrize("wrong", [*np.float32([10_100, np.nan, np.inf]), np.int32(10_001)])
+def test_one_wrong_entry_of_many_is_no_rounding(wrong, device):
+    mesh, x = mesh_of((2,), ("data",)), np.full(100_000, 10_000, wrong.dtype)
+    tree = {"w": placed(mesh, (), lambda i: np.append(x[1:], wrong) if i == device else x)}
+    assert "w differs on data 1" in ReplicaChecker(mesh).resynchronize(tree)[2]

@@ -28,6 +28,7 @@ from scape_gasloc.evaluate import place
 from scape_gasloc.report import metrics
 from scape_gasloc.train import abstract_state, build, restore, start, train
 from scape_gasloc.train.mesh import make_mesh
+from scape_gasloc.train.method import DataParallel
 from scape_gasloc.train.optimizers import decay_mask, make_optimizer
 from scape_gasloc.train.schedules import make_schedule
 from tests import helpers
@@ -547,11 +548,17 @@ def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, m
     config = tiny(
         corpus, run__steps=6, optimizer__name="adams", run__compare_every=2, checkpoint__every=2, mesh__data=2
     )
-    monkeypatch.setattr(
-        "scape_gasloc.train._replica_check.ReplicaChecker.difference", lambda self, tree: next(found)
-    )
-    found = iter([None, "embed differs on data 1"])
-    with pytest.raises(ValueError, match="must be equal after step 4, but embed differs on data 1") as error:
+    advance, offsets = DataParallel.advance, iter([0, 1e-8, 0, 0.1])
+
+    def drift(*arguments):
+        params, *rest = advance(*arguments)
+        x, offset = params["embed"]["embedding"], next(offsets)
+        shards = [shard.data + i * offset for i, shard in enumerate(x.addressable_shards)]
+        params["embed"]["embedding"] = jax.make_array_from_single_device_arrays(x.shape, x.sharding, shards)
+        return params, *rest
+
+    monkeypatch.setattr(DataParallel, "advance", drift)
+    with pytest.raises(ValueError, match="after step 4, but 0/embed/embedding differs on data 1") as error:
         run(build(config), tmp_path / "run")
     assert "the checkpoint of step 2" in str(error.value)
     assert [int(p.name) for p in (tmp_path / "run" / "checkpoints").iterdir()] == [2]
