@@ -43,11 +43,12 @@ from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _finetuning, _new_host, _settings
 from scape_gasloc.commands._cli import print_anywhere, program
+from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
-from scape_gasloc.distributed._consistency import NO_SETTINGS
-from scape_gasloc.distributed._group import Flags
+from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
+from scape_gasloc.distributed._group import Flags, describe
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
@@ -114,6 +115,9 @@ def main(arguments: list[str] | None = None) -> int:
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
             raise
         _print_error(f"error: {error}")
+        if isinstance(error, UnlikeDevices) and not resumed:
+            picks_batch = chosen is not None and "data.global_batch" not in chosen
+            _print_error(swarm_commands(parse(rest)[0], rest, describe(os.environ, flags), picks_batch))
         return EXIT_CODE if isinstance(error, Missing) else 2
     if outcome.exit_code == NOT_WRITTEN:
         _wait_for_lost_peer_report()

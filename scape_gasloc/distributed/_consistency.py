@@ -14,6 +14,7 @@ from scape_gasloc._compat import package_version
 
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
 NO_SETTINGS = "no settings"  # a fact of a process that will take those of process 0
+GPU_MODELS = "GPUs of the node"
 # Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
 _PER_HOST_SETTINGS = ("data.source", "data.cache")
 _PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
@@ -21,6 +22,10 @@ _VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", 
 _GPUS = Path("/proc/driver/nvidia/gpus")
 _MAX_SHOWN = 8  # processes or differences in a message
 _MAX_CHARACTERS = 100  # of a value in a message
+
+
+class UnlikeDevices(ValueError):
+    """The processes cannot run one program, since their devices differ in model or number."""
 
 
 def common_settings(settings: Mapping[str, object]) -> dict[str, str]:
@@ -48,7 +53,7 @@ def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
         if (version := package_version(name)) is not None:
             facts[name] = version
     if not on_cpu:
-        facts["GPUs of the node"] = ", ".join(sorted(gpu_models())) or "none"
+        facts[GPU_MODELS] = ", ".join(sorted(gpu_models())) or "none"
     return facts
 
 

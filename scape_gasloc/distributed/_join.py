@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping
 import jax
 
 from scape_gasloc import _compat
-from scape_gasloc.distributed._consistency import CANNOT_START, collect_facts
+from scape_gasloc.distributed._consistency import CANNOT_START, UnlikeDevices, collect_facts
 from scape_gasloc.distributed._cpu_isa import use_common_instructions
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
 from scape_gasloc.distributed._host_collectives import broadcast_text
@@ -129,7 +129,7 @@ def require_same_devices() -> None:
         jax.distributed.shutdown()  # returns once all processes are here, so that none leaves too early
         index, text = next(iter(others.items()))
         more = f" (and {len(others) - 1} more)" if len(others) > 1 else ""
-        raise ValueError(
+        raise UnlikeDevices(
             f"all processes must have the same devices, got {described[0]} in process 0 and {text} in process {index}{more}."
             " Give each as many of one kind (JAX_LOCAL_DEVICE_IDS chooses)."
         )

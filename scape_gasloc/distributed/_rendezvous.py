@@ -16,7 +16,9 @@ from typing import Any
 
 from scape_gasloc.distributed._consistency import (
     CANNOT_START,
+    GPU_MODELS,
     NO_SETTINGS,
+    UnlikeDevices,
     describe_mismatches,
     join_truncated,
     numbered,
@@ -52,6 +54,8 @@ def rendezvous(
     else:
         problem, is_missing, links = _contact_coordinator(group, hello, timeout_secs)
         names = {0: str(group.coordinator)}
+    if problem and f"\n  {GPU_MODELS}: " in problem:
+        raise UnlikeDevices(problem)
     if problem:
         raise (Missing if is_missing else ValueError)(problem)
     return links, names
