@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping
 import jax
 
 from scape_gasloc import _compat
+from scape_gasloc._shell_commands import quoted
 from scape_gasloc.distributed._consistency import CANNOT_START, UnlikeDevices, collect_facts
 from scape_gasloc.distributed._cpu_isa import use_common_instructions
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
@@ -34,6 +35,7 @@ from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 START_TIMEOUT_SECS = 300.0
 _CALL_OFF_SECS = 20.0
 _peers: Peers | None = None
+_joined = Group(), NO_FLAGS
 _DETECTION_SECS = 5.0  # within which a loss is known once Python runs again
 _ENDING_SECS = 30.0
 _kept: list[object] = []  # C calls the handler as long as the process lives
@@ -78,7 +80,8 @@ def join(
             f"waiting for {group.count} processes at {group.coordinator} (by {group.source}) ...", flush=True
         )
     links, names = rendezvous(group, collect_facts(settings or {}), timeout_secs)
-    global _peers
+    global _peers, _joined
+    _joined = group, flags
     _peers = Peers(group.index, links, names)
     wait_before_aborts(_peers)
     _initialize_jax_distributed(group, timeout_secs)
@@ -109,6 +112,23 @@ def _notify_peers_at_exit() -> None:
 def peers() -> Peers | None:
     """Returns the connections to the other processes after `join`, or None for a single process."""
     return _peers
+
+
+def how_to_rejoin() -> tuple[str, str]:
+    """Returns how the processes are started again, in words, and the flags of this one.
+
+    They always give the number of processes, so that a command pasted outside its launcher fails rather than trains alone.
+    """
+    group, flags = _joined
+    given = {
+        "--coordinator": flags.coordinator,
+        "--processes": jax.process_count(),
+        "--process": flags.process,
+    }
+    how = ", each with its own --process" if flags.process is not None else ""
+    if group.coordinator is not None and group.source != "flags":
+        how += f", by {group.source} as before"
+    return how, " ".join(f"{name} {quoted(value)}" for name, value in given.items() if value is not None)
 
 
 def require_same_devices() -> None:

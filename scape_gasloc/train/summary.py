@@ -14,6 +14,7 @@ from scape_gasloc._shell_commands import here, quoted
 from scape_gasloc.config import Config, SwarmConfig
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.config._unmatched_patterns import idle_words
+from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
 from scape_gasloc.report.progress import amount
@@ -130,8 +131,11 @@ def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
 def resume_hint(folder: Place) -> str:
     """Returns the command that resumes the run with this interpreter."""
     count = jax.process_count()
-    where = f", in all {count} processes" if count > 1 else ""
-    return here(f"to resume{where}: scape-gasloc train --resume {quoted(folder)}")
+    command = here(f"scape-gasloc train --resume {quoted(folder)}")
+    if count == 1:
+        return f"to resume: {command}"
+    how, flags = how_to_rejoin()
+    return f"to resume, in all {count} processes{how}: {command} {flags}"
 
 
 _ROUNDS = (
