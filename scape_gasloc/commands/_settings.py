@@ -94,3 +94,8 @@ def explicit_keys(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[s
     for key, value in in_file.items():
         chosen |= {f"{key}.{inner}" for inner in value} if isinstance(value, Mapping) else {key}
     return chosen
+
+
+def given_keys(arguments: Sequence[str], in_file: Mapping[str, Any]) -> set[str]:
+    """Returns `explicit_keys` without those of a run's config.json, which lists every setting."""
+    return explicit_keys(arguments, {} if in_file.keys() >= _RUN_SECTIONS else in_file)

@@ -45,6 +45,7 @@ from scape_gasloc.commands import _finetuning, _new_host, _settings
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.config._unused_settings import unused_settings
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
@@ -94,6 +95,8 @@ def main(arguments: list[str] | None = None) -> int:
         require_same_devices()
         if not resumed:
             config = _finetuning.fit_to_devices(config, chosen)
+        if is_first():
+            _warn_of_unused(config, rest)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -211,6 +214,13 @@ def _parse(
     config = _settings.apply_flags(_finetuning.with_model(base, source, picks), rest, **for_help)
     chosen = _settings.explicit_keys(rest, in_file) if picks else None
     return _settings.tune_defaults(name, config, rest, in_file), None, chosen
+
+
+def _warn_of_unused(config: settings.Config, arguments: list[str]) -> None:
+    options, flags = _split_arguments(arguments)
+    in_file = settings.read_values(options.config_file) if options.config_file else {}
+    for warning in unused_settings(config, _settings.given_keys(flags, in_file)):
+        print(f"WARNING: {warning}", flush=True)
 
 
 def _silence_native_stdout() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import statistics
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quoted
-from scape_gasloc.config import Config, SwarmConfig
+from scape_gasloc.config import Config
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
@@ -31,7 +32,8 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     """Describes the run that is about to start, in a few aligned lines."""
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
-    optimizer, device = config.optimizer._title + density, setup.mesh.devices.flat[0].device_kind
+    title = dataclasses.replace(config.optimizer, bits=config._bits)._title
+    optimizer, device = title + density, setup.mesh.devices.flat[0].device_kind
     sharding = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
     devices = f" x {sharding}{device}"
     if setup.workers_per_device > 1:
@@ -58,8 +60,6 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     warnings = [config.optimizer.decay_warning(), *idle_words(config)]
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
         warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
-    if not config.swarm.is_on and config.swarm != SwarmConfig():
-        warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
     rows += [("WARNING", warning) for warning in warnings if warning]
     tensorboard = f", tensorboard --logdir {quoted(folder)}" if config.log.tensorboard else ""
     rows += [

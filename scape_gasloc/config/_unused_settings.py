@@ -1,0 +1,83 @@
+"""Finds the settings that the user gave and that have no effect on the run.
+
+They are warnings, since commands that have always started must still start. The values alone do not tell: presets and stored
+runs have many that their method ignores.
+"""
+
+from collections.abc import Collection, Iterator
+
+from scape_gasloc.config._config import Config
+from scape_gasloc.config._fields import dotted
+from scape_gasloc.config._optimizers import names_taking
+from scape_gasloc.config._outer_section import WITHOUT_STEP
+
+Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
+_ARGUMENTS = {"density_warmup_fraction": "density_warmup_steps", "no_decay": "weight_decay_mask"}
+
+
+def unused_settings(config: Config, given: Collection[str]) -> list[str]:
+    """Returns one warning for each reason for which some of the `given` dotted settings have no effect."""
+    rules = [*_of_optimizer(config), *_of_rounds(config), *_of_run(config)]
+    defaults = dotted(Config())
+    by_reason: dict[str, list[str]] = {}
+    for key, value in dotted(config).items():
+        is_left_off = value == defaults[key] and (not value or value in ("none", "auto"))
+        reason = next((why for name, why in rules if name in (key, key.partition(".")[0])), None)
+        if key in given and reason and not is_left_off:
+            by_reason.setdefault(reason, []).append(key)
+    return [
+        f"{', '.join(keys)} {'have' if keys[1:] else 'has'} no effect {why}."
+        for why, keys in by_reason.items()
+    ]
+
+
+def _of_optimizer(config: Config) -> Iterator[Rule]:
+    optimizer = config.optimizer
+    for key in dotted(optimizer):
+        argument = _ARGUMENTS.get(key, key)
+        is_used = optimizer._spec.takes(argument) or (key == "implementation" and config._bits)
+        # What no optimizer takes is applied by the trainer.
+        if not is_used and (others := names_taking(argument)):
+            yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"
+    if config.mesh.data == 1 and config.outer.name != "none":
+        yield (
+            "optimizer.bits",
+            "in islands of one worker. --outer.payload_dtype int8 shrinks what rounds send",
+        )
+    if config.mesh.data == 1:
+        yield "optimizer.bits", "with a single worker, which sends nothing (mesh.data)"
+    if not optimizer.weight_decay:
+        yield "optimizer.no_decay", "without optimizer.weight_decay"
+
+
+def _of_rounds(config: Config) -> Iterator[Rule]:
+    outer = config.outer
+    if outer.name == "none":
+        yield "outer", "without rounds. Add --outer.name gasloc"
+    if outer.name in WITHOUT_STEP:
+        for key in ("outer.learning_rate", "outer.momentum"):
+            yield key, f"with outer.name {outer.name}, which has no outer step"
+    if not outer.adapt:
+        yield "outer.fewest_steps", "without outer.adapt"
+    if outer.topology != "random_ring":
+        yield "outer.peers", "without outer.topology random_ring"
+    if not config.swarm.is_on:
+        yield "swarm", "since this run is in no swarm. Add --swarm.join or --swarm.listen"
+
+
+def _of_run(config: Config) -> Iterator[Rule]:
+    schedule = config.schedule
+    if schedule.name != "wsd":
+        yield "schedule.decay_fraction", "without schedule.name wsd"
+    if schedule.name == "constant" and not schedule.start_step:
+        yield "schedule.end_learning_rate", "with schedule.name constant"
+    if not schedule.warmup_fraction:
+        yield "schedule.warmup_from", "without schedule.warmup_fraction"
+    if not config.eval.every:
+        yield "eval.batches", "with eval.every 0. Use --eval.final_batches"
+    if not config.run.most_skipped:
+        yield "run.rollbacks", "with run.most_skipped 0"
+    if len(config.data.sources) == 1:
+        yield "data.weights", "with a single data.source"
+    if config.mesh.workers_per_device == 1:
+        yield "mesh.together", "with mesh.workers_per_device 1"

@@ -1,0 +1,60 @@
+"""A setting that the user gave and that has no effect is warned of, and no other."""
+
+import pytest
+
+from scape_gasloc.commands import pretrain
+from scape_gasloc.config import preset, update
+from scape_gasloc.config._unused_settings import unused_settings
+from tests.helpers import long
+from tests.scape_gasloc import runs_for_tests
+
+ADAMW = {"optimizer.name": "adamw"}
+ROUNDS = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1}
+
+
+@pytest.mark.parametrize(
+    "unused, beside, cure",
+    [
+        ({"optimizer.bits": 2}, ADAMW | ROUNDS, {"mesh.data": 2}),
+        ({"optimizer.bits": 2}, ADAMW | {"mesh.data": 1}, {"optimizer.bits": 0}),
+        ({"outer.learning_rate": 0.8, "outer.momentum": 0.7}, {"outer.name": "none"}, ROUNDS),
+        ({"outer.learning_rate": 0.7}, {"outer.name": "local_sgd"}, ROUNDS),
+        ({"outer.local_steps": 10}, {}, ROUNDS),
+        ({"outer.fewest_steps": 2}, ROUNDS, {"outer.adapt": True}),
+        ({"optimizer.density": 0.1}, ADAMW, {"optimizer.name": "scape"}),
+        ({"optimizer.density_warmup_fraction": 0.5}, ADAMW, {"optimizer.name": "scape"}),
+        ({"optimizer.implementation": "xla"}, ADAMW, {"optimizer.bits": 2}),
+        ({"swarm.name": "ada"}, ROUNDS, {"swarm.join": "127.0.0.1:7447"}),
+        ({"schedule.decay_fraction": 0.5}, {"optimizer.whiten": True}, {"schedule.name": "wsd"}),
+    ],
+    ids=lambda values: " ".join(values),
+)
+def test_a_setting_is_named_only_while_it_is_given_and_unused(unused, beside, cure):
+    config = update(preset("tiny"), unused | beside)
+    (warning,) = unused_settings(config, unused | beside)
+    assert warning.startswith(f"{', '.join(unused)} ha")
+    assert (
+        unused_settings(config, beside) == unused_settings(update(config, cure), unused | beside | cure) == []
+    )
+
+
+def test_a_settings_file_counts_as_given_unless_it_is_a_runs(tmp_path, capsys):
+    config, file = update(preset("tiny"), ADAMW), tmp_path / "config.json"
+    config.save(file)
+    pretrain._warn_of_unused(config, ["--config-file", str(file)])
+    assert not capsys.readouterr().out
+    file.write_text('{"optimizer": {"density": 0.1}}')
+    pretrain._warn_of_unused(config, ["--config-file", str(file)])
+    assert "optimizer.density has no effect" in capsys.readouterr().out
+
+
+@long
+def test_a_run_warns_and_does_not_announce_bits_that_it_does_not_use(tmp_path):
+    changes = ADAMW | ROUNDS | {"optimizer.bits": 2, "optimizer.dense": preset("tiny").optimizer.dense}
+    config = runs_for_tests.tiny(runs_for_tests.write_corpus(tmp_path), **changes)
+    done = runs_for_tests.pretrain(*runs_for_tests.options(config), cwd=tmp_path)
+    assert (
+        done.returncode == 0
+        and "optimizer.bits has no effect" in done.stdout
+        and "in 2 bits" not in done.stdout
+    )
