@@ -4,10 +4,11 @@ import functools
 import json
 import re
 import time
-from collections.abc import Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any, NoReturn
 
 from scape_gasloc._shell_commands import install, sanitize
+from scape_gasloc.data._jinja_sizes import growth, size_of
 
 OPEN, CLOSE = "\ud800", "\ud801"
 """They stand around what {% generation %} marks. No text has lone surrogates by the time it is rendered."""
@@ -16,7 +17,9 @@ _GENERATION = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
 _STEPS, _STEPS_OF_A_TURN = 10**6, 200
 _SECS, _SECS_OF_A_TURN = 5.0, 0.02  # of the processor, for steps that are slow
 _MANY_TURNS = 100  # Some templates look at all pairs of turns, so such a chat is to blame itself.
-_LARGEST = 10**7  # characters or bits that one product or power may make
+_LARGEST = 10**7  # bits of a product or power, which would take too long otherwise
+# Characters of all values that are made for one chat. Some templates copy their whole text several times in each turn.
+_CHARACTERS, _COPIES_OF_A_TURN = 3 * 10**7, 20
 
 
 class ChatRejected(ValueError):
@@ -46,28 +49,44 @@ class SandboxedTemplate:
                 f"chat templates need the package jinja2, which is not installed: {install('data')}"
             ) from error
         self._origin, self._deadline, self._steps_left = origin, 0.0, 0
-        spend = self._charge_step_budget
+        self._characters_left = 0
+        spend, bounded = self._charge_step_budget, self._call_bounded
 
         class Limited(jinja2.sandbox.ImmutableSandboxedEnvironment):
-            intercepted_binops = frozenset(("*", "**"))
+            intercepted_binops = frozenset(("*", "**", "+", "%"))
 
             def call(self, context: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
                 spend(1)
-                return super().call(context, function, *args, **kwargs)
+                call = functools.partial(super().call, context, function)
+                method = getattr(function, "__wrapped__", function)  # the sandbox wraps str.format
+                name, owner = getattr(method, "__name__", ""), getattr(method, "__self__", None)
+                if isinstance(owner, SandboxedTemplate):  # it only counts
+                    return call(*args, **kwargs)
+                return bounded(name, call, [owner], *args, **kwargs)
 
             def call_binop(self, context: Any, operator: str, left: Any, right: Any) -> Any:
-                if _estimate_result_size(operator, left, right) > _LARGEST:
+                if isinstance(left, int) and max(size_of(left), growth(operator, (left, right))) > _LARGEST:
                     raise _LimitExceeded
-                return super().call_binop(context, operator, left, right)
+                return bounded(operator, self.binop_table[operator], [], left, right)
+
+        class Namespace(jinja2.utils.Namespace):
+            def __repr__(self) -> str:
+                return "<Namespace>"  # with its content, nested ones would double their text uncounted
 
         def raise_exception(message: str) -> NoReturn:
             raise jinja2.TemplateError(message)
 
-        environment = Limited(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
+        environment = Limited(
+            trim_blocks=True, lstrip_blocks=True, optimized=False, extensions=["jinja2.ext.loopcontrols"]
+        )
         # Jinja's own filter escapes HTML.
         environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)
         environment.filters["answer"] = lambda text: f"{OPEN}{text}{CLOSE}"
         environment.globals |= {"raise_exception": raise_exception, "in_a_loop": self._count_loop_iterations}
+        environment.globals["namespace"] = Namespace
+        del environment.globals["lipsum"]  # which makes text of any length
+        environment.filters = {name: self._bounded_filter(name, x) for name, x in environment.filters.items()}
+        environment.filters["counted"] = jinja2.pass_context(lambda context, value: self._count(value))
         # {% generation %} is a tag of transformers' own.
         source = _GENERATION.sub(lambda x: f"{x[1]}{'endfilter' if x[2] else 'filter answer'}{x[3]}", source)
         try:
@@ -75,6 +94,7 @@ class SandboxedTemplate:
             # Each loop then begins with a call, which counts its rounds.
             for loop in list(tree.find_all(nodes.For)):
                 loop.iter = nodes.Call(nodes.Name("in_a_loop", "load"), [loop.iter], [], None, None)
+            _count_values(tree)
             self._template = environment.from_string(tree.set_environment(environment))  # type: ignore[arg-type]
         except (jinja2.TemplateError, RecursionError) as error:
             raise ValueError(
@@ -87,6 +107,7 @@ class SandboxedTemplate:
         self._steps_left = _STEPS + _STEPS_OF_A_TURN * turns
         self._deadline = time.thread_time() + _SECS + _SECS_OF_A_TURN * turns
         try:
+            self._characters_left = _CHARACTERS + _COPIES_OF_A_TURN * (turns + 1) * size_of(values)
             return self._template.render(values)
         except (_LimitExceeded, MemoryError):
             if self._steps_left < 0 and turns > _MANY_TURNS:
@@ -107,10 +128,49 @@ class SandboxedTemplate:
         self._charge_step_budget(len(items) if isinstance(items, Sized) else 0)
         return items
 
+    def _count(self, value: Any) -> Any:
+        self._characters_left -= size_of(value)
+        if self._characters_left < 0:
+            raise _LimitExceeded
+        return value
 
-def _estimate_result_size(operator: str, left: Any, right: Any) -> float:
-    """Estimates the number of items or bits in a product or power."""
-    if isinstance(left, int) and isinstance(right, int):
-        return left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
-    counts = [len(x) if isinstance(x, Sized) else x if isinstance(x, int) else 0 for x in (left, right)]
-    return counts[0] * counts[1]
+    def _call_bounded(
+        self, name: str, function: Callable[..., Any], owner: Sequence[Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Calls a function unless its result could exceed the budget, and counts the result."""
+        if name == "join":
+            args = tuple(list(x) if isinstance(x, Iterator) else x for x in args)
+        # Jinja adds a loop's variables to each call, under names with an underscore.
+        named = [x for key, x in kwargs.items() if not key.startswith("_")]
+        if growth(name, [*owner, *args, *named]) > self._characters_left:
+            raise _LimitExceeded
+        return self._count(function(*args, **kwargs))
+
+    def _bounded_filter(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        skipped = int(hasattr(function, "jinja_pass_arg"))  # such a filter first gets Jinja's context
+
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return self._call_bounded(
+                name, functools.partial(function, *args[:skipped]), [], *args[skipped:], **kwargs
+            )
+
+        return call
+
+
+def _count_values(tree: Any) -> None:
+    """Makes a template count what it prints, joins by ~, slices or collects, for which the sandbox has no hook."""
+    from jinja2 import nodes
+
+    def counted(node: Any) -> Any:
+        return nodes.Filter(node, "counted", [], [], None, None)
+
+    for node in list(tree.find_all(nodes.Node)):
+        if isinstance(node, nodes.Output | nodes.Concat):
+            node.nodes = [counted(x) for x in node.nodes]
+        elif isinstance(node, nodes.List) or (isinstance(node, nodes.Tuple) and node.ctx == "load"):
+            node.items = [counted(x) for x in node.items]
+        elif isinstance(node, nodes.Pair):
+            node.value = counted(node.value)
+        elif isinstance(node, nodes.Getitem) and isinstance(node.arg, nodes.Slice):
+            node.node = counted(node.node)

@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -126,6 +127,42 @@ def test_a_template_that_does_not_end_is_given_up(source):
     with pytest.raises(ValueError, match="template of the model was given up") as raised:
         template(source).render(chat("a"))
     assert not isinstance(raised.value, Unfit)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        *(
+            f"{{% set n.s = {value} %}}"
+            for value in (
+                "n.s ~ n.s", "n.s + n.s", "[n.s, n.s] | join", "'%s%s' % (n.s, n.s)", "'{0}{0}'.format(n.s)",
+                "n.s.replace('a', n.s)", "n.s | replace('a', n.s)", "n.s.join(n.s)", "n.s | select | join(n.s)",
+                "[n.s, n.s]", "{1: n.s, 2: n.s}", "dict(a=n.s, b=n.s)", "'a' | center(200000000)",
+                "'a'.ljust(200000000)", "'%200000000s' % 1", "'{:{}}'.format(1, 200000000)",
+                "'a' | indent(200000000)", "[1] | tojson(indent=200000000)",
+            )
+        ),
+        "{% set s %}{{ n.s }}{{ n.s }}{% endset %}{% set n.s = s %}",
+        "{% for j in range(999) %}{{ n.s }}{% endfor %}",
+    ],
+)  # fmt: skip
+def test_the_memory_of_a_template_is_bounded(body):
+    source = "{% set n = namespace(s='a' * 15000) %}{% for i in range(14) %}" + body + "{% endfor %}"
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="template of the model was given up"):
+            template(source).render(chat("a"))
+        assert tracemalloc.get_traced_memory()[1] < 10**8
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_long_chat_may_be_copied_in_every_turn():
+    source = (
+        "{% set n = namespace(s='') %}{% for m in messages %}{% set n.s = n.s + '<' + m.content.replace('a', 'b') + '>' %}"
+        "{% endfor %}{{ n.s }}"
+    )
+    assert template(source).render(chat(*["a" * 10_000] * 200)) == f"<{'b' * 10_000}>" * 200
 
 
 def test_what_a_template_says_is_text():
