@@ -14,6 +14,7 @@ from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
+from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
@@ -136,7 +137,8 @@ def tokenize_sources(
             sources.append(source)
             continue
         console = console_on(highlight=False)
-        console.quiet = not is_first()
+        # `is_first` would start the devices, before their number is set.
+        console.quiet = (others := peers()) is not None and others.index > 0
         with ProgressLine(console) as show, announced(f"reading {source}", console.print):
             folder, manifest = tokenize_cached(source, str(found), config.data.cache, show, model, known)
         console.print(f"{source} is prepared in {folder}", soft_wrap=True)

@@ -5,7 +5,6 @@ import os
 from pathlib import Path
 
 from scape_gasloc._files import Place
-from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, dotted, to_dict, update
 from scape_gasloc.distributed._consistency import common_settings, describe_mismatches
 from scape_gasloc.distributed._group import Flags, describe
@@ -22,12 +21,6 @@ def lacks_run(folder: Place, flags: Flags) -> bool:
 def settings_of_first(own: Config | None) -> Config:
     """Broadcasts the settings of rank 0, before the devices start."""
     return update(Config(), json.loads(broadcast_text("settings", json.dumps(own and to_dict(own)))))
-
-
-def cpu_devices_of_first(folder: Place) -> int | None:
-    """Broadcasts `runs.cpu_devices` of rank 0, before the devices start."""
-    own = runs.cpu_devices(folder) if (folder / CONFIG_FILE).is_file() else None
-    return json.loads(broadcast_text("settings", json.dumps(own)))
 
 
 def require_same_settings(first: Config, own: Config, flags: Flags) -> None:

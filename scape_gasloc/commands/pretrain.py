@@ -89,7 +89,7 @@ def main(arguments: list[str] | None = None) -> int:
             config = _finetuning.set_up_data(config, chosen, processes)
         else:
             config = _finetuning.configure_resume(config, resumed)
-        prepare_for(config, processes, _new_host.cpu_devices_of_first(resumed) if resumed else None)
+        prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _silence_native_stdout()
         require_same_devices()

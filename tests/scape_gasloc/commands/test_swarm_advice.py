@@ -68,7 +68,7 @@ def test_the_printed_commands_train_one_model(tmp_path):
             )
             stack.callback(members[-1].kill)
             # On loopback, whoever comes first listens.
-            until(lambda: "waiting for" in group.told(0), lambda: group.told(0))
+            until(lambda: "waiting until" in group.told(0), lambda: group.told(0))
         assert [member.wait(240) for member in members] == [0, 0], group.told(0) + group.told(1)
     first, second = (json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json"))
     assert first["validation_loss"] == second["validation_loss"]
