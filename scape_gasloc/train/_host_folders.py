@@ -1,17 +1,20 @@
 """Sets up the run's folder on the hosts that do not share that of rank 0."""
 
 import contextlib
+import json
+import shutil
 from pathlib import Path
 
 import jax
 
 from scape_gasloc import models
-from scape_gasloc._files import Place
+from scape_gasloc._files import Place, names_below, write_whole
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._disks import Disks, find_disks
 from scape_gasloc.checkpoint._run_lock import acquire_file_lock
 from scape_gasloc.checkpoint._scattered import blocks_of
-from scape_gasloc.distributed._host_collectives import is_first
+from scape_gasloc.data.tokenizer import KEPT_FOLDER
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.train._setup import Setup
 
@@ -42,6 +45,22 @@ def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.
             runs.discard(folder)
         raise
     return disks
+
+
+def copy_tokenizer(folder: Path, disks: Disks) -> None:
+    """Sends the tokenizer that rank 0 keeps to the disks without one. A host that joins later could not make the same."""
+    kept, partial = folder / KEPT_FOLDER, folder / f".{KEPT_FOLDER}"
+    if not disks.are_separate or not any(disks.on_each(lambda: "" if kept.is_dir() else "missing")):
+        return
+    # Latin-1 maps every byte to a character.
+    reply = from_first(
+        lambda: json.dumps({x: (kept / x).read_bytes().decode("latin-1") for x in names_below(kept)})
+    )
+    if (files := json.loads(reply)) and disks.is_primary and not kept.is_dir():
+        shutil.rmtree(partial, ignore_errors=True)
+        for name, text in files.items():
+            write_whole(partial / name, text.encode("latin-1"))
+        partial.rename(kept)
 
 
 def _require_whole_model(setup: Setup, disks: Disks) -> None:

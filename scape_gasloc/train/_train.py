@@ -24,7 +24,7 @@ from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announced
-from scape_gasloc.train._host_folders import set_up_folders
+from scape_gasloc.train._host_folders import copy_tokenizer, set_up_folders
 from scape_gasloc.train._loop import Loop, try_write_report
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
@@ -135,13 +135,13 @@ def _attempt(
             raise
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
-            if run.held.disks.is_primary:
+            if is_first():
                 origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
-                # A host that joins a fine-tuning later does not know how the model is prompted.
-                if is_first() or state.source or not config.checkpoint.parameters_from:
-                    _run_tokenizer.keep(config, files, note, origin)
-                if resume:  # not earlier: some settings may be new, and the checkpoint had to fit them
-                    runs.save_config(config, files)
+                _run_tokenizer.keep(config, files, note, origin)
+            copy_tokenizer(files, run.held.disks)
+            # Not earlier: some settings may be new, and the checkpoint had to fit them.
+            if resume and run.held.disks.is_primary:
+                runs.save_config(config, files)
             if is_first():
                 if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
                     metrics.truncate_after(files / metrics.METRICS_FILE, -1)
