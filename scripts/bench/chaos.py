@@ -13,6 +13,9 @@ step, exit codes, seconds to the end, and steps done again. These are at most th
 checkpoint that was being written, and one more if the newest was damaged. The same seed draws the same faults. Programs are
 compiled once and cached, so that most of the time goes into faults.
 
+With --method two-machines the commands of docs/two-machines.md fine-tune a tiny model on two hosts with separate disks, and
+every fault kills one host or both.
+
 With --method swarm four members train for --minutes behind shaped links (Linux with iproute2). A member is killed, stopped,
 leaves, gets a slow link or a full disk, and comes back; a fifth joins; one with another model tries to; one with a
 mistyped setting joins, and diverges, collapses or stalls. No round of the others may take twice its time, no checkpoint may
@@ -21,6 +24,7 @@ be lost, fewer than 1 in 1,000 sound proposals refused, and the loss must be at 
 
 import dataclasses
 import functools
+import itertools
 import math
 import os
 import pathlib
@@ -38,6 +42,7 @@ from rich.console import Console
 from scape_gasloc.checkpoint import _integrity, finished
 from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
+from scripts.bench import _two_machines
 from scripts.bench._chaos_report import markdown
 from scripts.bench._lib.common import provenance, save, write_report
 from scripts.bench._lib.processes import POLL_SECS, Group, last_step, losses
@@ -63,8 +68,9 @@ class Settings:
     """Number of faults, one after the other."""
     minutes: float = math.inf
     """Start no further fault after this time. A swarm trains so long; by default 18 s for each fault, and a minute."""
-    method: Literal["rounds", "scape", "swarm"] = "rounds"
-    """Train in rounds over random pairs, with SCAPE at density 0.1, or as a swarm, which also takes kinds and seed."""
+    method: Literal["rounds", "scape", "swarm", "two-machines"] = "rounds"
+    """Train in rounds over random pairs, with SCAPE at density 0.1, as a swarm, which also takes kinds and seed, or as
+    docs/two-machines.md does, which takes neither kinds nor processes."""
     processes: int = 4
     """Number of processes, each with one worker."""
     kinds: tuple[str, ...] = KINDS
@@ -87,6 +93,8 @@ def main(settings: Settings) -> dict[str, Any]:
     """Runs both runs and writes the files; returns the content of chaos.json."""
     if settings.method == "swarm":
         return in_a_swarm(settings)
+    if settings.method == "two-machines":
+        return on_two_machines(dataclasses.replace(settings, processes=2))
     unknown = [kind for kind in settings.kinds if kind not in KINDS]
     if unknown or settings.faults < 1 or settings.processes < 2 or settings.steps_between < 1:
         raise SystemExit(
@@ -101,7 +109,18 @@ def main(settings: Settings) -> dict[str, Any]:
     console.print(f"{settings.processes} processes start and compile; {settings.faults} faults follow ...")
     faults, steps = disturbed(settings, work / "disturbed", console)
     expected = undisturbed(settings, work / "undisturbed", steps)
-    actual = losses(work / "disturbed" / "run")
+    return compare(settings, faults, steps, expected, losses(work / "disturbed" / "run"))
+
+
+def compare(
+    settings: Settings,
+    faults: list[dict[str, Any]],
+    steps: int,
+    expected: dict[int, float],
+    actual: dict[int, float],
+    **more: Any,
+) -> dict[str, Any]:
+    """Compares the losses of the two runs, writes the files and removes the runs."""
     different = sorted(
         step for step in expected.keys() | actual.keys() if expected.get(step) != actual.get(step)
     )
@@ -112,13 +131,37 @@ def main(settings: Settings) -> dict[str, Any]:
         **{name: getattr(settings, name) for name in names},
         "compared": len(expected),
         "different": different,
+        **more,
         "faults": faults,
     }
     save(settings.out / "chaos.json", result, indent=1)
     (settings.out / "chaos.md").write_text(markdown(result))
-    shutil.rmtree(work)
-    console.print(markdown(result).split("| | kind")[0], soft_wrap=True)
+    shutil.rmtree(settings.out / "work")
+    Console().print(markdown(result).split("| | kind")[0], soft_wrap=True)
     return result
+
+
+def on_two_machines(settings: Settings) -> dict[str, Any]:
+    """`main` for the commands of docs/two-machines.md."""
+    work, rng = settings.out.absolute() / "work", random.Random(settings.seed)
+    shutil.rmtree(work, ignore_errors=True)
+    # The schedule needs the length in advance, and the run must outlast its faults.
+    steps = (settings.faults + 2) * 2 * (settings.steps_between + settings.checkpoint_every)
+    # With one checkpoint kept, pruning too early would leave the hosts none in common.
+    flags = f"--run.steps {steps} --checkpoint.every {settings.checkpoint_every} --checkpoint.keep 1 --log.every 1"
+    options = [*flags.split(), *settings.arguments], environment_of(settings), settings.start_secs + steps
+    calm, hit = (_two_machines.Pair(work / name, *options) for name in ("undisturbed", "disturbed"))
+    faults, until = [], time.monotonic() + 60 * settings.minutes
+    for number, kind in zip(range(settings.faults), itertools.cycle(_two_machines.KINDS)):
+        if time.monotonic() > until:
+            break
+        fault = hit.kill(kind, rng.randint(1, 2 * settings.steps_between), rng, settings.end_secs)
+        faults.append({"number": number, **fault})
+        print(f"{number + 1}/{settings.faults} {kind} at step {fault['step']}: {fault['codes']}", flush=True)
+    final = {"undisturbed": calm.finish(), "disturbed": hit.finish()}
+    expected, actual = losses(calm.runs[0]), losses(hit.runs[0])
+    kept = expected == actual and final["undisturbed"] == final["disturbed"]
+    return compare(settings, faults, steps, expected, actual, validation_loss=final, kept=kept)
 
 
 def in_a_swarm(settings: Settings) -> dict[str, Any]:

@@ -49,6 +49,7 @@ class Group:
       count: number of processes, or a host for each, which may have another working folder.
       environment: variables of the processes.
       program: what Python runs in place of scripts/pretrain.py.
+      own_arguments: further arguments for each process.
     """
 
     def __init__(
@@ -58,13 +59,19 @@ class Group:
         count: int | Sequence[Host],
         environment: Mapping[str, str] = os.environ,
         program: pathlib.Path = ROOT / "scripts" / "pretrain.py",
+        own_arguments: Sequence[Sequence[str]] = (),
     ):
         hosts, count = ((), count) if isinstance(count, int) else (count, len(count))
-        command = [sys.executable, str(program), *arguments]
         address = f"127.0.0.1:{_free_port()}"
         self.files = [folder / f"process-{index}.txt" for index in range(count)]
         self.processes: list[subprocess.Popen] = []
         for index, path in enumerate(self.files):
+            command = [
+                sys.executable,
+                str(program),
+                *(own_arguments[index] if own_arguments else ()),
+                *arguments,
+            ]
             group = {
                 "JAX_COORDINATOR_ADDRESS": address,
                 "JAX_NUM_PROCESSES": str(count),
