@@ -13,6 +13,7 @@ from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quoted
 from scape_gasloc.config import Config
+from scape_gasloc.config import SwarmConfig as SwarmConfig  # a released import path
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
