@@ -7,9 +7,11 @@ import jax
 import optax
 from jax.sharding import Mesh
 
+from _scape_common._compat import warn
 from _scape_common.memory.host_memory import has_host_memory
+from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.replica import Replica
-from _scape_common.mesh.shared_mesh import SharedMesh, check_unshared, resolve_mesh
+from _scape_common.mesh.shared_mesh import SharedMesh, check_unshared, device_mesh, resolve_mesh
 from gasloc_jax._checks import check_integer, check_one_of, check_transformation
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments, layers_are_stacked
@@ -134,6 +136,12 @@ def make_round(
                     "Build both for the same axes."
                 )
         outer.pool(int(mesh.shape[axis_name]))  # raises for a mixing matrix of another size
+        island = [a for a in inner_axes if mesh.shape[a] > 1]
+        if island and outer.island_axis is None and count_nodes(device_mesh(mesh), (axis_name,)) > 1:
+            warn(
+                f"{FLAT_MESH}: all devices of an island send the same messages. Give the outer optimizer "
+                f"island_axis={island[0]!r}."
+            )
     check_integer("fragments", fragments, 1, "1 exchanges the whole model in every round.")
     check_integer("delay", delay, 0, "0 applies an exchange at once.")
     offload = has_host_memory(mesh, offload)

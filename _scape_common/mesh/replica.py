@@ -7,12 +7,13 @@ scalars cross the inner axes.
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
+from _scape_common.collectives.hierarchical import shard_messages
 from _scape_common.typing import Params, PyTree, PyTreeDef, Shaped, Specs
 
 
@@ -53,6 +54,17 @@ def restrict_specs(specs: Specs, axes: Iterable[str]) -> Any:
     return jax.tree.map(restrict, specs, is_leaf=is_spec)
 
 
+def unused_axes(specs: Specs, sizes: Mapping[str, int]) -> tuple[str, ...]:
+    """Returns the axes of several devices over which no spec shards anything."""
+    used = {a for spec in jax.tree.leaves(specs, is_leaf=is_spec) for a in axes_in(spec)}
+    return tuple(a for a, size in sizes.items() if size > 1 and a not in used)
+
+
+def count_messages(replica: "Replica") -> int:
+    """Returns how many different messages a worker's devices compute. Those with the same shards send one together."""
+    return replica.devices // math.prod(replica.sizes[a] for a in unused_axes(replica.specs, replica.sizes))
+
+
 @dataclasses.dataclass(frozen=True)
 class Replica:
     """Holds the sharding of one worker's parameters over its devices.
@@ -90,7 +102,7 @@ class Replica:
     def on_parts(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Maps `fn` over each device's shards, for use inside a `shard_map` that is manual over the worker axes."""
         return jax.shard_map(
-            fn,
+            shard_messages(fn, unused_axes(self.specs, self.sizes)),
             in_specs=restrict_specs(in_specs, self.axes),
             out_specs=restrict_specs(out_specs, self.axes),
             axis_names=set(self.axes),

@@ -1,4 +1,4 @@
-"""Detects an outer optimizer that is misused in an ordinary step, outside of its axis or in an optax chain.
+"""Detects an outer optimizer that is misused: outside of its axis, on a mesh that ignores nodes, or in an optax chain.
 
 In chain(adamw(...), gasloc(...)) both transformations negate their input, so together they ascend. optax tells a
 transformation nothing about its neighbours, so they are read from the running chain's frame and probed with one-entry
@@ -16,6 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common._compat import warn
+from _scape_common.mesh.nodes import FLAT_MESH, count_nodes, node_mesh_advice
 from _scape_common.typing import PyTreeDef
 from gasloc_jax._compat import running_chains
 
@@ -34,6 +36,16 @@ class UnboundAxis(ValueError):
     """
 
     axis_name: str
+
+
+def warn_if_flat(axis_name: str) -> None:
+    """Warns if several workers of a node each send their own messages over its link."""
+    workers, nodes = worker_count(axis_name), count_nodes(jax.sharding.get_abstract_mesh(), (axis_name,))
+    if 1 < nodes < workers:
+        warn(
+            f"{FLAT_MESH}: {workers} workers on {nodes} nodes each send their own messages. "
+            f"{node_mesh_advice(axis_name, nodes)} Give the outer optimizer island_axis='gpu'."
+        )
 
 
 def worker_count(axis_name: str | None) -> int:

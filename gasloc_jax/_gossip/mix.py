@@ -23,7 +23,7 @@ from _scape_common.collectives import gloo, low_latency
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes
-from gasloc_jax._gossip.diagnostics import worker_count
+from gasloc_jax._gossip.diagnostics import warn_if_flat, worker_count
 from gasloc_jax._gossip.graphs import Graph, Pool
 from gasloc_jax._gossip.payload import Payload, make_payload
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
@@ -93,6 +93,9 @@ class Mixer:
           ValueError: the topology does not fit the workers.
         """
         pool = self.pool()
+        # A ring all-reduce leaves a node once, however many workers it has.
+        if self.axis_name and not (pool.all_reduce and self.payload.lossless):
+            warn_if_flat(self.axis_name)
         if self.payload.lossless or pool.num_workers == 1:
             return None
         buckets = self.bucketing(pool)

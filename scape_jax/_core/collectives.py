@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.collectives import gloo, low_latency
+from _scape_common.collectives.hierarchical import send_shards
 from _scape_common.mesh import axis, shared_map
 from _scape_common.typing import Grads, PyTree
 from scape_jax._core.varying import AxisName, axis_tuple, mark_replicated
@@ -54,6 +55,10 @@ def all_reduce_sum(tree: PyTree, axis_name: AxisName) -> Any:
     """Sums every array of a pytree over the workers in a single `psum`."""
     if axis_name is None or axis_size(axis_name) == 1:
         return jax.tree.map(lambda x: mark_replicated(x, axis_name), tree)
+    return send_shards(functools.partial(_psum, axis_name=axis_name), tree)
+
+
+def _psum(tree: PyTree, axis_name: str | tuple[str, ...]) -> Any:
     if all(x.dtype != jnp.bfloat16 for x in jax.tree.leaves(tree)):
         return low_latency.psum(tree, axis_name)
     psum = functools.partial(lax.psum, axis_name=axis_name)
@@ -100,12 +105,12 @@ def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
         return lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16)
     if axis.is_simulated(axis_name):
         return shared_map.all_gather(x, axis_name)
-    return low_latency.all_gather(x, axis_name)
+    return send_shards(functools.partial(low_latency.all_gather, axis_name=axis_name), x)
 
 
 def all_to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:
     """Sends row w of each worker's array (W, n) to worker w."""
-    return x if axis_size(axis_name) == 1 else lax.all_to_all(x, axis_name, 0, 0)
+    return x if axis_size(axis_name) == 1 else send_shards(lambda x: lax.all_to_all(x, axis_name, 0, 0), x, 1)
 
 
 def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
@@ -123,7 +128,9 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
         return low_latency.sum_in_order(wide)
 
     if x.dtype == jnp.bfloat16:
-        return reduce_by_all_to_all(x)
+        return send_shards(reduce_by_all_to_all, x, 1)
     # Between processes on CPUs the reduce-scatter of jaxlib before 0.12 fails when one is 30 s late, and may add up wrongly.
     psum_scatter = functools.partial(lax.psum_scatter, axis_name=axis_name, scatter_dimension=0, tiled=False)
-    return lax.platform_dependent(x, cpu=reduce_by_all_to_all, default=psum_scatter)
+    return send_shards(
+        lambda x: lax.platform_dependent(x, cpu=reduce_by_all_to_all, default=psum_scatter), x, 1
+    )

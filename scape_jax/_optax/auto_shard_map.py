@@ -22,6 +22,7 @@ from scape_jax._core.state_layout import StateLayout, fill_missing_memory, infer
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
 from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
+from scape_jax._optax.node_traffic import warn_if_link_wasted
 from scape_jax._optax.per_worker_gradient import SOURCE, PerWorkerGradient, is_per_worker_gradient
 from scape_jax._optax.placement import Placement, check_replicated_over_workers
 from scape_jax._optax.preflight import check_equal_on_workers
@@ -115,6 +116,9 @@ class ShardMapDispatcher:
         placement = self._find_placement((params, values), *like)
         warns = self.compresses and not self.optimizer.in_front
         returns_mean = getattr(type(state), "hands_on", False)
+        if warns and self.workers and jax.process_count() > 1 and hasattr(self.optimizer, "wire"):
+            shapes = treedef.unflatten(jax.ShapeDtypeStruct(x.shape[is_per_worker:], x.dtype) for x in values)
+            warn_if_link_wasted(self.optimizer, shapes, self.workers, placement)
         if placement is None:
             if warns and not self.workers:
                 updates = diagnostics.warn_if_multi_device(updates)

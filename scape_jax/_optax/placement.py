@@ -11,7 +11,8 @@ from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.flatten import is_box
 from _scape_common.arrays.trees import named_leaves
-from _scape_common.mesh.replica import Replica, axes_in, make_replica
+from _scape_common.collectives.hierarchical import shard_messages
+from _scape_common.mesh.replica import Replica, axes_in, make_replica, unused_axes
 from _scape_common.mesh.user_mesh import on_mesh, propagation_barrier, reshard_explicit, typed_spec
 from _scape_common.typing import Params, PyTree, Shaped, Specs
 from scape_jax._core.flax_boxes import sharding_annotation
@@ -24,7 +25,8 @@ class Placement:
 
     Along Explicit axes the specs are those of the parameters. Shardings along Auto axes are unknown during tracing, and a
     state must mean the same wherever it was created or restored. So these specs follow from the shapes alone, and XLA
-    reshards gradients and updates inside the worker if a parameter is sharded differently.
+    reshards gradients and updates inside the worker if a parameter is sharded differently. Devices along an axis that
+    shards no parameter compute the same messages, and send one shard of them each.
 
     Attributes:
       mesh, workers: the user's mesh, and the workers' axes in it.
@@ -57,6 +59,8 @@ class Placement:
 
     def shard_map(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Wraps `fn` in a `shard_map` over all devices of the mesh."""
+        inner = {a: size for a, size in self.mesh.shape.items() if a not in self.workers}
+        fn = shard_messages(fn, unused_axes(self.specs, inner))
 
         def call(*args: Any) -> Any:
             with on_mesh(self.mesh):

@@ -1,5 +1,6 @@
 """Counts the bytes that a worker sends per step, from the optimizer's closed form or from the jaxpr of its update."""
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -9,6 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
+from _scape_common.collectives.hierarchical import shard_messages
+from _scape_common.mesh.replica import count_messages, unused_axes
 from scape_jax._core.wire import (
     WireBytes,
     float32_all_reduce_bytes,
@@ -26,14 +29,15 @@ def from_closed_form(tx: Any, layout: StepLayout, num_workers: int, step: int | 
     if replica is None:
         return tx.wire(like, num_workers=num_workers, step=step)
     per_device = tx.wire(replica.part(like), num_workers=num_workers, step=step)
-    return scale_to_worker(per_device, replica.devices, like, num_workers)
+    return scale_to_worker(per_device, count_messages(replica), like, num_workers)
 
 
 def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:
     """Returns one device's operand bytes for the update's collectives between workers, counted from its jaxpr."""
     specs, state, like = layout.param_specs, layout.state, layout.params_like
-    update = layout.shard_map_for_tracing(layout.update, (specs, state.specs, specs), (specs, state.specs))
-    inner_axes = () if layout.replica is None else layout.replica.axes
+    update = shard_messages(layout.update, unused_axes(specs, layout.inner_sizes))
+    update = layout.shard_map_for_tracing(update, (specs, state.specs, specs), (specs, state.specs))
+    inner_axes = tuple(layout.inner_sizes)
     return collective_operand_bytes(update, like, state.like, like, level=level, inner_axes=inner_axes)
 
 
@@ -51,9 +55,9 @@ def from_jaxpr(layout: StepLayout, num_workers: int) -> WireBytes:
         dense_total_bytes=float32_all_reduce_bytes(layout.params_like, num_workers),
         density=float("nan"),
     )
-    if layout.replica is None:
-        return per_device
-    return scale_to_worker(per_device, layout.replica.devices, layout.params_like, num_workers)
+    return scale_to_worker(
+        per_device, math.prod(layout.inner_sizes.values()), layout.params_like, num_workers
+    )
 
 
 def collective_operand_bytes(

@@ -7,9 +7,10 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
+from _scape_common.collectives.hierarchical import shard_messages
 from _scape_common.mesh.replica import restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
-from _scape_common.typing import Batch, OptState, Params, PyTree
+from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
 from scape_jax._core.density import Level
 from scape_jax._core.varying import axis_tuple
 from scape_jax._scape.telemetry import telemetry
@@ -65,8 +66,10 @@ def _make_update_fn(
                 step, (replica.specs, state, replica.specs, replicated), (replica.specs, state, replicated)
             )
 
-    def update(*args: Any) -> Any:
-        params, opt_state, metrics = step(*args)
+    def update(params: Params, opt_state: OptState, grads: Grads, loss: jax.Array) -> Any:
+        if axes := layout.replica_axes:
+            grads, loss = jax.lax.pmean((grads, loss), axes)
+        params, opt_state, metrics = shard_messages(step, axes)(params, opt_state, grads, loss)
         return params, opt_state, metrics | (telemetry_fn(opt_state) if with_telemetry else {})
 
     return update
@@ -76,17 +79,16 @@ def _shard_map_worker_step(
     loss_fn: Callable[..., Any], layout: StepLayout, update: Callable[..., Any], **options: Any
 ) -> Callable[..., Any]:
     """Maps `worker_step` over the workers, and leaves the partitioning inside a worker to XLA."""
-    replicated, batch = PartitionSpec(), PartitionSpec(layout.axis_name)
+    workers = axis_tuple(layout.axis_name)
+    batch_axes = (*workers, *layout.replica_axes) if layout.replica_axes else layout.axis_name
+    replicated, batch = PartitionSpec(), PartitionSpec(batch_axes)
     state, replica = layout.state.specs, layout.replica
     options["frozen"] = layout.frozen
-    step = functools.partial(
-        worker_step, loss_fn, layout.tx, update, layout.axis_name, layout.on_host, **options
-    )
+    step = functools.partial(worker_step, loss_fn, layout.tx, update, batch_axes, layout.on_host, **options)
     if replica is None:
         return layout.shard_map(
             step, (replicated, state, replicated, batch), (replicated, state, replicated, replicated)
         )
-    workers = axis_tuple(layout.axis_name)
     worker_specs = restrict_specs(state, workers)
     return shard_map_any_mesh(
         step,

@@ -53,6 +53,7 @@ class StepLayout:
       mesh: their devices.
       offload: whether buffers are kept in host memory between steps.
       replica: how the parameters are sharded over the devices of a worker, if it has several; else None.
+      replica_axes: the axes over which a worker's devices each hold all parameters, and average their gradients densely.
       param_specs: PartitionSpecs, a tree like the parameters.
       frozen: for each parameter whether the optimizer makes no use of its gradient; known once `state` is.
     """
@@ -65,10 +66,11 @@ class StepLayout:
         axis_name: AxisName,
         param_specs: Specs,
         offload: bool,
+        replica_axes: tuple[str, ...] = (),
     ):
         mesh = device_mesh(workers)
         self.workers, self.mesh, self.axis_name, self.offload = workers, mesh, axis_name, offload
-        self._tx = tx
+        self._tx, self.replica_axes = tx, replica_axes
         self._axes = axis_tuple(axis_name)
         self._sharded: Any = getattr(tx, "sharded", None)
         self._input_structs = jax.tree.map(
@@ -98,6 +100,11 @@ class StepLayout:
         """Places the parameters on the mesh, cast to the working copy's dtype if the master weights are sharded."""
         params = self.place(params)
         return params if self._sharded is None else self._sharded.copy(params)
+
+    @property
+    def inner_sizes(self) -> dict[str, int]:
+        """Returns the sizes of the mesh axes inside a worker."""
+        return self.replica.sizes if self.replica else {a: self.mesh.shape[a] for a in self.replica_axes}
 
     @property
     def parts(self) -> Parts | None:

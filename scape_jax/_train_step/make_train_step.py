@@ -24,6 +24,7 @@ def make_train_step(
     param_specs: Specs = None,
     wrt: Filter = None,
     has_aux: bool = False,
+    replica_axis: AxisName = None,
 ) -> TrainStep:
     """Builds a jitted data-parallel training step for a transformation that exchanges gradients itself.
 
@@ -50,6 +51,8 @@ def make_train_step(
         variables of flax.linen; None: the whole tree.
       has_aux: loss_fn returns (loss, a dict). Scalars in it are averaged as the loss is and become metrics. With `wrt`, what
         has the name of another entry of the model is its new value.
+      replica_axis: the mesh axis of the devices inside a node. They share the worker's batch, all-reduce their gradients
+        densely once a step, and each send one shard of the worker's messages. The state does not depend on their number.
 
     The non-trainable state is synchronized after each step: floating-point arrays are averaged, and everything else is taken
     from worker 0. Its PRNG keys differ for each worker, step and micro-batch. They belong to the model, so a run that
@@ -82,4 +85,6 @@ def make_train_step(
       >>> "noise" in metrics
       True
     """
-    return TrainStep(loss_fn, tx, mesh, axis_name, accumulate, telemetry, offload, param_specs, wrt, has_aux)
+    return TrainStep(
+        loss_fn, tx, mesh, axis_name, accumulate, telemetry, offload, param_specs, wrt, has_aux, replica_axis
+    )

@@ -46,7 +46,7 @@ def on_parts(tx: Optimizer, replica: devices.Replica) -> Optimizer:
 
     def wire(params: Params, *, num_workers: int, step: int | None = None) -> Any:
         per_device = tx.wire(replica.part(params), num_workers=num_workers, step=step)
-        return scale_to_worker(per_device, replica.devices, params, num_workers)
+        return scale_to_worker(per_device, devices.count_messages(replica), params, num_workers)
 
     optimizer = Optimizer(tx.init, map_over_shards(tx.update))
     optimizer.apply = None if tx.apply is None else map_over_shards(tx.apply)

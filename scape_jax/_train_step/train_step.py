@@ -23,6 +23,7 @@ from scape_jax._core.density import Level
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes
 from scape_jax._optax import diagnostics
+from scape_jax._optax.node_traffic import warn_if_devices_repeat
 from scape_jax._optax.preflight import check_equal_on_workers
 from scape_jax._train_step import bytes_sent
 from scape_jax._train_step.jit_step import jit_train_step
@@ -53,6 +54,7 @@ class TrainStep:
         param_specs: Specs,
         wrt: Filter = None,
         has_aux: bool = False,
+        replica_axis: AxisName = None,
     ):
         names, mesh = axis_tuple(axis_name), resolve_mesh(mesh, axis_name)
         missing = [n for n in names if n not in mesh.axis_names]
@@ -61,6 +63,13 @@ class TrainStep:
                 f"axis_name must name the workers' axis of the mesh, got {(*missing, axis_name)[0]!r}; the "
                 f"mesh has {tuple(mesh.axis_names)}. Use one of these; one worker is an axis of size 1."
             )
+        self._replica_axes, others = axis_tuple(replica_axis), [a for a in mesh.axis_names if a not in names]
+        if not set(self._replica_axes) <= set(others) or (replica_axis and param_specs is not None):
+            raise ValueError(
+                f"replica_axis must name one of the mesh's axes inside a worker, {others}, and excludes param_specs, got "
+                f"{replica_axis!r}. Leave it out for workers of one device, or for sharded parameters."
+            )
+        self._batch_shards = int(np.prod([mesh.shape[a] for a in (*names, *self._replica_axes)]))
         check_integer("accumulate", accumulate, 1, "1 is no accumulation.")
         check_unshared(mesh, "param_specs", param_specs is not None)
         check_unshared(mesh, "a second axis of the mesh", len(mesh.axis_names) > 1)
@@ -105,6 +114,7 @@ class TrainStep:
         if layout is not self._layout:
             self._reset_layout(layout)
         specs = layout.state.specs
+        warn_if_devices_repeat(self.mesh, axis_tuple(self.axis_name), layout.inner_sizes)
         diagnostics.warn_if_unsharding(params, layout.param_specs)
         if self._sharded is None:
             diagnostics.warn_if_updates_underflow(params, getattr(layout.tx, "learning_rate", None))
@@ -246,7 +256,7 @@ class TrainStep:
           >>> lowered.compile().memory_analysis().argument_size_in_bytes > 0
           True
         """
-        check_batch(batch, self.num_workers, self.accumulate)
+        check_batch(batch, self._batch_shards, self.accumulate)
         params, rest = partition_model(params, self._wrt)
         layout, opt_state = self._validate_against_layout(params, opt_state)
         level = getattr(layout.tx, "final_level", 0) if final else 0
@@ -290,7 +300,15 @@ class TrainStep:
         """Returns the layout for these parameters. The first one is kept until `init` gets another model."""
         if self._layout is not None and self._layout.matches_params(params):
             return self._layout
-        layout = StepLayout(params, self.tx, self.workers, self.axis_name, self._param_specs, self._offload)
+        layout = StepLayout(
+            params,
+            self.tx,
+            self.workers,
+            self.axis_name,
+            self._param_specs,
+            self._offload,
+            self._replica_axes,
+        )
         self._layout = self._layout or layout
         return layout
 
@@ -314,7 +332,7 @@ class TrainStep:
         self, params: Params, opt_state: OptState, batch: Batch
     ) -> tuple[Any, Any, Rest, Any]:
         """Validates and places the step's inputs, and returns (trainable parameters, state, rest of the model, batch)."""
-        check_batch(batch, self.num_workers, self.accumulate)
+        check_batch(batch, self._batch_shards, self.accumulate)
         # A loss function may check a batch whose values are on the host, since compiled code cannot raise an error.
         check_on_host = getattr(self._loss_fn, "batch_on_host", None)
         if check_on_host is not None:
