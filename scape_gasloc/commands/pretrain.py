@@ -29,6 +29,7 @@ import os
 import sys
 import time
 import traceback
+import warnings
 from collections.abc import Callable
 
 import jax
@@ -36,6 +37,7 @@ from rich.console import Console
 from rich.table import Table
 
 from _scape_common.legacy import legacy_getattr
+from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place, place
@@ -46,7 +48,7 @@ from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._unused_settings import unused_settings
-from scape_gasloc.config.presets import PRESETS
+from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
 from scape_gasloc.distributed._group import Flags, describe
@@ -60,6 +62,7 @@ from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
+from scape_gasloc.train._nodes import lay_out_by_node
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.summary import worse_warning
 
@@ -71,6 +74,7 @@ __getattr__ = legacy_getattr(__name__)
 def main(arguments: list[str] | None = None) -> int:
     """Trains and prints a summary; returns the exit code."""
     print_anywhere()
+    warnings.filterwarnings("ignore", FLAT_MESH)  # the run says the same with its own flags
     os.umask(os.umask(0) | 0o002)  # the files of a run must not be writable by everyone
     try:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
@@ -86,7 +90,7 @@ def main(arguments: list[str] | None = None) -> int:
             return 2
         config, processes = _join(config, resumed, rest, flags, start_secs)
         if not resumed:
-            config = _finetuning.set_up_data(config, chosen, processes)
+            config = _lay_out(_finetuning.set_up_data(config, chosen, processes), rest, processes)
         else:
             config = _finetuning.configure_resume(config, resumed)
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
@@ -221,6 +225,18 @@ def _warn_of_unused(config: settings.Config, arguments: list[str]) -> None:
     in_file = settings.read_values(options.config_file) if options.config_file else {}
     for warning in unused_settings(config, _settings.given_keys(flags, in_file)):
         print(f"WARNING: {warning}", flush=True)
+
+
+def _lay_out(config: settings.Config, arguments: list[str], processes: int) -> settings.Config:
+    """Makes each node of a new run one worker, unless the arguments give a mesh or name a paper's recipe."""
+    options, flags = _split_arguments(arguments)
+    if processes == 1 or options.config in _PAPER_RECIPES:
+        return config
+    chosen = _settings.explicit_keys(
+        flags, settings.read_values(options.config_file) if options.config_file else {}
+    )
+    picks_batch = options.config == _settings.FINETUNE and "data.global_batch" not in chosen
+    return lay_out_by_node(config, chosen, processes, picks_batch)
 
 
 def _silence_native_stdout() -> None:

@@ -35,7 +35,7 @@ from scape_gasloc.config._swarm_section import SwarmConfig
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
-FSDP_AXIS, TENSOR_AXIS = "fsdp", "tensor"  # inside a worker of AXIS_NAME
+REPLICA_AXIS, FSDP_AXIS, TENSOR_AXIS = "replicas", "fsdp", "tensor"  # inside a worker of AXIS_NAME
 
 
 @dataclasses.dataclass(frozen=True)
@@ -107,7 +107,7 @@ class Config(Settings):
         shards = self.mesh.batch_parts * accumulate
         if min(shards, accumulate, batch) < 1:  # noted by their sections
             return
-        factors = {f"mesh.{key}": getattr(self.mesh, key) for key in ("worker", "data", "fsdp")}
+        factors = {f"mesh.{key}": getattr(self.mesh, key) for key in ("worker", "data", "replicas", "fsdp")}
         factors = {key: n for key, n in factors.items() if n > 1 or key == "mesh.data"}
         factors["data.accumulate"] = accumulate
         require(
@@ -133,6 +133,11 @@ class Config(Settings):
 
     def _check_rounds(self) -> None:
         outer, workers = self.outer, self.mesh.worker
+        require(
+            self.mesh.replicas <= 1,
+            f"mesh.replicas must be 1 in rounds, where a node is an island, got {self.mesh.replicas}. Set it to 1, "
+            "and give the nodes as --mesh.worker and the devices of each as --mesh.data.",
+        )
         require(
             not self.optimizer.sharded,
             f"optimizer.sharded must be left out with outer.name {outer.name}, got {self.optimizer.sharded}. It works where "

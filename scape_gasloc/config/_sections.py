@@ -182,6 +182,9 @@ class MeshConfig(Settings):
     together: bool | None = None
     """Let the workers of a device compute their gradients at once instead of in turns: for models too small to fill it.
     That needs the activations of all. None does so for small models without rounds on a CPU."""
+    replicas: int = 1
+    """Number of devices of a worker that each hold the whole model, such as the GPUs of a node. They average their gradients
+    densely, and share the sending of the worker's messages. New runs on several nodes set it unless you give a mesh."""
 
     @property
     def workers(self) -> int:
@@ -189,22 +192,28 @@ class MeshConfig(Settings):
 
     @property
     def devices_of_worker(self) -> int:
+        """Returns the number of devices over which one copy of the model is sharded."""
         return self.fsdp * self.tensor
 
     @property
     def devices(self) -> int:
         """Returns the number of devices needed if no workers share one."""
-        return self.workers * self.devices_of_worker
+        return self.workers * self.replicas * self.devices_of_worker
 
     @property
     def batch_parts(self) -> int:
         """Returns the number of shards of a global batch."""
-        return self.worker * self.data * self.fsdp
+        return self.worker * self.data * self.replicas * self.fsdp
 
     def check(self) -> None:
         hint = "1 leaves a worker's parameters unsharded."
         self._require_min(1, data="1 is a single worker.", worker="1 is a single island.")
-        self._require_min(1, fsdp=hint, tensor=hint)
+        self._require_min(1, fsdp=hint, tensor=hint, replicas="1 is one copy of the model in a worker.")
+        require(
+            self.replicas <= 1 or self.devices_of_worker <= 1,
+            f"mesh.replicas must be 1 with mesh.fsdp or mesh.tensor above 1, got {self.replicas}. Use --mesh.replicas 1 "
+            f"--mesh.fsdp {self.fsdp * self.replicas}.",
+        )
         self._require_min(0, workers_per_device="0 chooses by the devices at hand.")
 
 

@@ -218,6 +218,8 @@ _STARTERS = (demo, scape_demo, gasloc_demo, tiny, finetune)
 _SCAPE_MODELS = (gpt345m, llama500m, llama500m_compressed, llama500m_whitened, llama500m_onebit, llama1p8b)
 _FINEWEB_MODELS = (llama134m, llama551m, gasloc134m, gasloc551m)
 PRESETS = {f.__name__.replace("_", "-"): f for f in (*_STARTERS, *_SCAPE_MODELS, *_FINEWEB_MODELS)}
+# These keep their papers' workers on any cluster.
+_PAPER_RECIPES = ("gpt345m", "llama500m", "llama1p8b", "gasloc134m", "gasloc551m")
 # The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,

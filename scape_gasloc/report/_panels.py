@@ -46,6 +46,12 @@ PANELS = (
         unit="seconds",
     ),
     Panel(
+        "share of communication",
+        (("communication_share", "share"),),
+        "Measured if rounds time their exchange, and otherwise estimated from the link at the start. Good: below 0.1.",
+        unit="fraction of the time",
+    ),
+    Panel(
         "memory in use",
         (("memory_bytes", "memory"),),
         "Most bytes that a device has held so far; on CPUs the process. Good: level after the first steps.",
@@ -67,6 +73,7 @@ PANELS = (
             ("validation_loss", "validation of the mean"),
         ),
         "How much the workers differ. Good: a narrow band, and the mean of their parameters below all of them.",
+        needs="loss_worker_min",
         unit="nats per token",
     ),
     Panel(

@@ -22,6 +22,7 @@ from scape_gasloc._files import ABOUT, Place, on_disk, place
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
+from scape_gasloc.report._units import SHARE, communication_share
 from scape_gasloc.report.progress import amount, duration, lost, quantity, spread
 
 if TYPE_CHECKING:  # the import takes a third of a second, which a run's first step need not wait for
@@ -155,6 +156,8 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
             rows.append(("local steps of the last round", ", ".join(map(str, summary["local_steps"]))))
         if "exchange_secs" in summary:
             rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
+    if SHARE in summary:
+        rows.append(("communication, share of the time", communication_share(summary)))
     if "simulated_secs" in summary:
         rows.append(("time over the simulated links", duration(summary["simulated_secs"])))
     rows += [

@@ -1,4 +1,9 @@
-"""Formats counts, byte sizes and durations compactly."""
+"""Formats counts, byte sizes, durations and shares compactly."""
+
+from collections.abc import Mapping
+from typing import Any
+
+SHARE, ESTIMATED = "communication_share", "communication_estimated"  # in metrics.jsonl and summary.json
 
 
 def quantity(value: float) -> str:
@@ -23,3 +28,8 @@ def duration(secs: float) -> str:
     if secs >= 3600:
         return f"{secs // 3600}h{secs % 3600 // 60:02d}m"
     return f"{secs // 60}m{secs % 60:02d}s" if secs >= 60 else f"{secs}s"
+
+
+def communication_share(record: Mapping[str, Any]) -> str:
+    """Formats the share of the time that communication takes, from a record of the metrics or a summary."""
+    return f"{record[SHARE]:.0%}" + " (estimated)" * bool(record[ESTIMATED])

@@ -17,7 +17,7 @@ from rich.table import Table
 
 from scape_gasloc.report import members
 from scape_gasloc.report._terminal import console_on
-from scape_gasloc.report._units import amount, duration, quantity
+from scape_gasloc.report._units import SHARE, amount, communication_share, duration, quantity
 
 _PATIENCE_SECS = 3.0
 
@@ -84,6 +84,8 @@ class Progress:
             parts.append(f"{spread(record['local_steps'])} local steps")
         if "exchange_secs" in record:
             parts.append(f"exchange {spread(record['exchange_secs'], '.2g')} s")
+        if SHARE in record:
+            parts.append(f"communication {communication_share(record)}")
         if self.consensus_distance is not None:
             parts.append(f"consensus {self.consensus_distance:.2g}")
         left = self._secs_left(step)

@@ -135,8 +135,8 @@ class Pace:
         self._timings = [(number, *secs) for number, secs in zip(state["timed_rounds"], recent, strict=True)]
 
     def _gather(self, recent: np.ndarray) -> np.ndarray:
-        """Gathers each process's measurements and repeats them for its workers, as (W, *shape)."""
+        """Gathers each worker's measurements from its first process, as (W, *shape)."""
         if not recent.size:
             return np.zeros((self._workers, *recent.shape), recent.dtype)
         of_processes = gathered(recent[None])
-        return np.repeat(of_processes, self._workers // len(of_processes), axis=0)
+        return of_processes[np.arange(self._workers) * len(of_processes) // self._workers]

@@ -46,9 +46,9 @@ def pick_workers(config: Config, chosen: Collection[str], processes: int) -> dic
         return {"data.global_batch": mesh.batch_parts * rows} if rows else {}
     if mesh.platform in ("gpu", "tpu") or (mesh.platform == "auto" and gpu_models() and not left_out()):
         prepare_devices(processes, mesh.platform, processes=processes)
-        count = max(1, jax.device_count() // mesh.devices_of_worker)
+        count = max(1, jax.device_count() // (mesh.replicas * mesh.devices_of_worker))
     picked = {"mesh.data" if config.outer.name == "none" else "mesh.worker": count}
-    return picked | ({"data.global_batch": count * mesh.fsdp * rows} if rows else {})
+    return picked | ({"data.global_batch": count * mesh.replicas * mesh.fsdp * rows} if rows else {})
 
 
 class _Inputs(NamedTuple):
@@ -103,8 +103,9 @@ def describe(config: Config, picked: Collection[str], chosen: Collection[str], g
 
 def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
     name = config.optimizer.name
-    # A worker that is alone, or alone in its island, has nothing to compress.
-    if config.mesh.data == 1 and _OF_EXCHANGE.isdisjoint(given.chosen):
+    # A worker that is alone has nothing to compress, and neither has an island that was laid out on a node.
+    is_node = config.outer.name != "none" and "mesh.data" not in given.chosen
+    if (config.mesh.data == 1 or is_node) and _OF_EXCHANGE.isdisjoint(given.chosen):
         name = "adamw"
     elif allows_bits(given.chosen):
         return {"optimizer.name": "adamw", "optimizer.bits": 2}

@@ -12,6 +12,7 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
+from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import models
 from scape_gasloc.config._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS
@@ -58,8 +59,8 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
-# The same for `optimizer.bits` with its kernels, by tests/gpu_compile/compile_compress.py.
-_COMPRESS_BYTES = 51.0
+# The same for `optimizer.bits` with its kernels and without, by tests/gpu_compile/compile_compress.py.
+_COMPRESS_BYTES, _COMPRESS_XLA_BYTES = 51.0, 110.0
 
 
 def usable_share() -> float:
@@ -113,19 +114,26 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)
 
 
+def compression_flops(model: models.Config) -> float:
+    """Returns the FLOPs of `optimizer.bits` in a step: five products with the low-rank bases, and one at each refresh."""
+    stacks = filter(None, leaf_stacks(models.abstract_params(model)))
+    return sum(x.count * x.long * x.short * 10.5 * sum(x.ranks) for x in stacks)
+
+
 def compression_secs(device: Device, model: models.Config) -> float:
     """Estimates the seconds that `optimizer.bits` adds to a step, ignoring its small QR decompositions."""
-    stacks = filter(None, leaf_stacks(models.abstract_params(model)))
-    # Five products with the low-rank bases, and a sixth at each refresh, in full precision: at a sixteenth of the peak.
-    operations = sum(x.count * x.long * x.short * 10.5 * sum(x.ranks) for x in stacks)
-    moved = _COMPRESS_BYTES * models.num_params(model)
-    products = 16 * operations / (UTILISATION * device.flops)
-    return products + moved / (_MEMORY_SHARE * device.memory_bytes_per_sec)
+    # The kernels multiply in three passes of TF32, each at half the peak. An older card's peak is that of float32.
+    slowdown, moved = (
+        (6, _COMPRESS_BYTES) if device.capability >= MIN_CAPABILITY else (1, _COMPRESS_XLA_BYTES)
+    )
+    products = slowdown * compression_flops(model) / (UTILISATION * device.flops)
+    return products + moved * models.num_params(model) / (_MEMORY_SHARE * device.memory_bytes_per_sec)
 
 
 def whitening_secs(device: Device, model: models.Config) -> float:
     """Estimates the mean seconds that `optimizer.whiten` adds to a step."""
     cost = whitening_cost(models.abstract_params(model))
     # Products in float32 run on tensor cores at half the peak; those of the roots, in full precision, at a sixteenth.
-    products = (2 * cost.operations + 16 * cost.root_operations) / (UTILISATION * device.flops)
+    tf32, full = (2, 16) if device.capability >= MIN_CAPABILITY else (1, 1)
+    products = (tf32 * cost.operations + full * cost.root_operations) / (UTILISATION * device.flops)
     return products + cost.moved_bytes / (_MEMORY_SHARE * device.memory_bytes_per_sec)

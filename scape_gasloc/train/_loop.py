@@ -14,6 +14,7 @@ from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _last_good
+from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._hardware import mfu_per_token, peak_memory
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
 from scape_gasloc.train._replica_check import ReplicaChecker
@@ -49,9 +50,12 @@ class Loop:
             in_flight=self._method.in_flight,
             collect=self._method.collect,
             clock=self._make_link_clock(),
+            communication=CommunicationShare(self._config, run.link),
             peak_share=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
         )
         run.progress.note(startup_text(run.setup, run.folder, state))
+        if run.link:
+            run.progress.note(f"{'link':<10} {run.link}")
         if run.held.disks.are_separate:
             run.progress.note(f"the hosts do not share {run.folder}: each saves its state on its own disk")
         if state.told:

@@ -12,7 +12,8 @@ from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._shutdown import StopCoordinator
 from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
-from scape_gasloc.report.progress import Progress
+from scape_gasloc.report.progress import Progress, announced
+from scape_gasloc.train._link_probe import Link, measure_link
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.summary import resume_hint
 
@@ -27,6 +28,7 @@ class Run:
     progress: Progress
     stop: StopCoordinator
     watchdog: Watchdog
+    link: Link | None
 
     def note(self, text: str) -> None:
         """Prints a message about something that may take long, such as a compilation."""
@@ -37,7 +39,7 @@ class Run:
 def begin_run(
     setup: Setup, folder: Place, held: LockedFolder, out: TextIO | None, stack: contextlib.ExitStack
 ) -> Run:
-    """Starts the progress display, the watchdog, and the handling of signals to any process, until `stack` closes."""
+    """Starts the progress display, the watchdog and the handling of signals until `stack` closes, and measures the link."""
     config, unit, others = setup.config, setup.unit, peers()
     progress = stack.enter_context(Progress(config.run.steps, file=out))
     if setup.in_rounds:
@@ -66,7 +68,8 @@ def begin_run(
     hang = HangReporter(others, lambda: stop.passed)
     watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)
-    return Run(setup, folder, held, progress, stop, watchdog)
+    with announced("measuring the link", progress.note):
+        return Run(setup, folder, held, progress, stop, watchdog, measure_link(setup))
 
 
 @dataclasses.dataclass(frozen=True)

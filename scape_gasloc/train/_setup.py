@@ -14,6 +14,7 @@ from _scape_common.mesh.replica import is_spec
 from _scape_common.mesh.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
+from scape_gasloc.config._config import REPLICA_AXIS
 from scape_gasloc.train import preflight
 from scape_gasloc.train._sharing import devices_in_use, vmaps_workers
 from scape_gasloc.train._swarm_step import clocked_optimizer
@@ -48,7 +49,14 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
         shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
         return shared_mesh(shape, devices, together=vmaps_workers(config, devices[0].platform != "cpu"))
     islands = mesh.worker if in_rounds else None
-    return make_mesh(mesh.data, islands=islands, fsdp=mesh.fsdp, tensor=mesh.tensor, devices=devices)
+    return make_mesh(
+        mesh.data,
+        islands=islands,
+        fsdp=mesh.fsdp,
+        tensor=mesh.tensor,
+        devices=devices,
+        replicas=mesh.replicas,
+    )
 
 
 def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
@@ -69,6 +77,7 @@ def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, A
         accumulate=config.data.accumulate,
         offload=config.optimizer.offload_wanted,
         param_specs=None if division is None else models.param_specs(model, division),
+        replica_axis=REPLICA_AXIS if config.mesh.replicas > 1 else None,
     )
 
 

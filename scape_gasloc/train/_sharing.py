@@ -28,10 +28,15 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
     if mesh.workers_per_device == 1 or _needs_own_devices(config, processes):
         _check_may_share(config, processes)
         try:
-            options = {"islands": mesh.worker, "devices_of_worker": mesh.devices_of_worker}
+            options = {"islands": mesh.worker, "devices_of_worker": mesh.replicas * mesh.devices_of_worker}
             prepare_devices(mesh.data, mesh.platform, **options, processes=processes)
         except TooFewDevices as error:
             raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
+        if mesh.batch_parts % processes:
+            raise ValueError(
+                f"mesh.tensor must divide the {mesh.devices // processes} devices of a process, got {mesh.tensor}. Start "
+                "one process per node, or use --mesh.fsdp instead."
+            )
         return
     _make_cpu_devices(_cpu_device_count(config, cpu_devices or cores()))
     prepare_devices(1, mesh.platform)
@@ -136,6 +141,7 @@ def _needs_own_devices(config: Config, processes: int) -> str | None:
     reasons = {
         "several processes": processes > 1,
         "mesh.fsdp or mesh.tensor above 1": config.mesh.devices_of_worker > 1,
+        "mesh.replicas above 1": config.mesh.replicas > 1,
         "optimizer.offload on": config.optimizer.offload == "on",
         f"optimizer.implementation {implementation}": implementation not in ("auto", "xla"),
     }

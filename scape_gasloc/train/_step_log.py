@@ -15,6 +15,7 @@ import jax
 
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import Progress
+from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._link_clock import LinkClock
 from scape_gasloc.train.schedules import Schedule
 
@@ -37,9 +38,12 @@ class RunLog:
         collect: Callable[[list[dict[str, Any]]], list[dict[str, Any]]] = jax.device_get,
         peak_share: float | None = None,  # of one token a second
         clock: LinkClock | None = None,
+        communication: CommunicationShare | None = None,
     ):
         self._writer, self._progress, self._max_in_flight = writer, progress, in_flight
         self._collect, self._peak_share, self._clock = collect, peak_share, clock
+        self._communication = communication
+        self._sent: list[float] = []  # bytes of each exchange since `_mark`
         self._simulated: dict[str, float] = {}  # as of the last completed step
         self._tokens_per_step, self._schedule = tokens_per_step, schedule
         self._in_flight: collections.deque[tuple[int, dict[str, Any], float]] = collections.deque()
@@ -120,6 +124,8 @@ class RunLog:
         if self._clock is not None:
             secs = None if self._mark is None else now - self._done[1]
             self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)
+        if self._mark is not None:
+            self._sent.append(sent_bytes)
         self._done = (step, now, self._done[2] + tokens)
         self._window.append((step, measured))
         if step in self._due:
@@ -152,7 +158,7 @@ class RunLog:
         since = self._mark or self._start
         if since[0] == step:  # the first step has no other before it: its time includes the compilation
             since = self._start
-        last = dict(window[-1])
+        last, secs = dict(window[-1]), max(self._done[1] - since[1], 1e-9)
         last.pop("tokens", None)
         record = {
             "step": step,
@@ -160,7 +166,7 @@ class RunLog:
             "loss_mean": _mean_of_finite([float(measured["loss"]) for measured in window]),
             # The schedule goes by the optimizer's updates, and a skipped step makes none.
             "lr": self._schedule(int(last.pop("updates", step - int(last["skipped"]))) - 1),
-            "tokens_per_sec": (self._done[2] - since[2]) / max(self._done[1] - since[1], 1e-9),
+            "tokens_per_sec": (self._done[2] - since[2]) / secs,
             **{name: value for name, value in last.items() if name != "loss"},
             **known,
             **self._simulated,
@@ -168,9 +174,13 @@ class RunLog:
         if self._peak_share is not None:
             record["flops_utilisation"] = record["tokens_per_sec"] * self._peak_share
         record = {name: value.item() if hasattr(value, "item") else value for name, value in record.items()}
-        self._mark = self._done
+        if self._communication and self._sent:
+            record |= self._communication.metrics(record, step - since[0], secs, self._sent)
+        self._mark, self._sent = self._done, []
         self._writer.write(record)
         self._progress.update(record)
+        if self._communication and (advice := self._communication.advice(record)):
+            self._progress.note(advice)
 
 
 def _mean_of_finite(losses: list[float]) -> float:

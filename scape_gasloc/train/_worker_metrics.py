@@ -40,7 +40,9 @@ class WorkerFigures:
         """
         names, dtypes = zip(*((name, x.dtype) for name, x in window[0].items()), strict=True)
         local = np.array([[own_bits(metrics[name]) for name in names] for metrics in window], np.int32)
-        bits = gathered(np.ascontiguousarray(local.transpose(2, 0, 1)))  # (W, rounds, metrics)
+        bits = gathered(np.ascontiguousarray(local.transpose(2, 0, 1)))
+        # An island may span several processes, which all report it.
+        bits = bits[:: len(bits) // len(window[0]["loss"])]  # (W, rounds, metrics)
         records: list[dict[str, Any]] = []
         lost: set[int] = set()
         for i in range(len(window)):

@@ -12,6 +12,7 @@ import numpy as np
 from jax.sharding import AxisType, Mesh
 
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS
+from scape_gasloc.config._config import REPLICA_AXIS
 from scape_gasloc.distributed import gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
@@ -33,14 +34,15 @@ def prepare_devices(
 ) -> None:
     """Makes sure that the platform has devices for `workers` workers in each island; on a CPU they are virtual.
 
-    Each of several processes has an equal share of the islands, or of the workers if there is one island.
+    Each of several processes has an equal share of the islands, or of the workers if there is one island, or an equal
+    share of the devices of one of them.
 
     Raises:
       ValueError: there are too few devices, or those of the platform do not work.
     """
     devices = workers * islands * devices_of_worker
     size, name = (workers, "mesh.data") if islands == 1 else (islands, "mesh.worker")
-    if size % processes:
+    if size % processes and (processes % size or devices % processes):
         raise ValueError(
             f"{name} must be divisible by the processes, {processes}, got {size}. Use "
             f"{-(-size // processes) * processes}, or another number of processes."
@@ -74,7 +76,11 @@ def prepare_devices(
         fitting = f"fewer islands (--mesh.worker) for {available}"
         if islands == 1:
             possible = available // devices_of_worker
-            fitting = f"--mesh.data {possible}" if possible else "a smaller --mesh.fsdp or --mesh.tensor"
+            fitting = (
+                f"--mesh.data {possible}"
+                if possible
+                else "a smaller --mesh.replicas, --mesh.fsdp or --mesh.tensor"
+            )
         advice = f"Use {fitting}, or --mesh.platform cpu for up to {_MAX_VIRTUAL} virtual workers."
         raise TooFewDevices(_too_few_devices(workers, islands, devices_of_worker, advice))
 
@@ -115,7 +121,7 @@ def _too_few_devices(workers: int, islands: int, devices_of_worker: int, advice:
     kind, available = jax.default_backend(), len(jax.devices())
     wanted = f"mesh.data = {workers}" if islands == 1 else f"mesh.worker x mesh.data = {islands} x {workers}"
     if devices_of_worker > 1:
-        wanted += f", of {devices_of_worker} devices each (mesh.fsdp x mesh.tensor),"
+        wanted += f", of {devices_of_worker} devices each (mesh.replicas x mesh.fsdp x mesh.tensor),"
     who = "this process has" if jax.process_count() == 1 else f"the {jax.process_count()} processes have"
     return f"{wanted} needs {workers * islands * devices_of_worker} devices, {who} {available} ({kind}). {advice}"
 
@@ -128,23 +134,26 @@ def make_mesh(
     fsdp: int = 1,
     tensor: int = 1,
     devices: Sequence[jax.Device] | None = None,
+    replicas: int = 1,
 ) -> Mesh:
     """Makes a mesh over the given devices, or over the first ones of each process.
 
-    Its axes are WORKER_AXIS if there are islands, then `axis_name`, then FSDP_AXIS and TENSOR_AXIS if a worker has several
-    devices. They are Auto, because the step is written with shard_map. Neighbours in the list of devices share a worker,
-    and an island.
+    Its axes are WORKER_AXIS if there are islands, then `axis_name`, then REPLICA_AXIS, or FSDP_AXIS and TENSOR_AXIS, if a
+    worker has several devices. They are Auto, because the step is written with shard_map. Neighbours in the list of devices
+    share a worker, and an island.
     """
-    needed, processes = workers * (islands or 1) * fsdp * tensor, jax.process_count()
+    needed, processes = workers * (islands or 1) * replicas * fsdp * tensor, jax.process_count()
     if devices is None:
         by_process = [[d for d in jax.devices() if d.process_index == p] for p in range(processes)]
         if needed > processes * min(map(len, by_process)):
             advice = "Call prepare_devices before the first use of JAX."
-            raise ValueError(_too_few_devices(workers, islands or 1, fsdp * tensor, advice))
+            raise ValueError(_too_few_devices(workers, islands or 1, replicas * fsdp * tensor, advice))
         devices = [d for local in by_process for d in local[: -(-needed // processes)]][:needed]
     sizes = {axis_name: workers}
     if islands is not None:
         sizes = {WORKER_AXIS: islands, **sizes}
+    if replicas > 1:
+        sizes[REPLICA_AXIS] = replicas
     if fsdp * tensor > 1:
         sizes |= {FSDP_AXIS: fsdp, TENSOR_AXIS: tensor}
     # Not jax.make_mesh, which refuses the devices of several hosts and may reorder those of one.

@@ -45,8 +45,8 @@ class Rounds(Method):
         self._model, self._params = setup.model, models.abstract_params(setup.model)
         self._tx = setup.tx
         self._workers = config.mesh.worker
-        self._local_workers = self._workers // jax.process_count()
-        first = jax.process_index() * self._local_workers
+        self._local_workers = max(1, self._workers // jax.process_count())
+        first = jax.process_index() * self._workers // jax.process_count()
         pool = self._round.worker.outer.pool(self._workers)
         self._pace = Pace(self._outer, pool, slice(first, first + self._local_workers))
         self._metrics = WorkerFigures(setup.mesh)
@@ -71,10 +71,9 @@ class Rounds(Method):
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._compiles = note, True
         processes = jax.process_count()
-        if self._workers % processes:
+        if self._workers % processes and processes % self._workers:
             raise ValueError(
-                f"mesh.worker must be divisible by the processes, {processes}, got {self._workers}. An island lies in "
-                "one process."
+                f"mesh.worker must be divisible by the processes, {processes}, or divide them, got {self._workers}."
             )
         problem = self._outer.last_round_problem(step, self._config.run.steps)
         if problem and step < self._config.run.steps:
@@ -104,8 +103,9 @@ class Rounds(Method):
             self._note(f"the last round takes the {steps} steps that are left")
         taken, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
         batches = self._next_batches(loader, taken)
-        rows = len(batches[0]["tokens"]) // local  # of a worker in a step
-        self._left_out += (self._workers * taken - sum(self._counts)) * rows
+        rows = len(batches[0]["tokens"]) // local  # of a worker in a step, in this process
+        steps_left_out = self._workers * taken - sum(self._counts)
+        self._left_out += steps_left_out * self._config.data.global_batch // self._workers
         sharding = sharding_of_batches(self._round)
         placed = {}
         for name, like in batches[0].items():

@@ -19,8 +19,10 @@ from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
+from scape_gasloc.report._units import ESTIMATED, SHARE
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._memory import estimate_memory
+from scape_gasloc.train._nodes import flat_mesh_warning
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State
 from scape_gasloc.train.outer import growth_warning, make_outer
@@ -36,6 +38,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     title = dataclasses.replace(config.optimizer, bits=config._bits)._title
     optimizer, device = title + density, setup.mesh.devices.flat[0].device_kind
     sharding = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
+    sharding += f"({mesh.replicas} replicas) " * (mesh.replicas > 1)
     devices = f" x {sharding}{device}"
     if setup.workers_per_device > 1:
         devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
@@ -61,7 +64,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     warnings = [config.optimizer.decay_warning(), *idle_words(config)]
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
         warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
-    rows += [("WARNING", warning) for warning in warnings if warning]
+    rows += [("WARNING", warning) for warning in (*warnings, flat_mesh_warning(setup)) if warning]
     tensorboard = f", tensorboard --logdir {quoted(folder)}" if config.log.tensorboard else ""
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
@@ -160,6 +163,7 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged),
         "secs": state.totals["secs"],
         **state.simulated_time,
+        **_communication(logged),
         "parameters": setup.parameters,
         "workers": config.mesh.worker * config.mesh.data,
         **(_round_settings(config) if setup.in_rounds else {}),
@@ -171,6 +175,14 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         **final.disagreement,
         **{name: logged[-1][name] for name in _ROUNDS if name in logged[-1]},
     }
+
+
+def _communication(logged: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the median share of communication, or {} if the run ended without a link."""
+    if SHARE not in logged[-1]:
+        return {}
+    timed = [record for record in logged if SHARE in record]
+    return {SHARE: statistics.median(x[SHARE] for x in timed), ESTIMATED: any(x[ESTIMATED] for x in timed)}
 
 
 def _round_settings(config: Config) -> dict[str, Any]:

@@ -1,0 +1,94 @@
+"""Computes the share of a run's time that goes to communication, and names the setting that would lower it."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from scape_gasloc import models
+from scape_gasloc.config import Config
+from scape_gasloc.report._units import ESTIMATED, SHARE
+from scape_gasloc.train._link_probe import Link
+from scape_gasloc.train.optimizers import density_warmup_steps
+from scape_jax._compress.layout import sent_bytes
+
+_NOTABLE_SHARE = 0.2
+_WORTHWHILE_GAIN = 0.1  # share of a step that fewer bits must save, since compression takes time too
+_LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may distort one
+
+
+class CommunicationShare:
+    """Adds the share to the records of a run with several processes, or in a swarm.
+
+    Timed rounds measure it, with the wait for slower workers. Other exchanges are part of one program with the
+    computation, so their time is estimated from the measured `link`.
+    """
+
+    def __init__(self, config: Config, link: Link | None):
+        self._config, self._link = config, link
+        self._notable_lines, self._has_advised = 0, False
+
+    def metrics(
+        self, record: Mapping[str, Any], steps: int, secs: float, sent: list[float]
+    ) -> dict[str, Any]:
+        """Returns the share for a record of `steps` steps in `secs`, whose exchanges sent these bytes."""
+        if "exchange_secs" in record and (self._link or self._config.swarm.is_on):
+            exchange, local = np.sum(record["exchange_secs"]), np.sum(record["local_secs"])
+            return {SHARE: float(exchange / (exchange + local)), ESTIMATED: False}
+        if self._link is None:
+            return {}
+        exposed = sum(map(self._link.exchange_secs, sent))
+        if (
+            jax.default_backend() != "cpu"
+        ):  # the delayed steps run beside the exchange, and the others fill the rest
+            delayed = self._config.outer.delay * len(sent)
+            exposed -= delayed * max(0.0, secs - exposed) / (steps - delayed)
+        return {SHARE: float(np.clip(exposed / secs, 0, 1)), ESTIMATED: True}
+
+    def advice(self, record: Mapping[str, Any]) -> str | None:
+        """Returns a line of advice, once, when communication keeps taking a notable share."""
+        config, share = self._config, record.get(SHARE, 0.0)
+        warms_up = config.optimizer.has_density and record["step"] <= density_warmup_steps(config)
+        self._notable_lines = self._notable_lines + 1 if share >= _NOTABLE_SHARE and not warms_up else 0
+        if self._has_advised or self._notable_lines < _LINES_BEFORE_ADVICE:
+            return None
+        self._has_advised = True
+        remedy = (
+            self._remedy_for_steps(record) if config.outer.name == "none" else self._remedy_for_rounds(record)
+        )
+        return f"Communication takes {'about ' * record[ESTIMATED]}{share:.0%} of the time. {remedy}"
+
+    def _remedy_for_steps(self, record: Mapping[str, Any]) -> str:
+        config, optimizer, link, sent = self._config, self._config.optimizer, self._link, record["wire_bytes"]
+        assert link is not None
+
+        def gain(fewer_bytes: float) -> float:
+            return record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
+
+        if not optimizer._spec.compresses:
+            bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())
+            saved = gain(sent_bytes(params, config.mesh.data, bits=bits).total_bytes)
+            if saved >= _WORTHWHILE_GAIN:
+                dtype = " --optimizer.payload_dtype float32" * (optimizer.payload_dtype != "float32")
+                return f"Stop the run and resume it with --optimizer.bits {bits}{dtype} to save up to {saved:.0%}."
+        elif optimizer.has_density and optimizer.density >= 0.1 and gain(sent / 4) >= _WORTHWHILE_GAIN:
+            return f"A new run with --optimizer.density {optimizer.density / 4:g} would send less."
+        data = config.data
+        return (
+            f"A new run with --data.global_batch {2 * data.global_batch} --data.accumulate {2 * data.accumulate} would "
+            "exchange half as often per token. The command plan shows whether local steps would be faster still."
+        )
+
+    def _remedy_for_rounds(self, record: Mapping[str, Any]) -> str:
+        outer, local = self._config.outer, record.get("local_secs", [0.0])
+        can_adapt = isinstance(outer.local_steps, int) and outer.local_steps > 1 and not outer.adapt
+        if can_adapt and max(local) - min(local) > min(record.get("exchange_secs", [0.0])):
+            return (
+                "Most of that is the wait for slower workers, which a new run with --outer.adapt True avoids."
+            )
+        if outer.payload_dtype in ("float32", "bfloat16"):
+            dtype = "int4" if outer.name == "diloco" else "int8"
+            return f"A new run with --outer.payload_dtype {dtype} would send less."
+        name = "--outer.name local_dadam " * (outer.name == "dadam")
+        return f"A new run with {name}--outer.local_steps {2 * outer.steps_per_round} would exchange half as often."

@@ -1,0 +1,96 @@
+"""Lays out a run on several nodes so that each node is one worker, and its link carries one worker's messages."""
+
+import itertools
+import socket
+from collections.abc import Collection
+from pathlib import Path
+
+import jax
+
+from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
+from _scape_common.mesh.shared_mesh import largest_divisor
+from scape_gasloc import models
+from scape_gasloc.config import Config, update
+from scape_gasloc.distributed import gpu_models
+from scape_gasloc.distributed._host_collectives import of_all
+from scape_gasloc.train._memory import as_flags
+from scape_gasloc.train._setup import Setup
+from scape_gasloc.train.mesh import left_out, prepare_devices
+from scape_jax._optax.node_traffic import flat_mesh_factor
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_LAYOUT = {f"mesh.{key}" for key in ("data", "worker", "replicas", "fsdp", "tensor", "workers_per_device")}
+
+
+def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
+    """Returns the settings that make each node, with `per_node` copies of the model, one worker or one island."""
+    if in_rounds:
+        return {"mesh.worker": nodes, "mesh.data": per_node, "mesh.replicas": 1}
+    return {"mesh.worker": 1, "mesh.data": nodes, "mesh.replicas": per_node}
+
+
+def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, picks_batch: bool) -> Config:
+    """Returns a new run's config with one worker per node, unless the user's `chosen` settings fix its workers.
+
+    It uses all devices if the batch divides over them. All processes call it before `prepare_for`.
+    """
+    is_per_worker = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
+    is_fixed = (
+        is_per_worker or config.optimizer.sharded or config.swarm.is_on or not _LAYOUT.isdisjoint(chosen)
+    )
+    if is_fixed or processes == 1 or config.mesh.platform == "tpu" or (nodes := _count_hosts()) == 1:
+        return config
+    data = config.data
+    for devices in (_count_devices(config, processes), config.mesh.devices):
+        batch = devices * data.accumulate if picks_batch else data.global_batch
+        accumulate = data.accumulate
+        if "data.accumulate" not in chosen and not picks_batch:
+            # A micro-batch must not outgrow the configuration's, which fits its devices.
+            rows, most = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
+            accumulate = rows // largest_divisor(rows, most)
+        if devices % processes == 0 and batch % (devices * accumulate) == 0:
+            layout = node_layout(nodes, devices // nodes, config.outer.name != "none")
+            return update(config, layout | {"data.global_batch": batch, "data.accumulate": accumulate})
+    return config
+
+
+def _count_hosts() -> int:
+    """Returns the number of hosts, or 1 unless each has equally many processes with consecutive ranks."""
+    hosts = of_all("host", _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname())
+    sizes = [len(list(ranks)) for _, ranks in itertools.groupby(hosts)]
+    return len(sizes) if len(sizes) == len(set(hosts)) and len(set(sizes)) == 1 else 1
+
+
+def _count_devices(config: Config, processes: int) -> int:
+    """Returns the number of GPUs, or of the virtual CPU devices that JAX's or else the run's settings ask for."""
+    platform = config.mesh.platform
+    if platform == "gpu" or (platform == "auto" and gpu_models() and not left_out()):
+        prepare_devices(processes, platform, processes=processes)
+        return jax.device_count()
+    return (
+        processes * jax.config.jax_num_cpu_devices
+        if jax.config.jax_num_cpu_devices > 0
+        else config.mesh.devices
+    )
+
+
+def flat_mesh_warning(setup: Setup) -> str | None:
+    """Returns a warning with better flags if the workers of a node send more over its link than one worker would."""
+    config, mesh = setup.config, setup.config.mesh
+    workers, nodes = config.linked_workers, count_nodes(setup.mesh, setup.mesh.axis_names[:1])
+    if not 1 < nodes < workers or workers % nodes:
+        return None
+    if setup.in_rounds:
+        is_wasteful = config.outer.has_residual or not setup.step.worker.outer.pool(workers).all_reduce
+    else:
+        is_wasteful = bool(flat_mesh_factor(setup.tx, models.abstract_params(setup.model), workers, nodes))
+    if not is_wasteful:
+        return None
+    outer, inner = (
+        ("worker", "data") if setup.in_rounds else ("data", "fsdp" if setup.division else "replicas")
+    )
+    flags = as_flags({f"mesh.{outer}": nodes, f"mesh.{inner}": getattr(mesh, inner) * workers // nodes})
+    return (
+        f"{FLAT_MESH}: {workers // nodes} workers of each node send their own messages over it. Start with {flags}, and "
+        "give the processes of a node consecutive ranks."
+    )
