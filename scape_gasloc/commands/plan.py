@@ -1,6 +1,6 @@
-"""Predicts the step time and the memory of a run, with its configured method and with others, and recommends one.
+"""Predicts the time and the memory of a run, and prints the command that reaches its loss soonest.
 
-    scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 400gbit
+    scape-gasloc plan --config llama1p8b --workers 64 --nodes 16 --bandwidth 400gbit
     scape-gasloc plan --config llama1p8b --workers 64 --bandwidth 25gbit --tokens-per-sec 9000 --optimizer.density 0.01
     scape-gasloc plan --config finetune --checkpoint.parameters_from HuggingFaceTB/SmolLM2-360M --device rtx4090
     scape-gasloc plan --config llama500m --workers 64 --bandwidth 100gbit --latency 5us --curve --out runs/plan
@@ -14,7 +14,6 @@ Exit codes: 0 done; 2 wrong settings; 130 after Ctrl-C.
 
 import contextlib
 import dataclasses
-import functools
 import io
 import json
 import pathlib
@@ -37,7 +36,8 @@ from scape_gasloc._shell_commands import here
 from scape_gasloc.commands import _finetuning, _settings, pretrain
 from scape_gasloc.commands._cli import print_anywhere, program, with_paths
 from scape_gasloc.commands._flag_values import respelled
-from scape_gasloc.commands._plan_memory import Changes, advice, has_room
+from scape_gasloc.commands._plan_candidates import ALONE, Search
+from scape_gasloc.commands._plan_memory import Changes, advice
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
@@ -49,6 +49,7 @@ from scape_gasloc.simulate import Network, compare
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
+from scape_gasloc.simulate._time_to_loss import Candidate, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
 from scape_gasloc.train._memory import as_flags, estimate_memory
@@ -60,8 +61,10 @@ class Settings:
 
     workers: int | None = None
     """Number of workers: --mesh.data, or in rounds --mesh.worker. The default is that of the settings."""
+    nodes: int | None = None
+    """Number of machines over which the workers are spread. By default each worker has its own, and its own link."""
     bandwidth: str | None = None
-    """Bandwidth of each worker's link, such as 100mbit or 400gbit."""
+    """Bandwidth of each node's link, such as 100mbit or 400gbit."""
     latency: str = "5us"
     """Latency of a message, such as 5us or 20ms."""
     tokens_per_sec: float | None = None
@@ -75,7 +78,7 @@ class Settings:
     densities: tuple[float, ...] = (0.1, 0.01)
     """Densities of SCAPE to compare."""
     local_steps: int | None = None
-    """Steps of a round of DiLoCo and GASLoC. The default is that of the configuration, or 30."""
+    """Steps of a round of DiLoCo and GASLoC. By default the advice tries several."""
     compile: bool = False
     """Also show the memory that XLA plans for H100s. Compiling takes a minute, and needs no GPU."""
     curve: bool = False
@@ -104,7 +107,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.curve:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
-        planned, alternatives = plan.predict_configured(), [plan.predict(method) for method in methods]
+        planned, alternatives = plan.predict_configured(), list(map(plan.by_node().predict, methods))
+        candidates = _find_candidates(arguments, plan, added)
         memory = list(_memory_text(arguments, options, config, added))
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)
@@ -112,32 +116,58 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     for warning in idle_words(config):
         console.print(f"WARNING: {warning}", soft_wrap=True)
-    room_for = functools.partial(has_room, config, _gpu_spec(options) or DEVICES["gh200"])
-    chosen, reason = planning.recommend(alternatives, config.optimizer, room_for)
     devices = f" on {config.mesh.devices} devices" * (config.mesh.devices != plan.workers)
+    if plan.num_links < plan.workers:
+        devices += f" in {plan.nodes} nodes, which the other methods take as workers"
     name = config.checkpoint.parameters_from or config.model.preset
     text = (
         f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers{devices}, "
         f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
         f"{plan.local_steps} steps.",
         f"Assumed: {assumed}.",
-        f"Take {chosen.method}, {reason}. Times do not show the loss: with fewer entries or exchanges, more steps are "
-        "needed.",
+        *_advice_text(candidates, plan.num_links),
     )
+    if candidates:
+        title = f"Time to the loss of {config.run.steps:,} dense steps. Extra steps are those that small models needed."
+        show(title, report.CANDIDATE_COLUMNS, report.candidate_rows(candidates), console)
+    for line in (text[1], *planning.swarm_advice(plan, planned), *memory, "", *text[2:], ""):
+        console.print(line, soft_wrap=True, markup=False)
     show(text[0], report.COLUMNS, report.plan_rows([planned, *alternatives]), console)
-    for line in (*text[1:], *planning.swarm_advice(plan, planned), *memory):
-        console.print(line, soft_wrap=True)
     if options.paper:
         show(report.PAPER, report.PAPER_COLUMNS, report.paper_rows(), console)
         console.print(paper.explanation())
     if options.curve:
         report.write_scaling(
-            options.out, plan, [planned, *alternatives], text, workers=sorted(options.curve_workers),
+            options.out, plan.by_node(), [planned, *alternatives], text, workers=sorted(options.curve_workers),
             title=f"{name}, {options.bandwidth} links (predicted)", with_paper=options.paper,
             command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
         )  # fmt: skip
         console.print(f"scaling.md, scaling.json, scaling.png: {options.out}", soft_wrap=True)
     return 0
+
+
+def _find_candidates(arguments: Sequence[str], plan: planning.Plan, added: Changes) -> list[Candidate]:
+    """Returns the runs to choose from, or none if the planned run uses no link."""
+    options, rest = _split_arguments(arguments)
+    if plan.num_links == 1 or plan.config.mesh.workers_per_device > 1:
+        return []
+    return Search(
+        plan, [*rest, *as_flags(added).split()], _gpu_spec(options), options.local_steps
+    ).candidates()
+
+
+def _advice_text(candidates: Sequence[Candidate], nodes: int) -> list[str]:
+    if not candidates:
+        return []
+    best = fastest(candidates)
+    where = (
+        f"Start this on each of the {nodes} machines. Without srun or mpirun, add --coordinator HOST:PORT --processes "
+        f"{nodes} --process RANK."
+    )
+    if best.name == ALONE:
+        where = f"On this link {nodes} machines are no faster than one, so start this on one machine alone."
+    command = f"{here('scape-gasloc train')} {shlex.join(best.arguments)}"
+    return [f"Take {best.name}, which needs {report.total_time(best)}. {where}", f"    {command}"]
 
 
 def _memory_text(
@@ -183,8 +213,8 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
     return _parse(arguments)[:2]
 
 
-def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes]:
-    """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
+def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
+    """Separates the plan's options from the arguments of `train`."""
     options, rest = tyro.cli(
         Settings, args=respelled(Settings, arguments), prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}. Devices: {', '.join(DEVICES)}.",
@@ -193,19 +223,25 @@ def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes
         raise ValueError(f"--workers must be at least 1, got {options.workers}. One worker sends nothing.")
     if not any(word.startswith(("--config", "--resume")) for word in rest):
         rest = ["--config", "llama1p8b", *rest]
+    return options, rest
+
+
+def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes]:
+    """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
+    options, rest = _split_arguments(arguments)
     gpu, added = _gpu_spec(options) or DEVICES["gh200"], Changes()
 
     def worker_flags(base: settings.Config, flags: list[str]) -> list[str]:
         """Returns flags that set the worker count and fit the batch to it, unless `finetune` has yet to pick the batch."""
         now, chosen = lambda key: _settings.peek_setting(base, flags, key), _settings.explicit_keys(flags, {})
         key, other = ("mesh.data", "mesh.worker")[:: 1 if now("outer.name") == "none" else -1]
-        workers = options.workers or now(key)
+        workers = options.workers or max(now(key), options.nodes or 1)
         wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
         # The workers of a configuration without rounds would each become an island of that size.
         adds_rounds = key == "mesh.worker" and base.outer.name == "none"
         is_island = options.workers and adds_rounds and other not in chosen
         wanted[other] = 1 if is_island else now(other)
-        shards = max(1, workers * wanted[other] * now("mesh.fsdp"))
+        shards = max(1, workers * wanted[other] * now("mesh.replicas") * now("mesh.fsdp"))
         shards *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
         rows = -(-now("data.global_batch") // shards)
         if rows > 0 and now("data.global_batch") != _settings._PLACEHOLDER_BATCH:
@@ -249,10 +285,10 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
     bits = parse_bandwidth(options.bandwidth or "1gbit")  # which a single worker does not use
     network = Network(upload_bits=bits, upload_latency_secs=parse_latency(options.latency))
     plan = planning.Plan(config=config, workers=workers, network=network, token_secs=token_secs,
-                         device=device, local_steps=local_steps)  # fmt: skip
+                         device=device, local_steps=local_steps, nodes=options.nodes, card=_gpu_spec(options))  # fmt: skip
     links = (
         f"links of {options.bandwidth} of payload both ways, {options.latency} a message, rings; the all-reduce starts "
-        "after the backward pass, masks are gathered beside it"
+        "after the backward pass, masks are gathered beside it, and exchanges inside a node take no time"
     )
     return plan, f"{speed}; {links}" if options.bandwidth else speed
 
@@ -260,6 +296,11 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
 def _validate_options(options: Settings, workers: int, local_steps: int, delay: int) -> None:
     if options.bandwidth is None and (workers > 1 or options.curve):
         raise ValueError("--bandwidth must be given for several workers, for example --bandwidth 400gbit.")
+    if options.nodes is not None and (options.nodes < 2 or workers % options.nodes):
+        raise ValueError(
+            f"--nodes must be at least 2 and divide the {workers} --workers, got {options.nodes}. For one machine leave it "
+            "out, and give the --bandwidth between its devices."
+        )
     if options.curve and (not options.curve_workers or min(options.curve_workers) < 1):
         raise ValueError(
             f"--curve-workers must be numbers >= 1, got {options.curve_workers}. Typical: 4 64 1024."

@@ -1,15 +1,15 @@
-"""Plans a run: the time of a step by its method and by alternatives, which of them to take, and how they scale."""
+"""Plans a run: the time of a step by its method and by alternatives, and how they scale."""
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
 import jax.numpy as jnp
 import numpy as np
 
 from scape_gasloc import models
-from scape_gasloc.config import Config, OptimizerConfig
+from scape_gasloc.config import Config
 from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
@@ -18,9 +18,11 @@ from scape_gasloc.train import _hardware
 from scape_gasloc.train._hardware import Device, update_secs
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import make_outer
+from scape_jax._optax.node_traffic import node_bytes
 
 DENSE = METHODS["adams"]  # the others are compared with it
-TOLERATED = 0.1  # share of exposed communication in a step below which there is little left to gain
+_COMPRESSION_OVER_PRODUCTS = 2.5  # its time over that of its matrix products, as measured on a CPU
+_REMAT = 4 / 3  # a second forward pass
 MAX_WORKERS = 16384  # a plan then takes about 20 s, and three times as long for twice as many
 _HOME_BITS = 1e9  # a second, up to which links may be those of homes
 CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "diloco")
@@ -30,8 +32,13 @@ CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "d
 class Plan:
     """Predicts the step times of a planned run from its settings, network and devices.
 
-    The mesh settings in `config` are ignored. `token_secs` is one worker's forward and backward time per token. `device` is
-    used to estimate the update, and is None if `token_secs` includes it. `local_steps` is H of the methods in rounds.
+    Attributes:
+      workers: overrides the number in `config`.
+      token_secs: one worker's forward and backward time per token.
+      device: estimates the update; None if `token_secs` includes it.
+      local_steps: H of the methods in rounds.
+      nodes: whose workers share one link of `network`; None if each worker has its own.
+      card: estimates the time of compression, which a worker alone does not spend; None scales `token_secs`.
     """
 
     config: Config
@@ -40,6 +47,27 @@ class Plan:
     token_secs: float
     device: Device | None = None
     local_steps: int = 30
+    nodes: int | None = None
+    card: Device | None = None
+
+    @property
+    def num_links(self) -> int:
+        return self.nodes or self.workers
+
+    def for_config(self, config: Config) -> "Plan":
+        """Returns the plan of the same model with other settings, on the same kind of nodes and links."""
+        workers, own = config.linked_workers, self.config
+        secs = self.token_secs * (own.mesh.devices / own.linked_workers) / (config.mesh.devices / workers)
+        secs *= _REMAT ** (config.model.build().remat - own.model.build().remat)
+        nodes, steps = min(self.num_links, workers), config.outer.steps_per_round
+        return dataclasses.replace(
+            self, config=config, workers=workers, nodes=nodes, token_secs=secs, local_steps=steps
+        )
+
+    def by_node(self) -> "Plan":
+        """Returns the plan in which each node is one worker."""
+        secs = self.token_secs * self.num_links / self.workers
+        return dataclasses.replace(self, workers=self.num_links, token_secs=secs)
 
     def tokens(self, workers: int | None = None) -> float:
         """Returns the tokens per worker and step."""
@@ -48,6 +76,7 @@ class Plan:
     def machine(self, optimizer: str, tokens: float) -> Machine:
         """Returns a worker's compute times for this optimizer and this many tokens per step."""
         secs, parameters = tokens * self.token_secs, models.num_params(self.config.model.build())
+        parameters //= self.config.mesh.devices_of_worker
         update = outer = 0.0
         if self.device is not None:
             update, outer = (update_secs(self.device, name, parameters) for name in (optimizer, "outer"))
@@ -65,17 +94,46 @@ class Plan:
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if config.optimizer.whiten and self.device is not None:
-            whitening = _hardware.whitening_secs(self.device, config.model.build())
+            whitening = (
+                _hardware.whitening_secs(self.device, config.model.build()) / config.mesh.devices_of_worker
+            )
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
         return self._predict_step(method_from_config(config), machine, self.workers, config.outer.delay)
 
     def _predict_step(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
         model = self.config.model.build()
-        if method.bits and self.device is not None:
-            secs = cast(float, machine.update_secs) + _hardware.compression_secs(self.device, model)
+        if method.bits and workers > 1:
+            secs = cast(float, machine.update_secs) + self._compression_secs()
             machine = dataclasses.replace(machine, update_secs=secs)
-        params, steps = models.abstract_params(model), self.local_steps
-        return predict(method, params, workers, self.network, machine, local_steps=steps, delay=delay)
+        params, steps, network = models.abstract_params(model), self.local_steps, self.network
+        if self.num_links < self.workers:
+            network = dataclasses.replace(
+                network, upload_bits=cast(float, network.upload_bits) * self._link_share(method)
+            )
+        return predict(method, params, workers, network, machine, local_steps=steps, delay=delay)
+
+    def _compression_secs(self) -> float:
+        config, model = self.config, self.config.model.build()
+        if card := self.device or self.card:
+            return _hardware.compression_secs(card, model) / config.mesh.devices_of_worker
+        tokens = _hardware.compression_flops(model) / _hardware.flops_per_token(model, config.data.length)
+        replicas = (
+            config.mesh.workers * config.mesh.replicas / self.workers
+        )  # each compresses the whole gradient
+        return _COMPRESSION_OVER_PRODUCTS * tokens * self.token_secs * replicas
+
+    def _link_share(self, method: Method) -> float:
+        """Returns a worker's bytes over those that leave its node."""
+        workers, local = self.workers, self.workers / self.num_links
+        if not method.in_rounds:
+            wire = method.optimizer.wire(
+                models.abstract_params(self.config.model.build()), num_workers=workers
+            )
+            return wire.total_bytes / node_bytes(wire, workers, self.num_links)
+        direct = local * (workers - local) / (workers - 1)  # messages to random peers, or of an all-to-all
+        if not method.optimizer.pool(workers).all_reduce:
+            return 1 / direct
+        return 1.0 if method.optimizer.mixer.payload.lossless else 2 / (direct + 1)
 
     def curve(
         self, methods: Sequence[Method], workers: Sequence[int], *, strong: bool
@@ -140,38 +198,6 @@ def curve_methods() -> list[Method]:
     """Returns the methods that the scaling curves show."""
     known = {method.name: method for method in alternatives((0.1, 0.01))}
     return [known[name] for name in CURVES]
-
-
-def recommend(
-    rows: Sequence[Prediction], optimizer: OptimizerConfig, has_room: Callable[[str, int], bool]
-) -> tuple[Prediction, str]:
-    """Returns the best method of docs/choosing.md and the reason. `has_room(name, bits)` tells whether one fits.
-
-    This is the first in its order that spends a tenth of its step or less on exposed communication: later ones have little
-    left to save, and differ more from dense training. If there is none, it is the fastest.
-    """
-    dense = optimizer.name if optimizer.name in ("muon", "adams") else "adamw"
-    dense = "adams" if dense == "adamw" and not has_room(dense, 0) else dense
-    how = {dense: f"--optimizer.name {dense}" + " --optimizer.bits 0" * bool(optimizer.bits)}
-    for bits in (2, 1):
-        if has_room(dense, bits):
-            how[f"{dense}_{bits}bit"] = f"--optimizer.name {dense} --optimizer.bits {bits}"
-    whitened = "--optimizer.bits 0 " * bool(optimizer.bits) + "--optimizer.whiten True"
-    whitened += ", as --optimizer.bits would not fit" * (len(how) == 1)
-    for name, density in (("onebit", 1), ("onebit_d0.25", 0.25)):
-        how[name] = f"--optimizer.name onebit --optimizer.density {density} {whitened}"
-    # No other method shards the parameters.
-    if optimizer.sharded and any(row.method == "scape_d0.1" for row in rows):
-        how = {"scape_d0.1": "--optimizer.density 0.1 --optimizer.whiten True"}
-    else:
-        how["gasloc_1peer_int8"] = "--outer.name gasloc --outer.payload_dtype int8"
-    among = [row for name in how for row in rows if row.method == name]
-    share = lambda row: row.exposed_secs / row.step_secs if row.step_secs else 0.0  # noqa: E731
-    fastest = min(among, key=lambda row: row.step_secs)
-    chosen = next((row for row in among if share(row) <= TOLERATED), fastest)
-    first = next(row for row in rows if row.method == dense)
-    reason = f"which is {how[chosen.method]}. Communication is {share(first):.0%} of the dense step"
-    return chosen, reason if chosen is first else f"{reason} and {share(chosen):.0%} of this one's"
 
 
 def as_dict(row: Prediction) -> dict[str, Any]:

@@ -12,12 +12,14 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FixedLocator, NullLocator, PercentFormatter, StrMethodFormatter
 
 from scape_gasloc import _json
-from scape_gasloc.report.progress import amount
+from scape_gasloc.report.progress import amount, duration
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate._plan import DENSE, Plan, as_dict, curve_methods
 from scape_gasloc.simulate._simulate import Comparison, Prediction
+from scape_gasloc.simulate._time_to_loss import Candidate, fastest
 
 COLUMNS = ("method", "step ms", "compute ms", "exposed ms", "update ms", "to dense", "sent")
+CANDIDATE_COLUMNS = ("way", "step ms", "compute ms", "communication", "round", "steps", "total")
 MEASURED_COLUMNS = ("method", "Mbit/s", "predicted s", "measured s", "error")
 PAPER = "SCAPE's published step times (arXiv 2607.01678), the sparse ones predicted from the dense ones alone"
 PAPER_COLUMNS = ("figure", "published", "predicted", "error")
@@ -32,6 +34,25 @@ def plan_rows(rows: Sequence[Prediction]) -> list[tuple[str, ...]]:
         times = map(_format_ms, (row.step_secs, row.compute_secs, row.exposed_secs, row.update_secs))
         table.append((row.method, *times, f"{dense.step_secs / row.step_secs:.2f}x", amount(row.sent_bytes)))
     return table
+
+
+def candidate_rows(candidates: Sequence[Candidate]) -> list[tuple[str, ...]]:
+    """Formats the fastest candidate of each name, the advised one first, as rows that match `CANDIDATE_COLUMNS`."""
+    rows: dict[str, tuple[str, ...]] = {}
+    for x in (fastest(candidates), *sorted(candidates, key=lambda x: x.total_secs)):
+        step, length = x.step, f"{x.step.local_steps:g}" * (x.config.outer.name != "none")
+        times = (
+            _format_ms(step.step_secs),
+            _format_ms(step.compute_secs),
+            f"{step.exposed_secs / step.step_secs:.0%}",
+        )
+        rows.setdefault(x.name, (x.name, *times, length, f"{x.config.run.steps:,}", total_time(x)))
+    return list(rows.values())
+
+
+def total_time(candidate: Candidate) -> str:
+    days = candidate.total_secs / 86400
+    return f"{days:,.1f} days" if days >= 2 else duration(candidate.total_secs)
 
 
 def curve_rows(curves: Mapping[str, Sequence[Prediction]]) -> list[tuple[str, ...]]:

@@ -96,9 +96,9 @@ def test_rounds_come_from_the_configuration_or_the_command_line():
 def test_a_measured_worker_sets_the_compute(given):
     _, rows = rows_of(**given)
     for row in rows:
-        assert (
-            row.compute_secs == pytest.approx(2.0) and row.update_secs == 0.0
-        )  # that is in what was measured
+        assert row.compute_secs == pytest.approx(2.0)
+        # The update is in what was measured, but a worker alone compresses nothing.
+        assert (row.update_secs > 0) == row.method.endswith(("_1bit", "_2bit"))
 
 
 def test_a_device_sets_compute_and_update():
@@ -110,29 +110,9 @@ def test_a_device_sets_compute_and_update():
     assert by_name["adamw"].update_secs == pytest.approx(28 * models.num_params(config) / 0.8 / 1.555e12)
 
 
-def test_advice_goes_with_the_link():
-    """Nothing to save on a fast link, more and more on slower ones."""
-    rows = {x: rows_of(bandwidth=x)[1] for x in ("1tbit", "40gbit", "20gbit", "8gbit", "100mbit")}
-
-    def advice(link, has_room=lambda name, bits: True, **optimizer):
-        row, reason = planning.recommend(rows[link], settings.OptimizerConfig(**optimizer), has_room)
-        return f"{row.method}, {reason}"
-
-    taken = [advice(link, name="scape").partition(",")[0] for link in rows]
-    assert taken == ["adamw", "adamw_2bit", "adamw_1bit", "onebit_d0.25", "gasloc_1peer_int8"]
-    assert advice("40gbit", name="muon").startswith(
-        "muon_2bit, which is --optimizer.name muon --optimizer.bits 2."
-    )
-    assert advice("40gbit", name="adams").startswith("adams_2bit")
-    assert advice("1tbit", lambda name, bits: name != "adamw", name="adamw").startswith("adams,")
-    assert advice("8gbit", name="scape", sharded=True).startswith("scape_d0.1,")
-    short = advice("40gbit", lambda name, bits: not bits, name="adamw")
-    assert "onebit --optimizer.density 1 --optimizer.whiten True, as --optimizer.bits would not fit" in short
-
-
 def test_a_card_that_is_not_known_will_do_with_a_measured_speed(capsys):
     assert plan.main("--config tiny --bandwidth 1gbit --device mi300 --tokens-per-sec 9000".split()) == 0
-    assert "give the memory of mi300" in lines(capsys)[-1]
+    assert "give the memory of mi300" in capsys.readouterr().out
 
 
 def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
@@ -260,6 +240,7 @@ def test_a_file_that_holds_no_cells_is_named_in_a_line(text, message, tmp_path, 
         ("--workers 4 --bandwidth 1gb", "a bandwidth must be"),
         ("--workers 4 --bandwidth 1gbit --latency 5m", "a latency must be"),
         ("--workers 16385 --bandwidth 1gbit", "must be at most 16384, got 16385"),
+        ("--workers 4 --nodes 3 --bandwidth 1gbit", "divide the 4 --workers, got 3"),
         ("--workers 0 --bandwidth 1gbit", "--workers must be at least 1, got 0"),
         ("--workers 4 --bandwidth 1gbit --device gh20", "Did you mean 'gh200'?"),
         ("--workers 4 --bandwidth 1gbit --tokens-per-sec 3 --step-secs 1", "say the same, got both"),
@@ -325,14 +306,14 @@ def test_a_run_that_does_not_fit_does_with_the_advice(arguments, advice, capsys)
     assert plan.main(arguments) == 0
     (flags,) = re.findall(r"It does not fit on .* With (.*) it fits", capsys.readouterr().out)
     assert advice in flags and plan.main([*arguments, *flags.split()]) == 0
-    assert lines(capsys)[-1].startswith("It fits on")
+    assert "It fits on" in capsys.readouterr().out
 
 
 def test_plan_respects_the_jax_memory_fraction(capsys, monkeypatch):
     arguments = "--config llama500m --bandwidth 1gbit --device 48gb".split()
-    assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in lines(capsys)[-1]
+    assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in capsys.readouterr().out
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
-    assert plan.main(arguments) == 0 and lines(capsys)[-1].startswith("It fits")
+    assert plan.main(arguments) == 0 and "It fits" in capsys.readouterr().out
 
 
 QUICK = ("llama500m", "SmolLM2-135M, T4, so float32", "Qwen3-0.6B, bits, masked documents, 40 GB")

@@ -1,0 +1,142 @@
+"""Lists the runs among which `plan` advises.
+
+Each is a list of arguments that goes through the parser of `train`, and is timed from the resulting config alone. So the
+advised command starts exactly the run that was timed.
+"""
+
+import contextlib
+import dataclasses
+import io
+from collections.abc import Collection, Iterator, Sequence
+
+from scape_gasloc.commands import _finetuning, _settings, pretrain
+from scape_gasloc.commands._plan_memory import Changes
+from scape_gasloc.config import Config, OptimizerConfig, dotted, update
+from scape_gasloc.config._optimizer_section import allows_bits
+from scape_gasloc.simulate._plan import Plan
+from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
+from scape_gasloc.train._hardware import DEVICES, Device, usable_share
+from scape_gasloc.train._memory import _needed_bytes, as_flags, what_fits
+from scape_gasloc.train._nodes import node_layout
+
+ALONE, CONFIGURED = "alone", "configured"
+_FEWEST_ROUNDS = 10
+_DEFAULTS = dotted(Config())
+# What `finetune` would pick differently for another mesh or machine.
+_PICKED = ("data.global_batch", "data.length", "data.accumulate", "model.dtype")
+# What `train` may pick for itself, or a preset may set, even if the user's run has the default value.
+_ALWAYS_GIVEN = ("mesh.data", "run.steps", "outer.local_steps")
+
+
+@dataclasses.dataclass(frozen=True)
+class Search:
+    """Varies the run that `arguments` start, which `plan` has timed.
+
+    Attributes:
+      gpu: the card on which a run must fit, if it is known.
+      local_steps: the only length of a round to try, if the user gave one.
+    """
+
+    plan: Plan
+    arguments: list[str]
+    gpu: Device | None
+    local_steps: int | None
+
+    def candidates(self) -> list[Candidate]:
+        """Returns the runs that fit in memory, from the most to the least similar to dense training on one machine."""
+        config, nodes = self.plan.config, self.plan.num_links
+        name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
+        if "resume" in _settings.explicit_keys(self.arguments, {}):  # only the bits may change
+            bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
+            ways = {CONFIGURED: {}} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
+            return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
+        found = list(self._variants_of(name)) or list(self._variants_of("adams"))
+        if not any(x.config.optimizer.bits for x in found):  # onebit has less than half the state
+            onebit = {"optimizer.name": "onebit", "optimizer.density": 1, "optimizer.whiten": True}
+            found += self._with_method("onebit", nodes, onebit)
+        workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
+        steps = {"run.steps": steps_to_loss(config, config.run.steps)}
+        own = self._try(CONFIGURED, self.arguments, workers | steps)
+        return found + [x for x in own if all(x.config != other.config for other in found)]
+
+    def _variants_of(self, name: str) -> Iterator[Candidate]:
+        nodes, dense = self.plan.num_links, Changes({"optimizer.name": name})
+        yield from self._with_method(ALONE, 1, dense)
+        yield from self._with_method(name, nodes, dense)
+        yield from self._with_method(f"{name}_bf16", nodes, dense | {"optimizer.payload_dtype": "bfloat16"})
+        for bits in (2, 1):
+            yield from self._with_method(f"{name}_{bits}bit", nodes, dense | {"optimizer.bits": bits})
+        most = self.plan.config.run.steps // _FEWEST_ROUNDS
+        lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= most]
+        # Between two workers, gossip is an all-reduce with more bits.
+        for outer, dtype in (("diloco", "int4"), ("gasloc", "int8"))[: 1 + (nodes > 2)]:
+            for length in lengths:
+                rounds = {"outer.name": outer, "outer.payload_dtype": dtype, "outer.local_steps": length}
+                yield from self._with_method(f"{outer}_{dtype}", nodes, dense | rounds)
+
+    def _with_method(self, label: str, nodes: int, method: Changes) -> list[Candidate]:
+        """Tries the run on `nodes` nodes with this optimizer and exchange, in place of those that the user gave."""
+        config, mesh, now = self.plan.config, self.plan.config.mesh, dotted(self.plan.config)
+        layout = node_layout(
+            nodes, mesh.workers * mesh.replicas // self.plan.num_links, "outer.name" in method
+        )
+        if mesh.devices_of_worker > 1:
+            layout |= {"mesh.fsdp": mesh.fsdp * layout["mesh.replicas"], "mesh.replicas": 1}
+        if nodes == 1:  # the micro-batches stay as large
+            layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
+        replaced = [
+            key for key in now if key.startswith(("outer.", "swarm.", "link.")) or not allows_bits([key])
+        ]
+        arguments = _without(self.arguments, replaced)
+        plain = dataclasses.replace(Config(), optimizer=OptimizerConfig(name="adamw"))
+        kind = update(plain, method | {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes})
+        changes = {"optimizer.bits": 0, "outer.name": "none"} | method | layout
+        changes["run.steps"] = steps_to_loss(kind, config.run.steps)
+        # A preset or a file may have settings of its own method, which only flags can take back.
+        resets = {key: _DEFAULTS[key] for key in replaced if now[key] != _DEFAULTS[key]}
+        return self._try(label, arguments, changes) or self._try(label, arguments, resets | changes)
+
+    def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
+        """Returns the run with these changes, in micro-batches that fit, or nothing if there is no such run."""
+        now = dotted(self.plan.config)
+        changes = {
+            key: x
+            for key, x in changes.items()
+            if not x == now[key] == _DEFAULTS[key] or key in _ALWAYS_GIVEN
+        }
+        if pretrain._split_arguments(arguments)[0].config == _settings.FINETUNE:
+            changes = (
+                {key: now[key] for key in _PICKED}
+                | {"model.remat": self.plan.config.model.build().remat}
+                | changes
+            )
+        arguments = [*_without(arguments, changes), *as_flags(changes).split()]
+        try:
+            config = config_on(self.gpu, arguments)
+        except ValueError:  # `train` refuses this method with the user's other settings
+            return []
+        if self.gpu and _needed_bytes(config, self.gpu) > (room := usable_share() * self.gpu.memory_bytes):
+            split = what_fits(config, room, self.gpu)
+            return self._try(label, arguments, changes | split) if split else []
+        return [Candidate(label, arguments, config, self.plan.for_config(config).predict_configured())]
+
+
+def config_on(gpu: Device | None, arguments: Sequence[str]) -> Config:
+    """Returns the config that `train` makes of its arguments on this card."""
+    config, resumed, chosen = pretrain._parse(list(arguments))
+    if resumed:
+        return config
+    gpu = gpu or DEVICES["gh200"]
+    with contextlib.redirect_stdout(io.StringIO()):
+        return _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1, gpu), chosen, gpu)
+
+
+def _without(arguments: Sequence[str], keys: Collection[str]) -> list[str]:
+    """Removes the flags of these settings, with their values."""
+    kept, is_removed = [], False
+    for word in arguments:
+        if word.startswith("--"):
+            is_removed = not _settings.explicit_keys([word], {}).isdisjoint(keys)
+        if not is_removed:
+            kept.append(word)
+    return kept

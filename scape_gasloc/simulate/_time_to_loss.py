@@ -1,0 +1,63 @@
+"""Estimates how many steps a method needs for the loss of dense training, and picks the fastest of several runs."""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from scape_gasloc.config import Config
+from scape_gasloc.simulate._simulate import Prediction
+
+# Steps to the dense loss over the dense run's, as means of AdamW and Muon in scripts/bench/race.py, by the steps of a round.
+_ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.15, 10: 1.22, 30: 1.49, 60: 1.65}
+_GOSSIP_ROUNDS = {1: 1.0, 5: 1.18, 10: 1.37, 30: 1.69}
+_ONE_BIT, _SPARSE = (
+    1.05,
+    1.37,
+)  # the same for whitened onebit and SCAPE, which stand for all methods of their kind
+ROUND_LENGTHS = (5, 10, 30, 60)
+_TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
+
+
+@dataclasses.dataclass(frozen=True)
+class Candidate:
+    """Holds a run that reaches the loss: the arguments of `train`, the config that they give, and its predicted step."""
+
+    name: str
+    arguments: list[str]
+    config: Config
+    step: Prediction
+
+    @property
+    def total_secs(self) -> float:
+        return self.config.run.steps * self.step.step_secs
+
+
+def steps_to_loss(config: Config, dense_steps: int) -> int:
+    """Returns the steps, in whole rounds, that the config's method needs for the loss of `dense_steps` dense ones."""
+    optimizer, outer = config.optimizer, config.outer
+    factor = 1.0
+    if optimizer.name == "onebit" or config._bits == 1:
+        factor = _ONE_BIT
+    elif optimizer._spec.compresses:
+        factor = _SPARSE
+    if outer.name == "none":
+        return round(factor * dense_steps)
+    all_reduces = (
+        outer.name in ("diloco", "local_sgd") or outer.topology == "complete" or config.mesh.worker == 2
+    )
+    measured = _ALL_REDUCE_ROUNDS if all_reduces else _GOSSIP_ROUNDS
+    lengths, factors = np.log(list(measured)), list(measured.values())
+    length, slope = (
+        math.log(outer.steps_per_round * outer.fragments),
+        np.diff(factors)[-1] / np.diff(lengths)[-1],
+    )
+    factor *= np.interp(length, lengths, factors) + slope * max(0.0, length - lengths[-1])
+    return outer.steps_per_round * math.ceil(round(factor * dense_steps) / outer.steps_per_round)
+
+
+def fastest(candidates: Sequence[Candidate]) -> Candidate:
+    """Returns the fastest of candidates that are ordered from the simplest on, or the first that ties with it."""
+    best = min(x.total_secs for x in candidates)
+    return next(x for x in candidates if x.total_secs <= _TIE * best)

@@ -1,0 +1,83 @@
+"""What `plan` advises: the fastest way to the loss, by a command that starts the run that was timed."""
+
+import random
+import re
+import shlex
+
+import pytest
+
+from scape_gasloc.commands import plan, pretrain
+from scape_gasloc.config import preset, update
+from scape_gasloc.simulate import _report as report
+from scape_gasloc.simulate._time_to_loss import fastest
+from scape_gasloc.train._hardware import compression_secs, device_of, usable_share
+from scape_gasloc.train._memory import estimate_memory
+from tests.helpers import long
+
+RUNS = (
+    "--config llama134m", "--config llama500m-compressed --data.global_batch 64", "--config gasloc134m",
+    "--config demo --optimizer.linger 3", "--config gasloc-demo", "--config llama551m --optimizer.name muon",
+    "--config llama500m --optimizer.sharded True", "--config llama1p8b --mesh.fsdp 2",
+    "--config llama134m --optimizer.name adamw --outer.name gasloc --outer.topology ring --outer.momentum=0.5",
+)  # fmt: skip
+
+
+def candidates_of(text):
+    options, config, added = plan._parse(text.split())
+    made = plan.make_plan(config, options)[0]
+    return made, plan._find_candidates(text.split(), made, added)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(i, marks=long if i else ()) for i in range(2 * len(RUNS))])
+def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys):
+    pick = random.Random(seed).choice
+    nodes, per_node, card = pick((2, 3, 4)), pick((1, 2, 8)), pick(("h100", "a100", "rtx4090", "v100-32gb"))
+    link = f"--bandwidth {pick(('2mbit', '50mbit', '1gbit', '400gbit'))} --latency {pick(('5us', '30ms'))}"
+    text = f"{RUNS[seed % len(RUNS)]} --workers {nodes * per_node} --nodes {nodes} --device {card} {link}"
+    assert plan.main(text.split()) == 0
+    name, total, command = re.search(
+        r"Take (\w+), which needs (.*?)\. .*\n.* train (.*)", capsys.readouterr().out
+    ).groups()
+    config, (made, candidates) = pretrain.parse(shlex.split(command))[0], candidates_of(text)
+    (timed,) = (x for x in candidates if x.config == config)
+    assert (timed.name, report.total_time(timed)) == (name, total)
+    assert timed.total_secs <= 1.02 * min(x.total_secs for x in candidates)
+    assert {"alone", "diloco_int4"} <= {x.name for x in candidates}
+    assert config.mesh.devices * (nodes if name == "alone" else 1) == made.config.mesh.devices
+    assert config.tokens_per_step == made.config.tokens_per_step
+    assert timed.step.workers == config.linked_workers
+    assert timed.step.local_steps == (1 if config.outer.name == "none" else config.outer.local_steps)
+    assert estimate_memory(config, on_gpu=True).total_bytes <= usable_share() * device_of(card).memory_bytes
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("link", "name"),
+    [
+        ("10tbit", "adamw"),
+        ("100gbit", "adamw_bf16"),
+        ("10gbit", "adamw_2bit"),
+        ("300mbit", "diloco_int4"),
+        ("5mbit", "alone"),
+    ],
+)
+def test_advice_goes_with_the_link(link, name):
+    run = "--config llama500m-compressed --data.global_batch 4 --workers 2 --device rtx3090"
+    best = fastest(candidates_of(f"{run} --bandwidth {link}")[1])
+    assert best.name == name and (best.config.run.steps > 100_000) == (name == "diloco_int4")
+
+
+def test_the_workers_of_a_node_share_its_link():
+    config = update(preset("llama500m-compressed"), {"mesh.data": 16})
+    made, _ = plan.make_plan(config, plan.Settings(nodes=2, bandwidth="10gbit"))
+    flat, by_node = (
+        made.predict_configured(),
+        made.for_config(update(config, {"mesh.data": 2, "mesh.replicas": 8})).predict_configured(),
+    )
+    assert flat.compute_secs == pytest.approx(by_node.compute_secs)
+    # Eight workers send half of their all-to-all across, and a ring carries 15 of 16 shards.
+    assert flat.exposed_secs / by_node.exposed_secs == pytest.approx(4 + 15 / 16, rel=0.02)
+
+
+def test_a_card_without_bfloat16_compresses_at_its_float32_peak():
+    assert 0.2 < compression_secs(device_of("t4"), preset("llama500m").model.build()) < 0.5
