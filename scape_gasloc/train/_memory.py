@@ -183,7 +183,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     has_kernels = wants_kernels and old_gpu_reason() is None
     is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
     if config._bits:
-        each = 14 if on_gpu else 16
+        each = 15 if on_gpu else 16
     elif not on_gpu:
         each = 4
     elif optimizer.whiten or (is_plain and not optimizer.sharded):
