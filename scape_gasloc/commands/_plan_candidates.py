@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from scape_gasloc.commands import _finetuning, _settings, pretrain
 from scape_gasloc.commands._plan_memory import Changes
-from scape_gasloc.config import Config, OptimizerConfig, dotted, update
+from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.simulate._plan import Plan
 from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
@@ -21,6 +21,7 @@ from scape_gasloc.train._nodes import node_layout
 
 ALONE, CONFIGURED = "alone", "configured"
 _FEWEST_ROUNDS = 10
+_TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
 # What `finetune` would pick differently for another mesh or machine.
 _PICKED = ("data.global_batch", "data.length", "data.accumulate", "model.dtype")
@@ -35,20 +36,26 @@ class Search:
     Attributes:
       gpu: the card on which a run must fit, if it is known.
       local_steps: the only length of a round to try, if the user gave one.
+      left_out: why each method that is no candidate cannot run, as found so far.
     """
 
     plan: Plan
     arguments: list[str]
     gpu: Device | None
     local_steps: int | None
+    left_out: dict[str, str] = dataclasses.field(default_factory=dict)
 
     def candidates(self) -> list[Candidate]:
         """Returns the runs that fit in memory, from the most to the least similar to dense training on one machine."""
+        if (
+            self.plan.num_links == 1 or self.plan.config.mesh.workers_per_device > 1
+        ):  # such a run uses no link
+            return []
         config, nodes = self.plan.config, self.plan.num_links
         name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
         if "resume" in _settings.explicit_keys(self.arguments, {}):  # only the bits may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
-            ways = {CONFIGURED: {}} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
+            ways = {CONFIGURED: Changes()} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
         found = list(self._variants_of(name)) or list(self._variants_of("adams"))
         if not any(x.config.optimizer.bits for x in found):  # onebit has less than half the state
@@ -72,7 +79,9 @@ class Search:
         for outer, dtype in (("diloco", "int4"), ("gasloc", "int8"))[: 1 + (nodes > 2)]:
             for length in lengths:
                 rounds = {"outer.name": outer, "outer.payload_dtype": dtype, "outer.local_steps": length}
-                yield from self._with_method(f"{outer}_{dtype}", nodes, dense | rounds)
+                if not (found := self._with_method(f"{outer}_{dtype}", nodes, dense | rounds)):
+                    break
+                yield from found
 
     def _with_method(self, label: str, nodes: int, method: Changes) -> list[Candidate]:
         """Tries the run on `nodes` nodes with this optimizer and exchange, in place of those that the user gave."""
@@ -88,13 +97,14 @@ class Search:
             key for key in now if key.startswith(("outer.", "swarm.", "link.")) or not allows_bits([key])
         ]
         arguments = _without(self.arguments, replaced)
-        plain = dataclasses.replace(Config(), optimizer=OptimizerConfig(name="adamw"))
-        kind = update(plain, method | {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes})
+        islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes = {"optimizer.bits": 0, "outer.name": "none"} | method | layout
-        changes["run.steps"] = steps_to_loss(kind, config.run.steps)
+        changes["run.steps"] = steps_to_loss(update(Config(), method | islands), config.run.steps)
         # A preset or a file may have settings of its own method, which only flags can take back.
         resets = {key: _DEFAULTS[key] for key in replaced if now[key] != _DEFAULTS[key]}
-        return self._try(label, arguments, changes) or self._try(label, arguments, resets | changes)
+        if (found := self._try(label, arguments, changes)) or self.left_out[label] == _TOO_LARGE:
+            return found
+        return self._try(label, arguments, resets | changes)
 
     def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
         """Returns the run with these changes, in micro-batches that fit, or nothing if there is no such run."""
@@ -113,11 +123,14 @@ class Search:
         arguments = [*_without(arguments, changes), *as_flags(changes).split()]
         try:
             config = config_on(self.gpu, arguments)
-        except ValueError:  # `train` refuses this method with the user's other settings
+        except ValueError as error:  # `train` refuses this method with the user's other settings
+            self.left_out[label] = str(error).partition(". ")[0]
             return []
         if self.gpu and _needed_bytes(config, self.gpu) > (room := usable_share() * self.gpu.memory_bytes):
             split = what_fits(config, room, self.gpu)
+            self.left_out[label] = _TOO_LARGE
             return self._try(label, arguments, changes | split) if split else []
+        self.left_out.pop(label, None)
         return [Candidate(label, arguments, config, self.plan.for_config(config).predict_configured())]
 
 

@@ -108,7 +108,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
         planned, alternatives = plan.predict_configured(), list(map(plan.by_node().predict, methods))
-        candidates = _find_candidates(arguments, plan, added)
+        search = _make_search(arguments, plan, added)
+        candidates = search.candidates()
         memory = list(_memory_text(arguments, options, config, added))
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)
@@ -130,6 +131,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if candidates:
         title = f"Time to the loss of {config.run.steps:,} dense steps. Extra steps are those that small models needed."
         show(title, report.CANDIDATE_COLUMNS, report.candidate_rows(candidates), console)
+    if search.left_out:
+        reasons = ", ".join(f"{method} ({why})" for method, why in search.left_out.items())
+        console.print(f"Left out: {reasons}.", soft_wrap=True, markup=False)
     for line in (text[1], *planning.swarm_advice(plan, planned), *memory, "", *text[2:], ""):
         console.print(line, soft_wrap=True, markup=False)
     show(text[0], report.COLUMNS, report.plan_rows([planned, *alternatives]), console)
@@ -146,14 +150,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _find_candidates(arguments: Sequence[str], plan: planning.Plan, added: Changes) -> list[Candidate]:
-    """Returns the runs to choose from, or none if the planned run uses no link."""
+def _make_search(arguments: Sequence[str], plan: planning.Plan, added: Changes) -> Search:
     options, rest = _split_arguments(arguments)
-    if plan.num_links == 1 or plan.config.mesh.workers_per_device > 1:
-        return []
-    return Search(
-        plan, [*rest, *as_flags(added).split()], _gpu_spec(options), options.local_steps
-    ).candidates()
+    return Search(plan, [*rest, *as_flags(added).split()], _gpu_spec(options), options.local_steps)
 
 
 def _advice_text(candidates: Sequence[Candidate], nodes: int) -> list[str]:

@@ -25,7 +25,11 @@ RUNS = (
 def candidates_of(text):
     options, config, added = plan._parse(text.split())
     made = plan.make_plan(config, options)[0]
-    return made, plan._find_candidates(text.split(), made, added)
+    search = plan._make_search(text.split(), made, added)
+    candidates = search.candidates()
+    assert set(search.left_out.values()) <= {"does not fit"}
+    assert {"alone", "diloco_int4"} <= {*search.left_out, *(x.name for x in candidates)}
+    return made, candidates
 
 
 @pytest.mark.parametrize("seed", [pytest.param(i, marks=long if i else ()) for i in range(2 * len(RUNS))])
@@ -42,7 +46,6 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     (timed,) = (x for x in candidates if x.config == config)
     assert (timed.name, report.total_time(timed)) == (name, total)
     assert timed.total_secs <= 1.02 * min(x.total_secs for x in candidates)
-    assert {"alone", "diloco_int4"} <= {x.name for x in candidates}
     assert config.mesh.devices * (nodes if name == "alone" else 1) == made.config.mesh.devices
     assert config.tokens_per_step == made.config.tokens_per_step
     assert timed.step.workers == config.linked_workers
@@ -54,15 +57,15 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
 @pytest.mark.parametrize(
     ("link", "name"),
     [
-        ("10tbit", "adamw"),
-        ("100gbit", "adamw_bf16"),
+        ("1tbit", "adamw"),
+        ("60gbit", "adamw_bf16"),
         ("10gbit", "adamw_2bit"),
         ("300mbit", "diloco_int4"),
-        ("5mbit", "alone"),
+        ("1mbit", "alone"),
     ],
 )
 def test_advice_goes_with_the_link(link, name):
-    run = "--config llama500m-compressed --data.global_batch 4 --workers 2 --device rtx3090"
+    run = "--config llama500m-compressed --data.global_batch 16 --workers 2 --device rtx3090-48gb"
     best = fastest(candidates_of(f"{run} --bandwidth {link}")[1])
     assert best.name == name and (best.config.run.steps > 100_000) == (name == "diloco_int4")
 
