@@ -19,8 +19,9 @@ from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import PyTree
 from scape_gasloc.checkpoint._leaves import by_path, like
 
-# Of an array's largest entry. With `compress`, AVX2 and AVX-512 drift far less than that between two comparisons.
-_TOLERANCE = 1e-3
+# Relative distances in the Euclidean norm, and in the maximum norm, in which one corrupted entry of a large array shows.
+# With `compress` and Muon, hosts with and without fused multiply-add drift by 1e-4 in the latter over 1,000 steps.
+_TOLERANCES = (1e-3, 1e-2)
 
 
 class ReplicaChecker:
@@ -44,17 +45,12 @@ class ReplicaChecker:
             x, sharding = leaves[path], leaves[path].sharding
             if not jnp.issubdtype(x.dtype, jnp.floating):
                 return like(tree, leaves), np.inf, problem
-            broadcast = _make_broadcast(self._mesh, sharding.spec)
-            first, distance = broadcast(
-                jax.device_put(x, sharding.with_memory_kind("device"))
-            )  # it may be offloaded
-            leaves[path], largest = jax.device_put(first, sharding), max(largest, float(distance))
-            if float(distance) > max(_TOLERANCE, float(jnp.finfo(x.dtype).eps)):
-                return (
-                    like(tree, leaves),
-                    largest,
-                    f"{problem}, by {float(distance):.1e} of its largest entry",
-                )
+            on_device = jax.device_put(x, sharding.with_memory_kind("device"))  # it may be offloaded
+            first, measured = _make_broadcast(self._mesh, sharding.spec)(on_device)
+            distances = np.asarray(measured)
+            leaves[path], largest = jax.device_put(first, sharding), max(largest, float(distances.max()))
+            if np.any(distances > np.maximum(_TOLERANCES, float(jnp.finfo(x.dtype).eps))):
+                return like(tree, leaves), largest, f"{problem}, by a relative {distances.max():.1e}"
         return like(tree, leaves), largest, None
 
     def _differences(self, leaves: dict[str, jax.Array]) -> dict[str, str]:
@@ -84,21 +80,19 @@ class ReplicaChecker:
 
 @functools.cache
 def _make_broadcast(mesh: Mesh, spec: PartitionSpec) -> Callable[[jax.Array], tuple[jax.Array, jax.Array]]:
-    """Builds a program that returns an array's first replica, and the others' relative distance from it.
-
-    The distance is in the maximum norm, in which a single corrupted entry of a large array still shows.
-    """
+    """Builds a program that returns an array's first replica, and the others' relative distances from it in both norms."""
     axes = tuple(name for name in mesh.axis_names if name not in axes_in(spec))
 
     def broadcast(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         own = x.astype(jnp.float32)
         first = lax.psum(jnp.where(lax.axis_index(axes) == 0, own, 0), axes)
-        scale = jnp.max(jnp.abs(first), where=jnp.isfinite(first), initial=0)
+        sizes = jnp.where(jnp.isfinite(first), jnp.abs(first), 0)
+        scale = jnp.maximum(sizes.max(), jnp.finfo(jnp.float32).tiny)  # so that no square underflows
         is_equal = (own == first) | (jnp.isnan(own) & jnp.isnan(first))
-        distance = jnp.where(is_equal, 0, jnp.abs(own - first) / scale)
-        # A maximum over devices need not propagate NaN.
-        distance = jnp.where(jnp.isnan(distance), jnp.inf, distance)
-        return first.astype(x.dtype), lax.pmax(distance.max(), mesh.axis_names)
+        gaps = jnp.where(is_equal, 0, jnp.abs(own - first) / scale)
+        gaps = jnp.where(jnp.isnan(gaps), jnp.inf, gaps)  # a maximum over devices need not propagate NaN
+        euclidean = jnp.sqrt(jnp.sum(gaps**2) / jnp.maximum(jnp.sum((sizes / scale) ** 2), 1))
+        return first.astype(x.dtype), lax.pmax(jnp.stack([euclidean, gaps.max()]), mesh.axis_names)
 
     mapped = jax.shard_map(
         broadcast, mesh=mesh, in_specs=spec, out_specs=(spec, PartitionSpec()), check_vma=False

@@ -191,18 +191,17 @@ def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
 
 
 @long
-@needs("cc")
-@pytest.mark.skipif(
-    "avx512f" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX-512"
-)
+@pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX2")
 def test_compress_finishes_on_hosts_that_round_differently(corpus, tmp_path):
-    source, hidden = Path(__file__).with_name("without_avx512.c"), {"LD_PRELOAD": str(tmp_path / "hide.so")}
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", hidden["LD_PRELOAD"], source], check=True)
-    if subprocess.run(["true"], env=os.environ | hidden).returncode:
-        pytest.skip("this processor cannot trap CPUID")
-    flags = "--optimizer.name adamw --optimizer.bits 2 --optimizer.dense norm bias scale --model.width 64"
-    arguments, plain = [*arguments_of(corpus, STEPS), *flags.split()], {"SCAPE_NATIVE": "0"}
-    told = trained(tmp_path, arguments, two(tmp_path, {"variables": plain}, {"variables": plain | hidden}))
+    """One host resumes without fused multiply-add."""
+    flags = "--optimizer.name adamw --optimizer.bits 2 --optimizer.dense norm bias scale --run.steps 2"
+    hosts = [
+        {"variables": {"SCAPE_NATIVE": "0", "XLA_FLAGS": f"--xla_cpu_max_isa={x}"}} for x in ("AVX2", "AVX")
+    ]
+    trained(tmp_path, [*arguments_of(corpus, STEPS), *flags.split()], two(tmp_path, hosts[0], hosts[0]))
+    for host in hosts:
+        host["variables"]["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"
+    told = trained(tmp_path, ["--resume", "run", "--run.steps", "6"], two(tmp_path, *hosts))
     assert "resynchronized the replicas" in told[0]
 
 

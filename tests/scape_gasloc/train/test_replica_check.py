@@ -88,8 +88,15 @@ def test_a_difference_in_the_last_bit_is_resynchronized_within_islands(dtype):
     np.testing.assert_array_equal(tree[0], np.concatenate([own(0), own(3)]), strict=True)
 
 
+@pytest.mark.parametrize("size", [1e-25, 1.0])
+def test_a_small_error_in_every_entry_is_no_rounding(size):
+    mesh = mesh_of((2,), ("data",))
+    tree = {"w": placed(mesh, (), lambda i: size * X * (1 + 0.002 * i))}
+    assert ReplicaChecker(mesh).resynchronize(tree)[2] == "w differs on data 1, by a relative 2.0e-03"
+
+
 @pytest.mark.parametrize("device", [0, 1])
-@pytest.mark.parametrize("wrong", [*np.float32([10_100, np.nan, np.inf]), np.int32(10_001)])
+@pytest.mark.parametrize("wrong", [*np.float32([10_200, np.nan, np.inf]), np.int32(10_001)])
 def test_one_wrong_entry_of_many_is_no_rounding(wrong, device):
     mesh, x = mesh_of((2,), ("data",)), np.full(100_000, 10_000, wrong.dtype)
     tree = {"w": placed(mesh, (), lambda i: np.append(x[1:], wrong) if i == device else x)}
