@@ -49,12 +49,14 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
     """Returns the settings that make one process's share of the run a member of a swarm."""
     mesh, outer, defaults = config.mesh, config.outer, dotted(Config())
     islands = max(1, mesh.worker // processes)
-    data = mesh.data if mesh.worker > 1 else max(1, mesh.data // processes)
+    # In rounds, the replicas of a node are the workers of an island.
+    data = mesh.data if mesh.worker > 1 else max(1, mesh.data // processes) * mesh.replicas
     name = "local_gossip" if outer.name in WITHOUT_STEP else "gasloc"
     return {key: defaults[key] for key in _NOT_IN_A_SWARM} | {
         "mesh.worker": islands,
         "mesh.data": data,
-        "data.global_batch": config.data.global_batch // mesh.workers * islands * data,
+        "mesh.replicas": 1,
+        "data.global_batch": config.data.global_batch // (mesh.workers * mesh.replicas) * islands * data,
         "optimizer.bits": config.optimizer.bits if data > 1 else 0,
         "outer.name": outer.name if outer.name in ("diloco", "local_sgd") else name,
         "outer.local_steps": outer.steps_per_round,

@@ -23,6 +23,7 @@ from tests.scape_gasloc.runs_for_tests import environment
     "flags",
     [
         "--config tiny --mesh.data 2 --optimizer.name adamw --optimizer.bits 2 --run.rollbacks 1",
+        "--config tiny --mesh.data 2 --mesh.replicas 2",
         "--config llama500m --optimizer.sharded True",
         "--config demo --link.bandwidth 1gbit --link.latency 5ms",
         "--config gasloc-demo --outer.delay 2",
@@ -34,8 +35,8 @@ def test_each_member_takes_its_share_of_the_run(flags):
     commands = re.findall(r"(?m)^    .*? train (.*)", swarm_commands(config, flags.split(), group, False))
     first, second = (pretrain.parse(shlex.split(command))[0] for command in commands)
     assert (first.swarm.listen, second.swarm.addresses) == ("0.0.0.0:12345", ("node1:12345",))
-    assert (2 * first.mesh.workers, 2 * first.tokens_per_step) == (
-        config.mesh.workers,
+    assert (2 * first.mesh.devices, 2 * first.tokens_per_step) == (
+        config.mesh.devices,
         config.tokens_per_step,
     )
 

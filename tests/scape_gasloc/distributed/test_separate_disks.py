@@ -147,6 +147,17 @@ def test_hosts_with_several_processes_or_devices_resume(changes, disks, corpus, 
     assert losses(tmp_path / "a/run") == expected
 
 
+def test_nodes_of_replicas_switch_bits_on_resume_and_lose_a_disk(corpus, tmp_path):
+    dense = BITS | {"mesh.replicas": 2, "optimizer.bits": 0, "run.steps": 2}
+    train(tmp_path, arguments_of(corpus, dense))
+    assert "bits is now on" in train(tmp_path, [*RESUME, "--optimizer.bits", "2", "--run.steps", "6"])
+    expected = losses(tmp_path / "a/run")
+    for disks, tolerance in (("ab", 0), ("ac", 0.01)):
+        take_back_last_step(tmp_path, "a")
+        assert ("residuals, restarts" in train(tmp_path, RESUME, disks)) == (disks == "ac")
+        assert losses(tmp_path / "a/run") == pytest.approx(expected, rel=0, abs=tolerance)
+
+
 def test_rounds_resume_and_a_disk_gives_only_its_own_workers(corpus, tmp_path):
     train(tmp_path, arguments_of(corpus, ROUNDS | {"outer.name": "gasloc"}))
     expected = losses(tmp_path / "a/run")
