@@ -107,9 +107,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.curve:
             check_folder(options.out)
         methods = planning.alternatives(options.densities, config.model.build().n_layers)
-        planned, alternatives = plan.predict_configured(), list(map(plan.by_node().predict, methods))
         search = _make_search(arguments, plan, added)
         candidates = search.candidates()
+        if candidates and fastest(candidates).config.model.remat and not config.model.build().remat:
+            recomputed = plan.for_config(settings.update(config, {"model.remat": True}))
+            plan = dataclasses.replace(recomputed, local_steps=plan.local_steps)
+            assumed += "; a third more compute with --model.remat True, which the advice needs and the last table has"
+        planned, alternatives = plan.predict_configured(), list(map(plan.by_node().predict, methods))
         memory = list(_memory_text(arguments, options, config, added))
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)

@@ -146,7 +146,8 @@ class Plan:
 def secs_per_token(config: Config, device: Device, utilisation: float) -> float:
     """Returns a worker's forward and backward time per token, at this fraction of its devices' peak FLOP/s."""
     flops = utilisation * device.flops * config.mesh.devices / config.linked_workers
-    return _hardware.flops_per_token(config.model.build(), config.data.length) / flops
+    model = config.model.build()
+    return _REMAT**model.remat * _hardware.flops_per_token(model, config.data.length) / flops
 
 
 def method_from_config(config: Config) -> Method:

@@ -84,3 +84,14 @@ def test_the_workers_of_a_node_share_its_link():
 
 def test_a_card_without_bfloat16_compresses_at_its_float32_peak():
     assert 0.2 < compression_secs(device_of("t4"), preset("llama500m").model.build()) < 0.5
+
+
+@long
+def test_both_tables_agree_if_the_advice_needs_rematerialization(capsys):
+    flags = (
+        "--config llama500m-compressed --workers 2 --device rtx3090 --data.global_batch 4 --bandwidth 100gbit"
+    )
+    assert plan.main(flags.split()) == 0
+    text = capsys.readouterr().out
+    first, last = re.findall(r"(?m)^adamw +([\d,]+)", text)
+    assert first == last and "Take adamw_bf16" in text
