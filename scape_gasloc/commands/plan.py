@@ -38,6 +38,7 @@ from scape_gasloc.commands._cli import print_anywhere, program, with_paths
 from scape_gasloc.commands._flag_values import respelled
 from scape_gasloc.commands._plan_candidates import ALONE, Search
 from scape_gasloc.commands._plan_memory import Changes, advice
+from scape_gasloc.commands._plan_memory import has_room as has_room  # a released import path
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
