@@ -59,7 +59,9 @@ class Placement:
 
     def shard_map(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Wraps `fn` in a `shard_map` over all devices of the mesh."""
-        inner = {a: size for a, size in self.mesh.shape.items() if a not in self.workers}
+        # Values may differ along an axis that the caller has mapped, such as that of GASLoC's workers.
+        outer = (*self.workers, *self.mesh.manual_axes)
+        inner = {a: size for a, size in self.mesh.shape.items() if a not in outer}
         fn = shard_messages(fn, unused_axes(self.specs, inner))
 
         def call(*args: Any) -> Any:
