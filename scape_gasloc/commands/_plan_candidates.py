@@ -6,6 +6,7 @@ advised command starts exactly the run that was timed.
 
 import contextlib
 import dataclasses
+import functools
 import io
 from collections.abc import Collection, Iterator, Sequence
 
@@ -45,15 +46,17 @@ class Search:
     local_steps: int | None
     left_out: dict[str, str] = dataclasses.field(default_factory=dict)
 
+    @functools.cached_property
+    def _given(self) -> pretrain._Arguments:
+        return pretrain._read_arguments(self.arguments)
+
     def candidates(self) -> list[Candidate]:
         """Returns the runs that fit in memory, from the most to the least similar to dense training on one machine."""
-        if (
-            self.plan.num_links == 1 or self.plan.config.mesh.workers_per_device > 1
-        ):  # such a run uses no link
-            return []
         config, nodes = self.plan.config, self.plan.num_links
+        if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
+            return []
         name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
-        if "resume" in _settings.explicit_keys(self.arguments, {}):  # only the bits may change
+        if self._given.resume is not None:  # only the bits may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
             ways = {CONFIGURED: Changes()} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
@@ -114,7 +117,7 @@ class Search:
             for key, x in changes.items()
             if not x == now[key] == _DEFAULTS[key] or key in _ALWAYS_GIVEN
         }
-        if pretrain._split_arguments(arguments)[0].config == _settings.FINETUNE:
+        if self._given.config == _settings.FINETUNE:
             changes = (
                 {key: now[key] for key in _PICKED}
                 | {"model.remat": self.plan.config.model.build().remat}

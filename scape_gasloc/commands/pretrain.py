@@ -30,7 +30,8 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import jax
 from rich.console import Console
@@ -71,6 +72,15 @@ _LOST_SECS = 5.0
 __getattr__ = legacy_getattr(__name__)
 
 
+class _Arguments(NamedTuple):
+    """Holds the values of --config and --resume, the settings in --config-file, and the dotted flags."""
+
+    config: str | None
+    resume: str | None
+    in_file: Mapping[str, Any]
+    flags: list[str]
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Trains and prints a summary; returns the exit code."""
     print_anywhere()
@@ -80,7 +90,8 @@ def main(arguments: list[str] | None = None) -> int:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         prepare_heap()
         try:
-            config, resumed, chosen = _prepare_start(rest, flags)
+            given = _read_arguments(rest)
+            config, resumed, chosen = _prepare_start(given, flags)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
@@ -88,9 +99,13 @@ def main(arguments: list[str] | None = None) -> int:
             _print_error(f"error: {error}")
             call_off(flags, str(error), start_secs)
             return 2
-        config, processes = _join(config, resumed, rest, flags, start_secs)
+        picks_batch = chosen is not None and "data.global_batch" not in chosen
+        config, processes = _join(config, resumed, given, flags, start_secs)
         if not resumed:
-            config = _lay_out(_finetuning.set_up_data(config, chosen, processes), rest, processes)
+            config = _finetuning.set_up_data(config, chosen, processes)
+            if given.config not in _PAPER_RECIPES:
+                explicit = _settings.explicit_keys(given.flags, given.in_file)
+                config = lay_out_by_node(config, explicit, processes, picks_batch)
         else:
             config = _finetuning.configure_resume(config, resumed)
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
@@ -100,7 +115,7 @@ def main(arguments: list[str] | None = None) -> int:
         if not resumed:
             config = _finetuning.fit_to_devices(config, chosen)
         if is_first():
-            _warn_of_unused(config, rest)
+            _warn_of_unused(config, given)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -123,8 +138,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise
         _print_error(f"error: {error}")
         if isinstance(error, UnlikeDevices) and not resumed:
-            picks_batch = chosen is not None and "data.global_batch" not in chosen
-            _print_error(swarm_commands(parse(rest)[0], rest, describe(os.environ, flags), picks_batch))
+            _print_error(swarm_commands(_resolve(given)[0], rest, describe(os.environ, flags), picks_batch))
         return EXIT_CODE if isinstance(error, Missing) else 2
     if outcome.exit_code == NOT_WRITTEN:
         _wait_for_lost_peer_report()
@@ -138,13 +152,13 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _prepare_start(
-    arguments: list[str], flags: Flags
+    given: _Arguments, flags: Flags
 ) -> tuple[settings.Config | None, Place | None, set[str] | None]:
-    """Calls `_parse` and fetches the model. The settings are None on a host that lacks the run to resume."""
-    resume = _split_arguments(arguments)[0].resume
-    if resume not in (None, _NEWEST) and _new_host.lacks_run(place(resume), flags):
+    """Calls `_resolve` and fetches the model. The settings are None on a host that lacks the run to resume."""
+    resume = given.resume
+    if resume is not None and resume != _NEWEST and _new_host.lacks_run(place(resume), flags):
         return None, place(resume), None
-    config, resumed, chosen = _parse(arguments)
+    config, resumed, chosen = _resolve(given)
     if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
         # The weights are fetched before other processes wait for this one.
         if not any(trained.hf_here(source).glob("*.safetensors")):
@@ -153,7 +167,11 @@ def _prepare_start(
 
 
 def _join(
-    config: settings.Config | None, resumed: Place | None, arguments: list[str], flags: Flags, secs: float
+    config: settings.Config | None,
+    resumed: Place | None,
+    given: _Arguments,
+    flags: Flags,
+    secs: float,
 ) -> tuple[settings.Config, int]:
     """Joins the other processes. Returns the settings, from rank 0 if this host has none, and the number of processes."""
     facts: dict[str, object] = {NO_SETTINGS: True, "run.folder": resumed}
@@ -164,7 +182,7 @@ def _join(
     if resumed and processes > 1:
         first = _new_host.settings_of_first(config)
         if config is None:
-            config = _parse(arguments, stored=first)[0]
+            config = _resolve(given, stored=first)[0]
             _new_host.require_same_settings(first, config, flags)
             keep_heap_for(config)
     assert config is not None
@@ -176,27 +194,32 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     return _parse(arguments)[:2]
 
 
-def _split_arguments(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
-    """Separates --config, --config-file and --resume from the dotted flags."""
+def _read_arguments(arguments: list[str]) -> _Arguments:
+    """Splits the arguments of `train`, and reads their settings file."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     first.add_argument("--config")
     first.add_argument("--config-file")
     first.add_argument("--resume", nargs="?", const=_NEWEST)
-    return first.parse_known_args(arguments)
+    options, flags = first.parse_known_args(arguments)
+    in_file = settings.read_values(options.config_file) if options.config_file else {}
+    return _Arguments(options.config, options.resume, in_file, flags)
 
 
 def _parse(
-    arguments: list[str],
+    arguments: list[str], more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: []
+) -> tuple[settings.Config, Place | None, set[str] | None]:
+    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys."""
+    return _resolve(_read_arguments(arguments), more)
+
+
+def _resolve(
+    options: _Arguments,
     more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: [],
     stored: settings.Config | None = None,
 ) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys.
-
-    stored: stands in for the settings in the folder to resume.
-    """
-    options, rest = _split_arguments(arguments)
+    """Computes `_parse` for arguments that are read. `stored` stands in for the settings in the folder to resume."""
+    rest, in_file = list(options.flags), options.in_file
     folder, name = None, options.config or "demo"
-    in_file = settings.read_values(options.config_file) if options.config_file else {}
     if options.resume is not None:
         if options.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
@@ -220,23 +243,9 @@ def _parse(
     return _settings.tune_defaults(name, config, rest, in_file), None, chosen
 
 
-def _warn_of_unused(config: settings.Config, arguments: list[str]) -> None:
-    options, flags = _split_arguments(arguments)
-    in_file = settings.read_values(options.config_file) if options.config_file else {}
-    for warning in unused_settings(config, _settings.given_keys(flags, in_file)):
+def _warn_of_unused(config: settings.Config, given: _Arguments) -> None:
+    for warning in unused_settings(config, _settings.given_keys(given.flags, given.in_file)):
         print(f"WARNING: {warning}", flush=True)
-
-
-def _lay_out(config: settings.Config, arguments: list[str], processes: int) -> settings.Config:
-    """Makes each node of a new run one worker, unless the arguments give a mesh or name a paper's recipe."""
-    options, flags = _split_arguments(arguments)
-    if processes == 1 or options.config in _PAPER_RECIPES:
-        return config
-    chosen = _settings.explicit_keys(
-        flags, settings.read_values(options.config_file) if options.config_file else {}
-    )
-    picks_batch = options.config == _settings.FINETUNE and "data.global_batch" not in chosen
-    return lay_out_by_node(config, chosen, processes, picks_batch)
 
 
 def _silence_native_stdout() -> None:

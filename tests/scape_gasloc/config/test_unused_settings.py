@@ -41,10 +41,10 @@ def test_a_setting_is_named_only_while_it_is_given_and_unused(unused, beside, cu
 def test_a_settings_file_counts_as_given_unless_it_is_a_runs(tmp_path, capsys):
     config, file = update(preset("tiny"), ADAMW), tmp_path / "config.json"
     config.save(file)
-    pretrain._warn_of_unused(config, ["--config-file", str(file)])
+    pretrain._warn_of_unused(config, pretrain._read_arguments(["--config-file", str(file)]))
     assert not capsys.readouterr().out
     file.write_text('{"optimizer": {"density": 0.1}}')
-    pretrain._warn_of_unused(config, ["--config-file", str(file)])
+    pretrain._warn_of_unused(config, pretrain._read_arguments(["--config-file", str(file)]))
     assert "optimizer.density has no effect" in capsys.readouterr().out
 
 
