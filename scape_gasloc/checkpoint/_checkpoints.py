@@ -32,7 +32,7 @@ from scape_gasloc.checkpoint._scattered import SHARDS, Scattered
 from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
 from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
-from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
 from scape_gasloc.distributed._peer_errors import lost_peer
 
@@ -273,7 +273,7 @@ class Checkpoints:
             data_state=saved.meta["data"],
             totals=saved.meta["totals"],
             told="\n".join(notes),
-            config=update(Config(), saved.settings),
+            config=saved.config,
         )
 
     def check(

@@ -1,5 +1,6 @@
 """Validates a saved checkpoint's metadata against the current run, without reading arrays."""
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -37,6 +38,11 @@ class Saved:
         # The leaves under this run's paths, and the stored path of each that the checkpoint has; see `switch_bits`.
         self.leaves = {item: dict(meta["leaves"][item]) for item in _ITEMS}
         self.stored_paths = {item: {path: path for path in self.leaves[item]} for item in _ITEMS}
+
+    @functools.cached_property
+    def config(self) -> Config:
+        """Returns the config of the run that saved the checkpoint."""
+        return update(Config(), self.settings)
 
     @property
     def workers(self) -> int:
@@ -87,7 +93,7 @@ class Saved:
 
     def switches_bits(self, config: Config) -> bool:
         """Returns whether only one of the two runs has the state of `optimizer.bits`."""
-        return bool(update(Config(), self.settings)._bits) != bool(config._bits)
+        return bool(self.config._bits) != bool(config._bits)
 
     def switch_bits(self, opt_state: OptState, config: Config) -> None:
         """Renames the saved leaves to those of `opt_state`, which has gained or lost the state of `compress`.
@@ -129,9 +135,7 @@ class Saved:
         keys = ("mesh.fsdp", "mesh.tensor", "mesh.data", *(["mesh.worker"] if has_residual else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
         is_sharded = max(before[:2]) > 1 or max(now[:2]) > 1
-        is_per_device = all(
-            x.optimizer._depends_on_sharding for x in (update(Config(), self.settings), config)
-        )
+        is_per_device = all(x.optimizer._depends_on_sharding for x in (self.config, config))
         if before != now and is_sharded and (has_residual or is_per_device):
             raise ValueError(
                 f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
@@ -147,7 +151,7 @@ class Saved:
         if self.settings["mesh.worker"] != config.mesh.worker:
             free += ("outer.local_steps",)  # a list has a number for each worker
         found = changed(self.settings, dotted(config), ("model.", "optimizer.", "outer."), free)
-        configs = update(Config(), self.settings), config
+        configs = self.config, config
         warmups = [round(c.optimizer.density_warmup_fraction * c.run.steps) for c in configs]
         if warmups[0] != warmups[1] and self.step < max(warmups):
             before, now = warmups
