@@ -7,7 +7,7 @@ from typing import Any
 
 from scape_gasloc._shell_commands import here, install
 from scape_gasloc.config import Config, dotted
-from scape_gasloc.config._outer_section import WITHOUT_STEP
+from scape_gasloc.config._outer_section import _ALL_TO_ALL, WITHOUT_STEP
 from scape_gasloc.distributed._group import ADDRESS, Group
 
 _NOT_IN_A_SWARM = (
@@ -58,7 +58,7 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
         "mesh.replicas": 1,
         "data.global_batch": config.data.global_batch // (mesh.workers * mesh.replicas) * islands * data,
         "optimizer.bits": config.optimizer.bits if data > 1 else 0,
-        "outer.name": outer.name if outer.name in ("diloco", "local_sgd") else name,
+        "outer.name": outer.name if outer.name in _ALL_TO_ALL else name,
         "outer.local_steps": outer.steps_per_round,
         "outer.payload_dtype": "int8",
         "swarm.wait_for": 2,

@@ -7,15 +7,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from scape_gasloc.config import Config
+from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
 
 # Steps to the dense loss over the dense run's, as means of AdamW and Muon in scripts/bench/race.py, by the steps of a round.
 _ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.15, 10: 1.22, 30: 1.49, 60: 1.65}
 _GOSSIP_ROUNDS = {1: 1.0, 5: 1.18, 10: 1.37, 30: 1.69}
-_ONE_BIT, _SPARSE = (
-    1.05,
-    1.37,
-)  # the same for whitened onebit and SCAPE, which stand for all methods of their kind
+# The same for whitened onebit and SCAPE, which stand for all methods of their kind.
+_ONE_BIT, _SPARSE = 1.05, 1.37
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
 
@@ -44,9 +43,7 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
         factor = _SPARSE
     if outer.name == "none":
         return round(factor * dense_steps)
-    all_reduces = (
-        outer.name in ("diloco", "local_sgd") or outer.topology == "complete" or config.mesh.worker == 2
-    )
+    all_reduces = outer.name in _ALL_TO_ALL or outer.topology == "complete" or config.mesh.worker == 2
     measured = _ALL_REDUCE_ROUNDS if all_reduces else _GOSSIP_ROUNDS
     lengths, factors = np.log(list(measured)), list(measured.values())
     length, slope = (

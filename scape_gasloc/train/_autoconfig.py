@@ -15,12 +15,10 @@ from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.data._packing import RowLayout, has_prompts
 from scape_gasloc.data.document_index import open_documents
-from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train import preflight
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, whitening_secs
 from scape_gasloc.train._memory import _on_cpu, as_flags, estimate_memory, fits_with_checkpoint
-from scape_gasloc.train._sharing import cores
-from scape_gasloc.train.mesh import left_out, prepare_devices
+from scape_gasloc.train._sharing import cores, count_accelerators
 from scape_jax._whiten.cost import whitening_cost
 
 _PASSES, _MANY_TOKENS = 2, 20 * 10**6  # over a text with fewer tokens; a larger one is read once
@@ -44,9 +42,8 @@ def pick_workers(config: Config, chosen: Collection[str], processes: int) -> dic
     rows = 0 if "data.global_batch" in chosen else config.data.accumulate  # the fewest of a device
     if not {"mesh.data", "mesh.worker"}.isdisjoint(chosen):
         return {"data.global_batch": mesh.batch_parts * rows} if rows else {}
-    if mesh.platform in ("gpu", "tpu") or (mesh.platform == "auto" and gpu_models() and not left_out()):
-        prepare_devices(processes, mesh.platform, processes=processes)
-        count = max(1, jax.device_count() // (mesh.replicas * mesh.devices_of_worker))
+    if devices := count_accelerators(config, processes):
+        count = max(1, devices // (mesh.replicas * mesh.devices_of_worker))
     picked = {"mesh.data" if config.outer.name == "none" else "mesh.worker": count}
     return picked | ({"data.global_batch": count * mesh.replicas * mesh.fsdp * rows} if rows else {})
 

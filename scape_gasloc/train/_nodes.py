@@ -11,11 +11,10 @@ from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc import models
 from scape_gasloc.config import Config, update
-from scape_gasloc.distributed import gpu_models
 from scape_gasloc.distributed._host_collectives import of_all
 from scape_gasloc.train._memory import as_flags
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train.mesh import left_out, prepare_devices
+from scape_gasloc.train._sharing import count_accelerators
 from scape_jax._optax.node_traffic import flat_mesh_factor
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -63,15 +62,8 @@ def _count_hosts() -> int:
 
 def _count_devices(config: Config, processes: int) -> int:
     """Returns the number of GPUs, or of the virtual CPU devices that JAX's or else the run's settings ask for."""
-    platform = config.mesh.platform
-    if platform == "gpu" or (platform == "auto" and gpu_models() and not left_out()):
-        prepare_devices(processes, platform, processes=processes)
-        return jax.device_count()
-    return (
-        processes * jax.config.jax_num_cpu_devices
-        if jax.config.jax_num_cpu_devices > 0
-        else config.mesh.devices
-    )
+    virtual = processes * max(jax.config.jax_num_cpu_devices, 0)  # JAX's setting is -1 by default
+    return count_accelerators(config, processes) or virtual or config.mesh.devices
 
 
 def flat_mesh_warning(setup: Setup) -> str | None:

@@ -65,6 +65,15 @@ def mesh_for(shape: Mapping[str, int]) -> SharedMesh:
     return shared_mesh(shape, jax.devices()[: largest_divisor(first, jax.device_count())])
 
 
+def count_accelerators(config: Config, processes: int) -> int:
+    """Starts the GPUs or TPUs of all processes and returns their number, or returns 0 if the run is on CPUs."""
+    platform = config.mesh.platform
+    if platform in ("gpu", "tpu") or (platform == "auto" and gpu_models() and not left_out()):
+        prepare_devices(processes, platform, processes=processes)
+        return jax.device_count()
+    return 0
+
+
 def cores() -> int:
     """Returns the usable CPU cores, the best virtual device count: fewer parallelize badly, and more repeat work."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
