@@ -1,7 +1,7 @@
 """Implements scape_jax.compress as a communication hook for PyTorch's DDP. It needs only torch, so you can copy it.
 
     model = torch.nn.parallel.DistributedDataParallel(model)
-    model.register_comm_hook(CompressState(bits=2), compress_hook)
+    model.register_comm_hook(CompressState(bits=2, overlap=True), compress_hook)
 
 Optimizer, clipping and learning rate stay as they were. docs/pytorch.md has recipes for trainers and FSDP2, and
 `scape_jax.plain.compress_step` has the equations and their letters. Tensors hold stacks of K matrices (m, n) with m >= n.
@@ -10,7 +10,6 @@ Each of the W workers owns one block of rows of every matrix, so the rule does n
 
 import copy
 import functools
-import gc
 import math
 import socket
 import warnings
@@ -23,7 +22,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn.functional import pad
-from torch.nn.parallel import DistributedDataParallel
 
 EXACT, FLAGS = 32, 0  # unused, but programs written for version 0.2 may import them
 # These bound the temporary memory. A chunk shares its collectives, and at most three chunks are in flight.
@@ -37,21 +35,37 @@ _compile = functools.cache(lambda stage: torch.compile(stage, dynamic=True))  # 
 class CompressState:
     """Holds one rank's residuals and sketches. `sent_bytes` counts what it has sent to other workers.
 
-    If you wrap a module in DDP again, with other options or another hook, give it a new state.
+    If you wrap a module in DDP again, with other options, give it a new state.
 
     Args:
       bits: 1, 2 or 4, for each entry of the remainder.
       group: the process group of the DDP model. In a subgroup, every rank is a worker.
       node: by default the host's name. If there are several nodes, each is one worker, whose first rank sends for it.
       compiled: whether to use torch.compile. If that fails, the hook warns and runs eagerly.
+      overlap: whether to exchange during the backward pass, alike on all ranks. Only the last bucket then completes the
+        futures, so a step hangs if a wrapping hook waits for one, or with DDP's `skip_all_reduce_unused_params`.
     """
 
     _SAVED = "matrices", "sent_bytes", "_step", "_peak_norm", "_keep_residual", "_bucket", "_squares"
 
-    def __init__(self, bits: int = 2, group: Any = None, *, node: str | None = None, compiled: bool = False):
+    def __init__(
+        self,
+        bits: int = 2,
+        group: Any = None,
+        *,
+        node: str | None = None,
+        compiled: bool = False,
+        overlap: bool = False,
+    ):
         if bits not in _STEP_SIZES:
             raise ValueError(f"bits must be 1, 2 or 4, got {bits!r}.")
-        self.bits, self.group, self._node, self._compiled = bits, group, node, compiled
+        self.bits, self.group, self._node, self._compiled, self._overlap = (
+            bits,
+            group,
+            node,
+            compiled,
+            overlap,
+        )
         self.sent_bytes, self._step, self._restored_step = 0, 0, -1
         self.matrices: dict[str, list[Tensor]] = {}  # the residual E and the sketches Z and Y
         self._peak_norm, self._keep_residual = torch.zeros(()), torch.ones((), dtype=torch.bool)
@@ -78,17 +92,13 @@ class CompressState:
 
 
 def compress_hook(state: CompressState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """Replaces the bucket's gradients by their mean. A hook that wraps this one gets a completed future."""
+    """Replaces the bucket's gradients by their mean. Without `overlap`, the future is already complete."""
     buffer, parameters = bucket.buffer(), bucket.parameters()
-    if state._pipeline is None:
-        state._pipeline = _Pipeline(state, buffer.device)
-        state._pipeline.deferrable = _deferrable_parameters(state, buffer.device)
-    pipeline = state._pipeline
+    pipeline = state._pipeline = state._pipeline or _Pipeline(state, buffer.device)
     # DDP rebuilds its buckets after the first step, so a parameter is named by its place in that step.
     names = [pipeline.names.setdefault(x, f"{bucket.index()}.{len(pipeline.names)}") for x in parameters]
     grads = {} if buffer.is_sparse else dict(zip(names, bucket.gradients(), strict=True))
-    defer = parameters[0] in pipeline.deferrable
-    return pipeline.submit([buffer], grads, bucket.index(), bucket.is_last(), defer)
+    return pipeline.submit([buffer], grads, bucket.index(), bucket.is_last())
 
 
 def average_gradients(state: CompressState, gradients: Iterable[Tensor]) -> None:
@@ -97,24 +107,7 @@ def average_gradients(state: CompressState, gradients: Iterable[Tensor]) -> None
     if not grads or any(x is None or x.is_sparse or not x.is_contiguous() for x in grads.values()):
         raise ValueError("gradients must be one or more dense, contiguous tensors.")
     state._pipeline = state._pipeline or _Pipeline(state, grads["0"].device)
-    state._pipeline.submit(list(grads.values()), grads, index=0, is_last=True, defer=False).wait()
-
-
-def _deferrable_parameters(state: CompressState, device: torch.device) -> set[Tensor]:
-    """Returns the parameters whose futures may stay open until the last bucket, which overlap needs.
-
-    That would hang if a wrapping hook waited for one, or if DDP skipped the last bucket. A bucket reveals neither, so this
-    looks for the models themselves, once. Unless every rank finds one, nothing overlaps.
-    """
-    parameters: set[Tensor] = set()
-    classes = DistributedDataParallel, *DistributedDataParallel.__subclasses__()
-    for model in (x for x in gc.get_referrers(*classes) if type(x) in classes):
-        is_unwrapped = getattr(model, "_comm_hooks", None) == [(compress_hook, state)]
-        if is_unwrapped and not getattr(model, "skip_all_reduce_unused_params", False):
-            parameters.update(model.parameters())
-    fewest = torch.full((1,), len(parameters), device=device)
-    dist.all_reduce(fewest, dist.ReduceOp.MIN, state.group)
-    return parameters if fewest.item() else set()
+    state._pipeline.submit(list(grads.values()), grads, index=0, is_last=True).wait()
 
 
 class _Pipeline:
@@ -133,12 +126,9 @@ class _Pipeline:
         self.names: dict[Tensor, str] = {}
         self.exchanges: list[Iterator[bool]] = []
         self.buckets: list[tuple[Future[Tensor], list[Tensor]]] = []
-        self.deferrable: set[Tensor] = set()
 
-    def submit(
-        self, buffers: list[Tensor], grads: dict[str, Tensor], index: int, is_last: bool, defer: bool
-    ) -> Future:
-        """Starts to average `grads`, which are views of `buffers`. With `defer`, the last bucket completes the future."""
+    def submit(self, buffers: list[Tensor], grads: dict[str, Tensor], index: int, is_last: bool) -> Future:
+        """Starts to average `grads`, which are views of `buffers`."""
         # A future that knows its device makes the consumer's stream wait for ours.
         future: Any = Future(devices=[] if self.device.index is None else [self.device])
         self.buckets.append((future, buffers))
@@ -155,7 +145,7 @@ class _Pipeline:
                     dist.reduce(x.mul_(self.workers / self.ranks), group=self.node_group, group_dst=0)
                 for chunk in _batches(_pieces(grads), _CHUNK_ENTRIES) if self.worker >= 0 else ():
                     self._advance(self._average_chunk(chunk))
-            if is_last or not defer:
+            if is_last or not self.state._overlap:
                 self._complete_futures(is_last)
         return future
 

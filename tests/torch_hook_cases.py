@@ -52,7 +52,7 @@ class Given(nn.Module):
 
 def hooked(module, state=None, hook=compress_hook, **options):
     model = DistributedDataParallel(module, **options)
-    model.register_comm_hook(state or CompressState(), hook)
+    model.register_comm_hook(state or CompressState(overlap=True), hook)
     return model
 
 
@@ -219,7 +219,7 @@ def sparse_embedding_is_exact():
 
 
 def resumes(pickled):
-    state, file = CompressState(), io.BytesIO()
+    state, file = CompressState(overlap=True), io.BytesIO()
     model = hooked(layers(), state, bucket_cap_mb=0.02)
     for step in range(17):
         backward(model, draw(step, 8, 64))
@@ -248,7 +248,7 @@ def overlap_keeps_the_bits(options, extra_steps):
         return start(*arguments, **keywords)
 
     def train(bucket_cap_mb):
-        state = CompressState()
+        state = CompressState(overlap=True)
         model = hooked(layers(), state, bucket_cap_mb=bucket_cap_mb, **options)
 
         def lag(_):
@@ -281,7 +281,9 @@ def wrapper_may_wait():
         return future
 
     plain = hooked(layers(), bucket_cap_mb=0.02)
-    wrapped = hooked(layers(), hook=compress_hook if dist.get_rank() else wrapper, bucket_cap_mb=0.02)
+    wrapped = hooked(
+        layers(), CompressState(), compress_hook if dist.get_rank() else wrapper, bucket_cap_mb=0.02
+    )
     for step in range(3):
         assert_equal(backward(wrapped, draw(step, 8, 64)), backward(plain, draw(step, 8, 64)))
 
@@ -344,7 +346,7 @@ def nodes_reduce_first(nodes):
     """The first ranks of the nodes must do what two workers do with their nodes' gradients."""
     rank, leaders = dist.get_rank(), [nodes.index(x) for x in "ab"]
     torch_hook.socket.gethostname = lambda: nodes[rank]
-    state, alone = CompressState(), CompressState(group=dist.new_group(leaders))
+    state, alone = CompressState(overlap=True), CompressState(group=dist.new_group(leaders))
     model = hooked(Given((96, 64), (70, 64), (9,)), state, bucket_cap_mb=0.01)
     for step in range(3):
         grads = [(100 * draw(step, *x.shape)).round() for x in model.parameters()]  # so that sums are exact

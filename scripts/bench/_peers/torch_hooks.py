@@ -83,7 +83,7 @@ def _make_step(task: Task, form: str) -> Callable[[], float]:
     """Returns a step that gives its seconds, or with a linear loss the CPU seconds of its backward pass."""
     model, tokens = ddp(GPT(task), "float32" if form == "compiled" else form, 32), torch.tensor(task.tokens())
     if form == "compiled":
-        model.register_comm_hook(CompressState(compiled=True), compress_hook)
+        model.register_comm_hook(CompressState(compiled=True, overlap=True), compress_hook)
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
 
     def step() -> float:
@@ -123,7 +123,7 @@ def finetune(task: Task) -> dict[str, float]:
     rows = tokens.unfold(0, task.length, task.length)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
     data: Any = [{"input_ids": x, "labels": x} for x in rows]
-    state, figures = CompressState(), {}
+    state, figures = CompressState(overlap=True), {}
 
     class Compress(transformers.TrainerCallback):
         def on_train_begin(self, *args: Any, **kwargs: Any) -> None:

@@ -71,7 +71,7 @@ def ddp(model: torch.nn.Module, exchange: str, rank: int) -> Any:
     if exchange == "bfloat16":
         wrapped.register_comm_hook(None, in_bfloat16)
     elif exchange == "compress":
-        wrapped.register_comm_hook(CompressState(), compress_hook)
+        wrapped.register_comm_hook(CompressState(overlap=True), compress_hook)
     elif exchange == "PowerSGD":
         state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8)
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
