@@ -2,9 +2,7 @@
 
 import contextlib
 import dataclasses
-import json
 import secrets
-import socket
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,7 +10,7 @@ import jax
 
 from scape_gasloc._files import Place, write_whole
 from scape_gasloc.checkpoint._shared_fs import sees
-from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
+from scape_gasloc.distributed._host_collectives import from_all, from_first, is_first
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,7 +40,7 @@ class Disks:
         """Calls `make` once on each disk, and returns for every rank the result of its disk. All raise if one does."""
         if not self.are_separate:
             return [from_first(make)] * jax.process_count()
-        results = _on_all_ranks(make if self.is_primary else str)
+        results = from_all(make if self.is_primary else str)
         return [results[primary] for primary in self.primaries]
 
 
@@ -83,22 +81,8 @@ def find_disks(folder: Place) -> Disks:
 
     from_first(write_marker)
     try:
-        _on_all_ranks(str if is_first() else probe)
-        return Disks(tuple(map(int, _on_all_ranks(lowest_visible))))
+        from_all(str if is_first() else probe)
+        return Disks(tuple(map(int, from_all(lowest_visible))))
     finally:
         with contextlib.suppress(OSError):  # which must not hide why it could not be written
             (folder / markers[rank]).unlink()
-
-
-def _on_all_ranks(make: Callable[[], str]) -> list[str]:
-    """All-gathers the results of `make`. All processes raise the first ValueError or OSError, which names its host."""
-    try:
-        reply = {"result": make()}
-    except (ValueError, OSError) as error:
-        kind = "OSError" if isinstance(error, OSError) else "ValueError"
-        reply = {kind: f"process {jax.process_index()} on {socket.gethostname()}: {error}"}
-    replies = [json.loads(text) for text in of_all("disks", json.dumps(reply))]
-    for reply in replies:
-        if "result" not in reply:
-            raise OSError(reply["OSError"]) if "OSError" in reply else ValueError(reply["ValueError"])
-    return [reply["result"] for reply in replies]

@@ -9,6 +9,7 @@ import functools
 import hashlib
 import itertools
 import json
+import socket
 from collections.abc import Callable, Iterator
 
 import jax
@@ -35,36 +36,36 @@ def is_first() -> bool:
 def from_first(make: Callable[[], str]) -> str:
     """Calls `make` on rank 0 and broadcasts the string that it returns.
 
-    All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, or the length of a longer text.
+    All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, and more for a longer text.
     """
-    text, problem = "", None
-    if is_first():
-        try:
-            text = make()
-        except (ValueError, OSError) as error:
-            problem = error
     if jax.process_count() == 1:
-        if problem is not None:
-            raise problem
-        return text
-    kind = "+" if problem is None else "!" if isinstance(problem, OSError) else "-"
-    data = f"{kind}{text if problem is None else problem}".encode()
-    first = _broadcast(len(data).to_bytes(4, "little") + data, _MESSAGE_BYTES)
-    size = int.from_bytes(first[:4], "little")
-    rest = size - (_MESSAGE_BYTES - 4)
-    received = first[4:] + (_broadcast(data[-rest:], rest) if rest > 0 else b"")
-    answer = received[:size].decode()
-    if answer[0] != "+":
-        raise problem or (OSError if answer[0] == "!" else ValueError)(answer[1:])
-    return answer[1:]
+        return make()
+    reply, problem = _try_call(make if is_first() else str)
+    data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
+    received = broadcast_array(np.resize(data, _MESSAGE_BYTES), 0).tobytes()
+    if (size := 4 + int.from_bytes(received[:4], "little")) > _MESSAGE_BYTES:
+        received = broadcast_array(np.resize(data, size), 0).tobytes()
+    return _result_or_raise(received[4:size].decode(), problem)
 
 
-def _broadcast(data: bytes, size: int) -> bytes:
-    """Broadcasts the first `size` bytes of rank 0's data, padded with zeros."""
-    message = np.zeros(size, np.uint8)
-    local = data[:size] if is_first() else b""
-    message[: len(local)] = np.frombuffer(local, np.uint8)
-    return np.asarray(multihost_utils.broadcast_one_to_all(message), np.uint8).tobytes()
+def from_all(make: Callable[[], str]) -> list[str]:
+    """All-gathers the results of `make`. All processes raise the first ValueError or OSError, which names its host."""
+    reply, _ = _try_call(make, f"process {jax.process_index()} on {socket.gethostname()}: ")
+    return [_result_or_raise(x) for x in of_all("results", reply)]
+
+
+def _try_call(make: Callable[[], str], where: str = "") -> tuple[str, Exception | None]:
+    """Returns a reply whose first character tells a result from the two kinds of error, and the error itself."""
+    try:
+        return f"+{make()}", None
+    except (ValueError, OSError) as error:
+        return f"{'!' if isinstance(error, OSError) else '-'}{where}{error}", error
+
+
+def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
+    if reply[0] != "+":
+        raise own_error or (OSError if reply[0] == "!" else ValueError)(reply[1:])
+    return reply[1:]
 
 
 def broadcast_array(array: NDArray, source: int) -> NDArray:
