@@ -61,8 +61,6 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
         yield "outer.fewest_steps", "without outer.adapt"
     if outer.topology != "random_ring":
         yield "outer.peers", "without outer.topology random_ring"
-    if not config.swarm.is_on:
-        yield "swarm", "since this run is in no swarm. Add --swarm.join or --swarm.listen"
 
 
 def _of_run(config: Config) -> Iterator[Rule]:

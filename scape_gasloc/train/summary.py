@@ -12,8 +12,7 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quoted
-from scape_gasloc.config import Config
-from scape_gasloc.config import SwarmConfig as SwarmConfig  # a released import path
+from scape_gasloc.config import Config, SwarmConfig
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
@@ -64,6 +63,8 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     warnings = [config.optimizer.decay_warning(), *idle_words(config)]
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
         warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
+    if not config.swarm.is_on and config.swarm != SwarmConfig():
+        warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
     rows += [("WARNING", warning) for warning in (*warnings, flat_mesh_warning(setup)) if warning]
     tensorboard = f", tensorboard --logdir {quoted(folder)}" if config.log.tensorboard else ""
     rows += [

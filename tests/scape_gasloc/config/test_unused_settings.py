@@ -24,7 +24,6 @@ ROUNDS = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1}
         ({"optimizer.density": 0.1}, ADAMW, {"optimizer.name": "scape"}),
         ({"optimizer.density_warmup_fraction": 0.5}, ADAMW, {"optimizer.name": "scape"}),
         ({"optimizer.implementation": "xla"}, ADAMW, {"optimizer.bits": 2}),
-        ({"swarm.name": "ada"}, ROUNDS, {"swarm.join": "127.0.0.1:7447"}),
         ({"schedule.decay_fraction": 0.5}, {"optimizer.whiten": True}, {"schedule.name": "wsd"}),
     ],
     ids=lambda values: " ".join(values),

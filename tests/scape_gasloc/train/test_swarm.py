@@ -161,10 +161,10 @@ def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
     assert not (tmp_path / "bob").exists()
 
 
-def test_the_start_warns_of_a_wrong_outer_step(corpus):
-    setup = build(rounds(corpus, outer__local_steps=1))
+def test_the_start_warns_of_settings_without_effect_or_of_a_wrong_outer_step(corpus):
+    setup = build(rounds(corpus, swarm__name="ada", outer__local_steps=1))
     text = startup_text(setup, ROOT, State(0, None, None, None, {}))
-    assert setup.config.outer.step_warning() in text
+    assert "this run is in no swarm" in text and setup.config.outer.step_warning() in text
 
 
 def test_the_start_counts_the_swarms_memory_and_a_listeners_load(corpus):
