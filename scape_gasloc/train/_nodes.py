@@ -10,7 +10,9 @@ import jax
 from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc import models
+from scape_gasloc._compat import package_version
 from scape_gasloc.config import Config, update
+from scape_gasloc.distributed import gpu_models
 from scape_gasloc.distributed._host_collectives import of_all
 from scape_gasloc.train._memory import as_flags
 from scape_gasloc.train._setup import Setup
@@ -37,7 +39,10 @@ def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, pic
     is_fixed = (
         is_per_worker or config.optimizer.sharded or config.swarm.is_on or not _LAYOUT.isdisjoint(chosen)
     )
-    if is_fixed or processes == 1 or config.mesh.platform == "tpu" or (nodes := _count_hosts()) == 1:
+    # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
+    finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
+    on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))
+    if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
         return config
     data = config.data
     for devices in (_count_devices(config, processes), config.mesh.devices):
@@ -53,11 +58,12 @@ def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, pic
     return config
 
 
-def _count_hosts() -> int:
-    """Returns the number of hosts, or 1 unless each has equally many processes with consecutive ranks."""
-    hosts = of_all("host", _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname())
+def _count_hosts(keeps_layout: bool) -> int:
+    """Returns the number of hosts, or 1 if any keeps its layout, or their ranks are not equally many and consecutive."""
+    own = _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
+    hosts = of_all("host", "" if keeps_layout else own)
     sizes = [len(list(ranks)) for _, ranks in itertools.groupby(hosts)]
-    return len(sizes) if len(sizes) == len(set(hosts)) and len(set(sizes)) == 1 else 1
+    return len(sizes) if all(hosts) and len(sizes) == len(set(hosts)) and len(set(sizes)) == 1 else 1
 
 
 def _count_devices(config: Config, processes: int) -> int:

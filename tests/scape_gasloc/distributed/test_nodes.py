@@ -1,6 +1,7 @@
 """Runs on nodes of several devices: their default layout, their warnings, and what they say about their link."""
 
 import json
+from unittest import mock
 
 import pytest
 
@@ -127,13 +128,25 @@ def test_the_libraries_warn_only_of_meshes_that_waste_the_link(tmp_path):
         ("ab", 16, ("mesh.data",), (8, 1, 32)),
         ("abab", 8, (), (8, 1, 32)),
         ("aa", 8, (), (8, 1, 32)),
+        (["a", ""], 16, (), (8, 1, 32)),  # only the other host was given a mesh
     ],
 )
 def test_the_layout_follows_the_cluster_and_keeps_the_micro_batch(hosts, gpus, chosen, expected, monkeypatch):
-    monkeypatch.setattr(_nodes, "of_all", lambda topic, text: list(hosts))
+    monkeypatch.setattr(_nodes, "of_all", lambda topic, text: [text and x for x in hosts])
     monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: gpus)
     config = _nodes.lay_out_by_node(preset("llama500m-compressed"), chosen, len(hosts), picks_batch=False)
     assert (config.mesh.data, config.mesh.replicas, config.data.accumulate) == expected
+
+
+@pytest.mark.parametrize(("platform", "replicas"), [("auto", 1), ("tpu", 1), ("cpu", 4)])
+def test_the_hosts_of_a_tpu_slice_are_no_nodes(platform, replicas, monkeypatch):
+    monkeypatch.setattr(_nodes, "of_all", lambda topic, text: [text, text and "other"])
+    monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: 8)
+    monkeypatch.setattr(_nodes, "package_version", {"libtpu": "1"}.get)
+    monkeypatch.setattr(_nodes, "gpu_models", set)
+    monkeypatch.setattr(_nodes, "jax", mock.Mock())  # the tests' own is held to the CPU
+    config = update(preset("llama500m-compressed"), {"mesh.platform": platform})
+    assert _nodes.lay_out_by_node(config, (), 2, picks_batch=False).mesh.replicas == replicas
 
 
 @pytest.mark.parametrize("other", [{"mesh.fsdp": 2}, {"outer.name": "diloco"}])
