@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import os
 from typing import Any, TextIO
 
@@ -28,7 +29,12 @@ class Run:
     progress: Progress
     stop: StopCoordinator
     watchdog: Watchdog
-    link: Link | None
+
+    @functools.cached_property
+    def link(self) -> Link | None:
+        """Measures the link when the steps are about to begin. All processes must ask at the same point."""
+        with announced("measuring the link", self.progress.note):
+            return measure_link(self.setup)
 
     def note(self, text: str) -> None:
         """Prints a message about something that may take long, such as a compilation."""
@@ -39,7 +45,7 @@ class Run:
 def begin_run(
     setup: Setup, folder: Place, held: LockedFolder, out: TextIO | None, stack: contextlib.ExitStack
 ) -> Run:
-    """Starts the progress display, the watchdog and the handling of signals until `stack` closes, and measures the link."""
+    """Starts the progress display, the watchdog and the handling of signals until `stack` closes."""
     config, unit, others = setup.config, setup.unit, peers()
     progress = stack.enter_context(Progress(config.run.steps, file=out))
     if setup.in_rounds:
@@ -68,8 +74,7 @@ def begin_run(
     hang = HangReporter(others, lambda: stop.passed)
     watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)
-    with announced("measuring the link", progress.note):
-        return Run(setup, folder, held, progress, stop, watchdog, measure_link(setup))
+    return Run(setup, folder, held, progress, stop, watchdog)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -74,6 +74,12 @@ def test_each_disk_is_pruned_and_has_the_whole_model(undisturbed):
     np.testing.assert_equal(parameters(first), parameters(second))
 
 
+def test_a_finished_run_does_not_measure_its_link(expected, tmp_path):
+    site = at_start(tmp_path, "from scape_gasloc.train import _run_context\ndel _run_context.measure_link")
+    told = train(tmp_path, RESUME, **site)
+    assert "is finished at step 6" in told and "sitecustomize" not in told
+
+
 def test_a_damaged_part_leads_to_the_newest_step_that_all_have(expected, tmp_path):
     take_back_last_step(tmp_path, "")
     (tmp_path / "b/run/checkpoints/6/opt_state/manifest.ocdbt").write_bytes(b"")
