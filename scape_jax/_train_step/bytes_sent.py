@@ -11,7 +11,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
 from _scape_common.collectives.hierarchical import shard_messages
-from _scape_common.mesh.replica import count_messages, unused_axes
+from _scape_common.mesh.replica import unused_axes
 from scape_jax._core.wire import (
     WireBytes,
     float32_all_reduce_bytes,
@@ -21,15 +21,15 @@ from scape_jax._core.wire import (
     scale_to_worker,
 )
 from scape_jax._train_step.layout import StepLayout
+from scape_jax._train_step.per_shard import on_parts
 
 
 def from_closed_form(tx: Any, layout: StepLayout, num_workers: int, step: int | None) -> WireBytes:
     """Returns a worker's bytes in step number `step` by the optimizer's formula. None means a step after the warm-up."""
     like, replica = layout.params_like, layout.replica
-    if replica is None:
-        return tx.wire(like, num_workers=num_workers, step=step)
-    per_device = tx.wire(replica.part(like), num_workers=num_workers, step=step)
-    return scale_to_worker(per_device, count_messages(replica), like, num_workers)
+    if layout.has_other_transformations:  # the parts of a partition may be sharded over different axes
+        return tx.wire(like, replica, num_workers=num_workers, step=step)
+    return (on_parts(tx, replica) if replica else tx).wire(like, num_workers=num_workers, step=step)
 
 
 def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:

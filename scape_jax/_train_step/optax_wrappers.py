@@ -15,7 +15,8 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
-from _scape_common.mesh.replica import Replica
+from _scape_common.collectives.hierarchical import shard_messages
+from _scape_common.mesh.replica import Replica, unused_axes
 from _scape_common.typing import Grads, OptState, Params, PyTree, PyTreeDef
 from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, chain_with_metadata
@@ -66,9 +67,10 @@ class _StepContext:
             extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
         update = tx.update
         if self.replica is not None:
-            replica = dataclasses.replace(self.replica, specs=_select_by_path(self.replica.specs, grads))
+            replica = _replica_of(self.replica, grads)
             if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
                 extra["parts"] = replica.parts
+                update = shard_messages(update, unused_axes(replica.specs, replica.sizes))
             else:
                 level = {"level": extra.pop("level", None)}
                 update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
@@ -78,6 +80,10 @@ class _StepContext:
             _RecordedCall(tx, workers, *jax.tree.map(lambda x: x, (grads, state, params, *results)))
         )
         return results
+
+
+def _replica_of(replica: Replica, subset: PyTree) -> Replica:
+    return dataclasses.replace(replica, specs=_select_by_path(replica.specs, subset))
 
 
 def _select_by_path(full: PyTree, subset: PyTree) -> Any:
@@ -155,7 +161,7 @@ def _copy_metadata(
     shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
     if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):
         sending = [call for call in calls if call.workers] or calls
-        formulas = [(call.tx.wire, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
+        formulas = [(call.tx, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
         optimizer.wire = functools.partial(_total_wire_bytes, formulas)
 
 
@@ -201,18 +207,18 @@ def _apply_with_nested_state(
 
 
 def _total_wire_bytes(
-    formulas: list[tuple[Any, Any]], params: Params, *, num_workers: int, step: int | None = None
+    formulas: list[tuple[Any, Any]], params: Params, replica: Replica | None = None, **options: Any
 ) -> WireBytes:
-    """Sums the bytes of several optimizers, given each one's formula and its subtree of the parameters."""
+    """Sums the bytes of several optimizers, given each with its subtree. With `replica`, they are a whole worker's."""
     parts = [_select_by_path(params, like) for _, like in formulas]
     found = [
-        wire(part, num_workers=num_workers, step=step)
-        for (wire, _), part in zip(formulas, parts, strict=True)
+        (on_parts(tx, _replica_of(replica, part)) if replica else tx).wire(part, **options)
+        for (tx, _), part in zip(formulas, parts, strict=True)
     ]
     size = lambda tree: sum(x.size for x in jax.tree.leaves(tree))  # noqa: E731
     totals = {f.name: sum(getattr(x, f.name) for x in found) for f in dataclasses.fields(WireBytes)}
     density = sum(
         x.density * (size(part) / max(1, size(params))) for x, part in zip(found, parts, strict=True)
     )
-    dense = float32_all_reduce_bytes(params, num_workers)
+    dense = float32_all_reduce_bytes(params, options["num_workers"])
     return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})

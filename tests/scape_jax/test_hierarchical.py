@@ -93,6 +93,23 @@ def test_an_explicit_axis_sends_no_copies_and_keeps_the_state(name):
     assert_same_run(train(node_mesh(4, AxisType.Explicit)), train(node_mesh(1, AxisType.Explicit)))
 
 
+@pytest.mark.parametrize("injected", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.filterwarnings("ignore:with param_specs and optax.inject_hyperparams")
+def test_a_part_with_only_replicated_leaves_is_sent_and_counted_once(injected):
+    def make(rate):
+        parts = {name: scape_jax.adams(rate, axis_name="data") for name in ("w", "v")}
+        return optax.partition(parts, {"w": "w", "v": "v"})
+
+    tx, mesh = (optax.inject_hyperparams(make) if injected else make)(0.1), node_mesh(4)
+    params, specs = {x: np.ones((257, 16), np.float32) for x in "wv"}, {"w": P(None, "gpu"), "v": P()}
+    step = scape_jax.make_train_step(
+        lambda p, x: jnp.mean(x @ (p["w"] * p["v"])), tx, mesh, param_specs=specs
+    )
+    sent = scape_jax.traffic(step.lower(params, step.abstract_state(params), BATCHES[0]), mesh)["data"]
+    counted = step.wire_bytes().total_bytes, 4 * step.collective_bytes()["all_reduce"]
+    assert (sent, *counted) == pytest.approx([2 * params["w"].nbytes] * 3, rel=0.01)
+
+
 def test_replicas_weigh_a_masked_mean_by_their_targets():
     def masked(params, batch):
         return jnp.sum(batch["mask"] * batch["x"] * params) / jnp.maximum(batch["mask"].sum(), 1)
