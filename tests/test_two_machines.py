@@ -13,10 +13,16 @@ import pytest
 from scripts.bench import _two_machines, chaos
 from scripts.bench._lib import hosts
 from tests.helpers import long
+from tests.scape_gasloc.distributed.test_hosts import at_start
 from tests.scape_gasloc.runs_for_tests import environment
 from tests.test_project import EXTRAS, ROOT, text_of
 
 needs_hosts = pytest.mark.skipif(not hosts.can_be_made(), reason=hosts.NEEDS)
+SLOW_TEXT = """
+import sys, time
+delays = [70]
+sys.addaudithook(lambda event, args: event == "open" and "tides" in str(args[0]) and delays and time.sleep(delays.pop()))
+"""
 
 
 def test_the_page_installs_extras_that_exist():
@@ -50,6 +56,9 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     shutil.rmtree(pair.hosts[0].home)
     _two_machines.furnish(pair.hosts[0].home)
     pair.hosts.reverse(), pair.runs.reverse()
+    # The new host tokenizes for longer than JAX waits for its devices.
+    pair.hosts[0].variables["JAX_CPU_GET_LOCAL_TOPOLOGY_TIMEOUT_MINUTES"] = "1"
+    pair.hosts[1].variables.update(at_start(tmp_path, SLOW_TEXT))
     assert pair.finish("--data.source", "notes") < 1
     assert "such as residuals, restarts" in group.told(0)
 

@@ -15,7 +15,7 @@ from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.distributed import peers
-from scape_gasloc.distributed._host_collectives import from_first, is_first
+from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report._terminal import console_on
@@ -71,6 +71,7 @@ def set_up_data(
             if chosen is not None or trained.is_hf(source):
                 raise
             print(f"WARNING: {error}", flush=True)  # Earlier releases allowed other tokens too.
+    of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     return config if chosen is None else update(config, _autoconfig.pick_workers(config, chosen, processes))
 
 
@@ -115,6 +116,7 @@ def configure_resume(config: Config, folder: Place) -> Config:
         raise ValueError(
             f"this host has no tokens in {source}. Add the --data.source with which the run was started."
         )
+    of_all("tokenized", "")  # as in `set_up_data`
     return config
 
 
