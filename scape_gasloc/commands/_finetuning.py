@@ -94,6 +94,7 @@ def fit_to_devices(config: Config, chosen: Collection[str] | None, gpu: Device |
     config = update(config, picked)
     if is_first():
         workers = {"mesh.data" if config.outer.name == "none" else "mesh.worker"}
+        workers |= {f"mesh.{x}" for x in ("data", "replicas") if getattr(config.mesh, x) > 1} - {*chosen}
         shown = {*picked, *(workers if {"mesh.data", "mesh.worker"}.isdisjoint(chosen) else ())}
         if not gpu:
             print(example(tokens_here(config.data.sources[0], config.data.cache)))

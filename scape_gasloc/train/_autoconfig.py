@@ -80,9 +80,9 @@ def describe(config: Config, picked: Collection[str], chosen: Collection[str], g
     """Formats the most important picked settings as the flags that would change them."""
     data, now = _open_data_if_given(config, chosen), dotted(config)
     shown = (
-        "mesh.data", "mesh.worker", "optimizer.name", "schedule.learning_rate", "data.length", "data.global_batch",
-        "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten", "optimizer.bits", "model.dtype",
-        "outer.local_steps", "outer.learning_rate", "outer.momentum", "run.steps",
+        "mesh.data", "mesh.worker", "mesh.replicas", "optimizer.name", "schedule.learning_rate", "data.length",
+        "data.global_batch", "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten", "optimizer.bits",
+        "model.dtype", "outer.local_steps", "outer.learning_rate", "outer.momentum", "run.steps",
     )  # fmt: skip
     flags = as_flags({key: now[key] for key in shown if key in picked})
     passes = config.run.steps * config.tokens_per_step / _epoch_tokens(config, data)

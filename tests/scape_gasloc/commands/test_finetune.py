@@ -24,6 +24,7 @@ from scape_gasloc.prepare import Settings, prepare
 from scape_gasloc.report import metrics
 from scape_gasloc.train import _autoconfig, _memory
 from scape_gasloc.train._hardware import device_of
+from scape_gasloc.train._nodes import node_layout
 from tests.helpers import long
 from tests.scape_gasloc.chat_models import (
     BOS,
@@ -62,6 +63,17 @@ def train(*flags):
 def picked(*flags, source="notes"):
     config, _, chosen = pretrain._parse([*START, "--data.source", source, *flags])
     return _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1), chosen)
+
+
+@pytest.mark.parametrize(
+    ("outer", "flags"),
+    [("none", "--mesh.data 2 --mesh.replicas 4"), ("diloco", "--mesh.data 4 --mesh.worker 2")],
+)
+def test_the_picked_flags_name_the_whole_layout_by_node(outer, flags, capsys):
+    config, _, chosen = pretrain._parse([*START, "--data.source", "notes", "--outer.name", outer])
+    layout = node_layout(2, 4, outer != "none") | {"data.global_batch": 8}
+    _finetuning.fit_to_devices(settings.update(_finetuning.set_up_data(config, chosen, 1), layout), chosen)
+    assert f"machine: {flags} " in capsys.readouterr().out
 
 
 def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypatch):
