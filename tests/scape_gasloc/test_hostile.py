@@ -53,6 +53,10 @@ EXCEPTIONS = {
         ("scripts/bench/_race/torch_worker.py", name)
         for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")
     ),
+    *(
+        ("scripts/bench/_peers/torch_hooks.py", name)
+        for name in ("torch", "torch.distributed", "torch.utils._python_dispatch.TorchDispatchMode")
+    ),
 }
 
 
