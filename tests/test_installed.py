@@ -93,7 +93,7 @@ def test_legacy_names_import_unless_shadowed(installed: Callable[..., str], tmp_
         "import scape_gasloc.data.tokenizer as new; assert new is training.tokenizer; print(models.loss_fn.__name__)"
     )
     assert "loss_fn" in installed(tmp_path, "python", "-c", code)
-    assert "Predicts the step time" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
+    assert "Predicts the time" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
 
 
 TINY = (
