@@ -41,7 +41,7 @@ NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatc
 	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_warn \
 	$(if $(CHOICE),,$(NEXT_LONG_TESTS))
 NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_interpreted_kernels_equal_xla \
-	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py \
+	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py tests/scape_jax/test_overlap.py \
 	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_warns \
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 

@@ -1,4 +1,4 @@
-"""Writes SCAPE, onebit, compress and whitening in a few readable lines each, as one step of all workers on one matrix.
+"""Writes SCAPE, onebit, compress, whitening and overlap in a few lines each, as one step of all workers on one matrix.
 
 Sources: SCAPE, arXiv 2607.01678, Algorithm 1, with the update of AdamS, arXiv 2505.16363. `onebit` is ours;
 `_onebit/optimizer.py` says where its parts come from.
@@ -8,6 +8,9 @@ All workers live in one array with a leading axis W, and every `.mean(0)` over i
 needs: many matrices, small parameters that are sent densely, a warm-up of the density, and steps that are skipped where a
 gradient is not finite.
 """
+
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -274,6 +277,27 @@ def whiten_step(
     x = root @ u / jnp.sqrt(jnp.where(t == 1, 1.0, c / c.mean(1, keepdims=True)) + 0.01)[:, None]
     c = 0.99 * c + (u**2).sum(1)
     return norm * x / jnp.linalg.norm(x, axis=(1, 2), keepdims=True), factor, root, c
+
+
+def overlap_step(
+    x: Array, state: Any, g: Array, mean: Array, update: Callable[..., Any], grad: Callable[[Array], Array]
+) -> tuple[Array, Any, Array]:
+    """Takes one step with overlap, and returns the new (x, state, g). The prediction is SAPipe's (Chen et al., 2022).
+
+        y_w       = x + U(g_w, state, x)      worker w predicts the next parameters, and discards the new state
+        g_w'      = gradient of worker w at y_w
+        x', state = x + U(mean, state, x)     only this line waits for the exchange
+
+    Args:
+      g: the workers' last gradients, (W, *x.shape). The first ones are taken at x.
+      mean: `g.mean(0)`, or what `compress_step` makes of g.
+      update: U, an optax optimizer's update.
+      grad: maps the workers' parameters to their gradients on the next batch.
+    """
+    y = jnp.stack([x + update(local, state, x)[0] for local in g])
+    g = grad(jnp.where(jnp.isfinite(y), y, x))
+    change, state = update(mean, state, x)
+    return x + change, state, g
 
 
 def _hadamard_transform(x: Array) -> Array:

@@ -15,6 +15,7 @@ from _scape_common.typing import Batch, Params, PyTree
 
 # The key of auxiliary values that must not be averaged, such as counts and predictions.
 UNWEIGHTED = "(unweighted)"
+HALFWAY = "(halfway)"
 
 
 class LossAndGrads(NamedTuple):
@@ -43,6 +44,7 @@ def accumulate_gradients(
     has_aux: bool = False,
     share: Callable[[Any], jax.Array] | None = None,
     frozen: Sequence[bool] = (),
+    halves: bool = False,
 ) -> LossAndGrads:
     """Computes the loss and gradients of a partitioned model, averaged over `accumulate` micro-batches.
 
@@ -54,6 +56,7 @@ def accumulate_gradients(
       share: maps a micro-batch to its weight relative to the mean weight; None weights all equally. It must be a
         `jax.tree_util.Partial` if workers may share a device.
       frozen: for each parameter, whether its gradient is replaced by 0. By default none is.
+      halves: loop over each half of several micro-batches separately, and return the loss in between as aux[HALFWAY].
     """
 
     def run(params: Params, rest: Rest, micro_batch: Batch) -> tuple[jax.Array, Any]:
@@ -64,7 +67,7 @@ def accumulate_gradients(
         loss, aux, changes = rest.run(loss_fn, params, micro_batch, has_aux)
         return loss, (aux, changes)
 
-    return loop_over_workers(functools.partial(_scan_micro_batches, run, accumulate))(
+    return loop_over_workers(functools.partial(_scan_micro_batches, run, accumulate, halves))(
         params, rest, batch, share
     )
 
@@ -72,6 +75,7 @@ def accumulate_gradients(
 def _scan_micro_batches(
     run: Callable[..., Any],
     accumulate: int,
+    halves: bool,
     params: Params,
     rest: Rest,
     batch: Batch,
@@ -112,8 +116,15 @@ def _scan_micro_batches(
         return (total, held), (aux, unweighted)
 
     zeros = jax.tree.map(lambda p: jnp.zeros_like(p, jnp.float32), params)
-    start = (jnp.zeros((), jnp.float32), zeros), _mutated_leaves(run, params, rest, micro)
-    ((loss, grads), changes), (aux, unweighted) = lax.scan(add_micro_batch, start, micro)
+    carry = (jnp.zeros((), jnp.float32), zeros), _mutated_leaves(run, params, rest, micro)
+    if halves:
+        middle, first = lax.scan(add_micro_batch, carry, jax.tree.map(lambda x: x[: accumulate // 2], micro))
+        carry, second = lax.scan(add_micro_batch, middle, jax.tree.map(lambda x: x[accumulate // 2 :], micro))
+        aux, unweighted = jax.tree.map(lambda *parts: jnp.concatenate(parts), first, second)
+        aux[HALFWAY] = middle[0][0][None]
+    else:
+        carry, (aux, unweighted) = lax.scan(add_micro_batch, carry, micro)
+    (loss, grads), changes = carry
     return LossAndGrads(loss, grads, jax.tree.map(lambda x: jnp.sum(x, axis=0), aux), changes, unweighted)
 
 

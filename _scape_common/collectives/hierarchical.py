@@ -31,14 +31,22 @@ def shard_messages(fn: Callable[..., Any], axes: tuple[str, ...]) -> Callable[..
     return call if axes else fn
 
 
-def send_shards(collective: Callable[[PyTree], PyTree], tree: PyTree, lead: int = 0) -> Any:
+def send_shards(
+    collective: Callable[[PyTree], PyTree], tree: PyTree, lead: int = 0, until: jax.Array | None = None
+) -> Any:
     """Applies a collective between workers to this replica's shard of each array, and all-gathers the results.
 
-    The collective may change only leading axes, of which its operands have `lead`.
+    The collective may change only leading axes, of which its operands have `lead`. Its results are not used before
+    `until`, a true scalar from `is_computed`, so that XLA leaves it in flight for that long.
     """
+
+    def send(tree: PyTree) -> Any:
+        results = collective(tree)
+        return results if until is None else jax.tree.map(lambda x: jnp.where(until, x, 0), results)
+
     axes = _replica_axes.value
     if not axes:
-        return collective(tree)
+        return send(tree)
     replicas = lax.axis_size(axes)
 
     def take_shard(x: jax.Array) -> jax.Array:
@@ -57,4 +65,4 @@ def send_shards(collective: Callable[[PyTree], PyTree], tree: PyTree, lead: int 
 
     # Nested collectives already get a shard.
     with _replica_axes(()):
-        return jax.tree.map(join_shards, collective(jax.tree.map(take_shard, tree)), tree)
+        return jax.tree.map(join_shards, send(jax.tree.map(take_shard, tree)), tree)

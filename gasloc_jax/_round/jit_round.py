@@ -13,10 +13,11 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.model_state import per_worker_keys
 from _scape_common.adapters.partition import Rest
+from _scape_common.collectives.latency_hiding import jit_hiding_latency
 from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh.axis import assume_replicated
 from _scape_common.mesh.replica import is_spec
-from _scape_common.mesh.shared_mesh import SharedMesh, result_sharding
+from _scape_common.mesh.shared_mesh import SharedMesh, device_mesh, result_sharding
 from _scape_common.typing import Batch, OptState, Params, PyTree, Shaped
 from gasloc_jax._checks import reads_loss
 from gasloc_jax._outer.base import OuterOptimizer
@@ -87,7 +88,7 @@ class RoundBuilder:
             def fn(state: RoundState, anchor: Params) -> RoundState:
                 return exchange(state if worker.keeps_anchor else state._replace(anchor=anchor))
 
-        return jax.jit(fn, donate_argnums=0)
+        return jit_hiding_latency(fn, device_mesh(layout.mesh), (0,), delayed=worker.delay > 0)
 
     def first_loss(self, state: RoundState) -> Any:
         """Returns a jitted function (params, inner state, batches) -> each worker's loss on its first batch."""

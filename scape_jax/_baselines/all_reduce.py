@@ -65,7 +65,11 @@ def all_reduce_gradients(
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, extra_args)
-        means, control = all_reduce_mean(gradients.float32, gradients.control, axis_name, payload_dtype)
+        means, control = gradients.float32, gradients.control
+        if not gradients.overlap.predicts:
+            means, control = all_reduce_mean(
+                means, control, axis_name, payload_dtype, until=gradients.overlap.end
+            )
         means, stats, _ = exchange.clip_average(means, control, state.stats, gradients.parts)
         return gradients.updates(means, params), AllReduceState(stats)
 

@@ -75,9 +75,10 @@ class FusedAdam:
             [g.astype(self.payload_dtype) for g in local.float32],
             jnp.stack(local.control).astype(jnp.float32),
         )
-        sums, (nonfinite, loss) = collectives.all_reduce_sum(sent, exchange.axis_name)
+        axis_name = None if local.overlap.predicts else exchange.axis_name
+        sums, (nonfinite, loss) = collectives.all_reduce_sum(sent, axis_name)
         # Sums become means inside the kernel, which spares a pass.
-        sums, share = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(exchange.axis_name)
+        sums, share = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(axis_name)
         squares = share**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
         stats, ok = exchange.decide_step(
             squares, Control(nonfinite, share * loss), exchanged.stats, local.parts

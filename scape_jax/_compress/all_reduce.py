@@ -12,6 +12,7 @@ from pallas_kernels._compress.codes import pad_axis
 from scape_jax._core import collectives
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.varying import AxisName
+from scape_jax._overlap.state import Overlap
 
 
 class Payload(NamedTuple):
@@ -31,7 +32,7 @@ class Payload(NamedTuple):
 
 
 def all_reduce(
-    local: Payload, reduce: Callable[[PyTree], tuple[PyTree, Any]], axis_name: AxisName
+    local: Payload, reduce: Callable[[PyTree], tuple[PyTree, Any]], axis_name: AxisName, overlap: Overlap
 ) -> tuple[Payload, Any]:
     """Reduces a payload over the workers, with a result that is bitwise identical on all.
 
@@ -44,12 +45,12 @@ def all_reduce(
     message = _float32_to_bytes(floats), local.quantized
     flags = shard_rows(jnp.packbits(_concatenate_flat(local.flags, bool)), workers)
 
-    words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name)
+    words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name, overlap.halfway)
     floats, received = _unpack_message(words, message)
     reduced, kept = reduce(received)
     shard = _float32_to_bytes(_bytes_to_float32(floats).mean(0)), reduced
 
-    words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name)
+    words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name, overlap.end)
     floats, quantized = _unpack_message(words, message)
     floats, controls = jnp.split(_bytes_to_float32(floats), [floats.shape[1] - local.control.size], axis=1)
     flags = _split_like(jnp.unpackbits(flags.reshape(-1)).astype(bool), local.flags)

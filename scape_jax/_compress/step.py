@@ -72,7 +72,7 @@ def exchange_leaves(
     uncompressed = {i: grads[i] + old.residuals[i] for i in exact}
     payload = Payload(messages, uncompressed, local_flags, jnp.array([squares, *control], jnp.float32))
     if workers > 1:
-        result, kept = all_reduce(payload, reduce, axis_name)
+        result, kept = all_reduce(payload, reduce, axis_name, gradients.overlap)
     else:
         result = collectives.all_reduce_sum(payload, axis_name)
 

@@ -105,6 +105,9 @@ def compress(
     def update(updates: Grads, state: Any, params: Params = None, **extra: Any) -> tuple[Any, CompressState]:
         state = fill_missing_memory(state, jax.eval_shape(init, updates))
         gradients, stacks = exchange.gradients(updates, state, init, extra), leaf_stacks(updates)
+        if gradients.overlap.predicts:
+            stats = state.stats._replace(loss=gradients.control.loss)
+            return gradients.updates(gradients.float32, params), state._replace(stats=stats)
         # Leaves are in the order of the parameters, whatever boxes Flax has put around them.
         old = Buffers(
             {i: x[0] for i, x in enumerate(jax.tree.leaves(state.residual))},

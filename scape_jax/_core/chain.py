@@ -123,7 +123,7 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
     ) -> tuple[Any, Any]:
-        control = {name: extra[name] for name in ("value", "nonfinite") if exchanges and name in extra}
+        control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if exchanges and x in extra}
         grads, first = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
         extra = extra_args_after_exchange(extra, first) if exchanges else extra
         results, second = method(grads, state[1], params, **extra)

@@ -1,6 +1,6 @@
 """Provides the collectives over the worker axis.
 
-With one worker, or without an axis, nothing is sent and everything else stays the same.
+With one worker, or without an axis, nothing is sent and everything else stays the same. `send_shards` explains `until`.
 """
 
 import functools
@@ -51,11 +51,11 @@ def check_local(updates: Grads, axis_name: AxisName) -> None:
             )
 
 
-def all_reduce_sum(tree: PyTree, axis_name: AxisName) -> Any:
+def all_reduce_sum(tree: PyTree, axis_name: AxisName, until: jax.Array | None = None) -> Any:
     """Sums every array of a pytree over the workers in a single `psum`."""
     if axis_name is None or axis_size(axis_name) == 1:
         return jax.tree.map(lambda x: mark_replicated(x, axis_name), tree)
-    return send_shards(functools.partial(_psum, axis_name=axis_name), tree)
+    return send_shards(functools.partial(_psum, axis_name=axis_name), tree, until=until)
 
 
 def _psum(tree: PyTree, axis_name: str | tuple[str, ...]) -> Any:
@@ -96,21 +96,34 @@ def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) ->
     return treedef.unflatten(sums)
 
 
-def all_gather(x: jax.Array, axis_name: AxisName) -> jax.Array:
+def all_gather(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None) -> jax.Array:
     """Gathers each worker's array (n,) into a replicated array (W, n)."""
     if axis_name is None or axis_size(axis_name) == 1:
         return mark_replicated(x, axis_name)[None]
     if x.dtype == jnp.bfloat16:  # as integers, which no backend widens
         bits = lax.bitcast_convert_type(x, jnp.uint16)
-        return lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16)
+        return lax.bitcast_convert_type(all_gather(bits, axis_name, until), jnp.bfloat16)
     if axis.is_simulated(axis_name):
         return shared_map.all_gather(x, axis_name)
-    return send_shards(functools.partial(low_latency.all_gather, axis_name=axis_name), x)
+    return send_shards(functools.partial(low_latency.all_gather, axis_name=axis_name), x, until=until)
 
 
-def all_to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:
+def all_to_all(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None) -> jax.Array:
     """Sends row w of each worker's array (W, n) to worker w."""
-    return x if axis_size(axis_name) == 1 else send_shards(lambda x: lax.all_to_all(x, axis_name, 0, 0), x, 1)
+    if axis_size(axis_name) == 1:
+        return x
+    return send_shards(functools.partial(_all_to_all, axis_name=axis_name), x, 1, until)
+
+
+def _all_to_all(x: jax.Array, axis_name: Any) -> jax.Array:
+    """Lets two CPU processes use both directions of their link at once. More would pay a round trip for each peer."""
+    plain = lambda x: lax.all_to_all(x, axis_name, 0, 0)  # noqa: E731
+    is_pair = len(x) == 2 and isinstance(axis_name, str) and low_latency.is_between_processes(axis_name)
+    if not is_pair or jax.typeof(x).manual_axis_type.varying:
+        return plain(x)
+    peer = 1 - lax.axis_index(axis_name)
+    swapped = lambda x: x.at[peer].set(gloo.swap(x[peer], axis_name, ((0, 1),)))  # noqa: E731
+    return lax.platform_dependent(x, cpu=swapped, default=plain)
 
 
 def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:

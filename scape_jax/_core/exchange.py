@@ -24,6 +24,7 @@ from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import AxisName, mark_replicated
+from scape_jax._overlap.state import Overlap
 
 Implementation = Literal["xla", "pallas", "triton", None]
 
@@ -99,6 +100,7 @@ class Gradients:
     treedef: Any
     control: Control
     parts: Parts | None  # the devices of this worker, if it spans several
+    overlap: Overlap = dataclasses.field(default_factory=Overlap)
 
     def updates(self, values: Iterable[jax.Array], params: Params) -> Any:
         """Unflattens `values` like the gradients, cast to the dtypes of `params` or else of the gradients."""
@@ -153,7 +155,7 @@ class Exchange:
         """Checks the arguments of an optimizer's update() and prepares the gradients for the exchange.
 
         Of `extra_args` it reads `value`, this worker's loss; `nonfinite`, float32 () in place of a check of the
-        gradients; and `parts`. always_check_finite: check them even if that skips no step.
+        gradients; `parts`; and `overlap`. always_check_finite: check them even if that skips no step.
         """
         parts = extra_args.get("parts")
         self.check(updates, state, init, parts)
@@ -161,7 +163,7 @@ class Exchange:
         float32 = [g.astype(jnp.float32) for g in leaves]
         check_finite = self.skip_nonfinite or always_check_finite
         control = make_control(float32, extra_args.get("nonfinite"), extra_args.get("value"), check_finite)
-        return Gradients(leaves, float32, treedef, control, parts)
+        return Gradients(leaves, float32, treedef, control, parts, extra_args.get("overlap", Overlap()))
 
     def decide_step(
         self, squares: jax.Array, control: Control, old: StepStats, parts: Parts | None
@@ -245,6 +247,7 @@ def all_reduce_mean(
     axis_name: AxisName,
     dtype: DTypeLike | None = jnp.float32,
     bundle: bool = False,
+    until: jax.Array | None = None,
 ) -> tuple[list[jax.Array], Control]:
     """Averages the payload arrays and reduces the control scalars over the workers in a single `psum`.
 
@@ -255,17 +258,20 @@ def all_reduce_mean(
     num_workers = collectives.axis_size(axis_name)
     sent = [p.astype(dtype) for p in payload]
     scalars = jnp.stack([control.nonfinite, control.loss.astype(jnp.float32)])
+    if until is not None and jnp.dtype(dtype) != jnp.float32:
+        # They need an all-reduce of their own, which must not take the payload's place beside the computation.
+        scalars = jnp.where(until, scalars, 0.0)
     if num_workers > 1 and bundle:
         with_scalars = jnp.dtype(dtype) == jnp.float32
         flat = [x.reshape(-1) for x in (*sent, *([scalars] if with_scalars else []))]
         total, alone = collectives.all_reduce_sum(
-            (jnp.concatenate(flat), None if with_scalars else scalars), axis_name
+            (jnp.concatenate(flat), None if with_scalars else scalars), axis_name, until
         )
         ends = np.cumsum([x.size for x in flat])
         sent = [total[end - x.size : end].reshape(x.shape) for x, end in zip(sent, ends, strict=False)]
         scalars = total[-2:] if with_scalars else alone
     else:
-        sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name)
+        sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name, until)
     scale = 1.0 / num_workers
     means = [x.astype(jnp.float32) * scale if num_workers > 1 else x.astype(jnp.float32) for x in sent]
     return means, Control(scalars[0], scalars[1] * scale)

@@ -23,6 +23,7 @@ from scape_jax._core.checks import check_integer, check_one_of
 from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
 from scape_jax._core.flax_boxes import unbox
 from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._overlap.state import OverlapState
 
 
 def resize_workers(
@@ -58,6 +59,11 @@ def resize_workers(
     check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
     check_one_of("selection", selection, ("block", "leaf"))
     rows = None if "leaf" in (selection, block_size) else int(block_size)
+    if isinstance(opt_state, OverlapState):
+        gradients = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), opt_state.gradients)
+        return opt_state._replace(
+            optimizer=resize_workers(opt_state.optimizer, num_workers), gradients=gradients
+        )
 
     def resize(node: PyTree) -> Any:
         if not (

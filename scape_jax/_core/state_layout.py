@@ -15,6 +15,7 @@ from _scape_common.arrays.trees import describe_mismatch, tree_signature
 from _scape_common.mesh.replica import Replica, axes_in, is_spec, state_specs
 from _scape_common.typing import Grads, OptState, Params, PyTree, Specs
 from scape_jax._core.varying import AxisName, axis_tuple
+from scape_jax._overlap.state import OverlapState
 
 _ADVICE = "Use what init(params) or the step before returned."
 
@@ -49,6 +50,10 @@ class StateLayout:
         if tree_signature(state) == self._signature:
             return
         rule = f"opt_state must be this step's own, for its optimizer, its model and its {self._num_workers} workers"
+        if isinstance(state, OverlapState):
+            raise ValueError(
+                f"{rule}, got that of a step with overlap=True. Call that step's flush, and then pass opt_state.optimizer."
+            )
         if _is_round_state(state):
             raise ValueError(
                 f"{rule}, got the state of a round, a {type(state).__name__}. Give that to the round that made it; its "

@@ -1,5 +1,6 @@
 """Counts the bytes that a worker sends per step, from the optimizer's closed form or from the jaxpr of its update."""
 
+import functools
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -32,10 +33,10 @@ def from_closed_form(tx: Any, layout: StepLayout, num_workers: int, step: int | 
     return (on_parts(tx, replica) if replica else tx).wire(like, num_workers=num_workers, step=step)
 
 
-def operand_bytes(layout: StepLayout, level: int | None) -> dict[str, int]:
+def operand_bytes(layout: StepLayout, level: int | None, **extra: Any) -> dict[str, int]:
     """Returns one device's operand bytes for the update's collectives between workers, counted from its jaxpr."""
     specs, state, like = layout.param_specs, layout.state, layout.params_like
-    update = shard_messages(layout.update, unused_axes(specs, layout.inner_sizes))
+    update = shard_messages(functools.partial(layout.update, **extra), unused_axes(specs, layout.inner_sizes))
     update = layout.shard_map_for_tracing(update, (specs, state.specs, specs), (specs, state.specs))
     inner_axes = tuple(layout.inner_sizes)
     return collective_operand_bytes(update, like, state.like, like, level=level, inner_axes=inner_axes)

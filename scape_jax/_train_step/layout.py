@@ -13,7 +13,7 @@ from _scape_common.adapters.initial_params import place_param
 from _scape_common.arrays.trees import tree_signature
 from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh import replica as replicas
-from _scape_common.mesh.replica import Parts, Replica, axes_in, is_spec, make_replica
+from _scape_common.mesh.replica import Parts, Replica, axes_in, is_spec, make_replica, restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import Workers, device_mesh, result_sharding, tracing_mesh
 from _scape_common.typing import OptState, Params, Specs
@@ -107,6 +107,10 @@ class StepLayout:
         return self.replica.sizes if self.replica else {a: self.mesh.shape[a] for a in self.replica_axes}
 
     @property
+    def batch_axes(self) -> AxisName:
+        return (*self._axes, *self.replica_axes) if self.replica_axes else self.axis_name
+
+    @property
     def parts(self) -> Parts | None:
         return None if self.replica is None else self.replica.parts
 
@@ -114,6 +118,15 @@ class StepLayout:
         """Wraps `fn` in a `shard_map` over all devices of the workers."""
         # check_vma=False: gradients of replicated parameters stay local instead of being summed silently.
         return shard_map_any_mesh(fn, self.workers, in_specs, out_specs, check_vma=False)
+
+    def map_workers(self, fn: Callable, in_specs: Specs, out_specs: Specs) -> Callable:
+        """Wraps `fn` in a `shard_map` over the workers, and leaves sharded parameters to XLA's partitioning."""
+        if self.replica is None:
+            return self.shard_map(fn, in_specs, out_specs)
+        specs = restrict_specs((in_specs, out_specs), self._axes)
+        return shard_map_any_mesh(
+            fn, self.mesh, *specs, results=out_specs, axis_names=set(self._axes), check_vma=False
+        )
 
     def shard_map_for_tracing(self, fn: Callable, in_specs: Specs, out_specs: Specs) -> Callable:
         """Wraps `fn` in a `shard_map` with one device per worker, even if workers share devices. It can only be traced."""

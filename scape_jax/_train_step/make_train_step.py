@@ -9,6 +9,7 @@ from jax.sharding import Mesh
 from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Filter, Specs
 from scape_jax._core.varying import AxisName
+from scape_jax._overlap.train_step import OverlappedStep
 from scape_jax._train_step.train_step import TrainStep
 
 
@@ -25,6 +26,7 @@ def make_train_step(
     wrt: Filter = None,
     has_aux: bool = False,
     replica_axis: AxisName = None,
+    overlap: bool = False,
 ) -> TrainStep:
     """Builds a jitted data-parallel training step for a transformation that exchanges gradients itself.
 
@@ -53,6 +55,9 @@ def make_train_step(
         has the name of another entry of the model is its new value.
       replica_axis: the mesh axis of the devices inside a node. They share the worker's batch, all-reduce their gradients
         densely once a step, and each send one shard of the worker's messages. The state does not depend on their number.
+      overlap: exchange each step's gradients during the next step, which meanwhile computes at the parameters that the
+        worker's own gradient predicts. It needs `compress` or a dense all-reduce. The returned parameters, and the metrics
+        of the optimizer, are then one update behind: call `step.flush` at the end.
 
     The non-trainable state is synchronized after each step: floating-point arrays are averaged, and everything else is taken
     from worker 0. Its PRNG keys differ for each worker, step and micro-batch. They belong to the model, so a run that
@@ -85,6 +90,10 @@ def make_train_step(
       >>> "noise" in metrics
       True
     """
-    return TrainStep(
+    if overlap and offload:
+        raise ValueError(
+            "overlap=True uses the buffers that offload keeps on the host during a step. Leave one out."
+        )
+    return (OverlappedStep if overlap else TrainStep)(
         loss_fn, tx, mesh, axis_name, accumulate, telemetry, offload, param_specs, wrt, has_aux, replica_axis
     )

@@ -193,11 +193,16 @@ class TrainStep:
         trained, opt_state, rest, batch = self._prepare_arguments(params, opt_state, batch)
         if list(map(id, jax.tree.leaves((trained, opt_state)))) != self._returned:
             trained, opt_state = copy_aliased_buffers((trained, opt_state), (rest, batch))
-        trained, opt_state, changes, metrics = self._programs.run(trained, opt_state, rest, batch)
+        trained, opt_state, changes, metrics = self._run(trained, opt_state, rest, batch)
         self._returned = list(map(id, jax.tree.leaves((trained, opt_state))))
-        if self._with_telemetry:
-            metrics["wire_bytes"] = self.wire_bytes(self._programs.steps_taken).total_bytes
         return apply_changes(rest, changes).write(params, trained), opt_state, metrics
+
+    def flush(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
+        """Applies the last step's gradients if overlap has left them pending, and returns (params, opt_state).
+
+        All processes call it after the last step, and after each step that should not overlap. Its arguments are donated.
+        """
+        return params, opt_state
 
     def compile_ahead(
         self,
@@ -295,6 +300,13 @@ class TrainStep:
         return bytes_sent.operand_bytes(self._require_layout("collective_bytes"), level)
 
     # Private methods -----------------------------------------------------------------------------------------------
+
+    def _run(self, *arguments: Any) -> Any:
+        """Runs the step on prepared arguments, and returns (params, opt_state, model state changes, metrics)."""
+        *results, metrics = self._programs.run(*arguments)
+        if self._with_telemetry:
+            metrics["wire_bytes"] = self.wire_bytes(self._programs.steps_taken).total_bytes
+        return *results, metrics
 
     def _layout_for(self, params: Params) -> StepLayout:
         """Returns the layout for these parameters. The first one is kept until `init` gets another model."""

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from _scape_common.adapters.gradients import accumulate_gradients
+from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
 from _scape_common.adapters.masked_mean_guard import guard_masked_means
 from _scape_common.adapters.model_state import per_worker_keys, synchronize_state
 from _scape_common.adapters.partition import EMPTY_REST, Changes, Rest
@@ -23,6 +23,7 @@ from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.masked_mean import make_weighting, mean_batch_weight
+from scape_jax._overlap.state import Overlap
 
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
@@ -89,7 +90,8 @@ def loss_and_grads(
       >>> float(loss), float(grad)
       (2.0, 1.0)
     """
-    share = _weighting_for_loss(loss_fn, batch, axis_name)
+    weight_fn = getattr(loss_fn, "batch_weight", None)
+    share = make_weighting(weight_fn, mean_batch_weight(weight_fn, batch, axis_name))
     rest = _guard_masked_means(EMPTY_REST, loss_fn, axis_name, accumulate)
     result = accumulate_gradients(loss_fn, params, rest, batch, accumulate=accumulate, share=share)
     return result.loss, result.grads
@@ -99,12 +101,20 @@ def _guard_masked_means(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulat
     return guard_masked_means(rest, loss_fn, collectives.axis_size(axis_name) * accumulate)
 
 
-def _weighting_for_loss(
-    loss_fn: Callable[..., Any], batch: Batch, axis_name: AxisName
-) -> Callable[[Any], jax.Array] | None:
-    """Returns a function from a micro-batch to its relative weight, or None if the loss has no `batch_weight`."""
-    weight_fn = getattr(loss_fn, "batch_weight", None)
-    return make_weighting(weight_fn, mean_batch_weight(weight_fn, batch, axis_name))
+def local_gradients(
+    loss_fn: Any,
+    params: Params,
+    rest: Rest,
+    batch: Batch,
+    mean_weight: Any,
+    axis_name: AxisName,
+    **options: Any,
+) -> LossAndGrads:
+    """Runs `accumulate_gradients` with this worker's keys, weighting its batch relative to `mean_batch_weight`."""
+    rest = per_worker_keys(rest, lax.axis_index(axis_tuple(axis_name)))
+    rest = _guard_masked_means(rest, loss_fn, axis_name, options["accumulate"])
+    share = make_weighting(getattr(loss_fn, "batch_weight", None), mean_weight)
+    return accumulate_gradients(loss_fn, params, rest, batch, share=share, **options)
 
 
 def optimizer_step(
@@ -113,6 +123,7 @@ def optimizer_step(
     opt_state: OptState,
     grads: Grads,
     loss: jax.Array,
+    overlap: Overlap | None = None,
     *,
     level: Level,
     parts: Parts | None = None,
@@ -125,7 +136,8 @@ def optimizer_step(
       parts: the devices of this worker, if it spans several; all arrays are then shards.
       accumulate: number of micro-batches that the gradients come from.
     """
-    options = {"value": loss, "level": level, "parts": parts, "after": loss if accumulate > 1 else None}
+    options = {"value": loss, "level": level, "parts": parts, "overlap": overlap}
+    options["after"] = loss if accumulate > 1 else None
     extra: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if getattr(tx, "apply", None) is not None:
         new_params, new_state = tx.apply(grads, opt_state, params, **extra)
@@ -135,8 +147,11 @@ def optimizer_step(
         update = optax.with_extra_args_support(tx).update
         updates, new_state = update(grads, opt_state, params, **extra)
         new_params, new_state = apply_unless_skipped(params, updates, opt_state, new_state)
-    stats = step_stats(new_state)._asdict()
-    return new_params, new_state, {name: value for name, value in stats.items() if value is not None}
+    return new_params, new_state, step_metrics(new_state)
+
+
+def step_metrics(opt_state: OptState) -> dict[str, jax.Array]:
+    return {name: value for name, value in step_stats(opt_state)._asdict().items() if value is not None}
 
 
 def worker_step(
@@ -164,31 +179,38 @@ def worker_step(
     """
     sharded = getattr(tx, "sharded", None)
     weights = params if sharded is None else sharded.weights(params, opt_state)
-    workers = axis_tuple(axis_name)
-    result = accumulate_gradients(
+    mean_weight = mean_batch_weight(getattr(loss_fn, "batch_weight", None), batch, axis_name)
+    result = local_gradients(
         loss_fn,
         weights,
-        _guard_masked_means(per_worker_keys(rest, lax.axis_index(workers)), loss_fn, axis_name, accumulate),
+        rest,
         batch,
+        mean_weight,
+        axis_name,
         accumulate=accumulate,
         has_aux=has_aux,
-        share=_weighting_for_loss(loss_fn, batch, axis_name),
         frozen=frozen,
     )
     params, new_state, metrics = update(
         params, _fetch_offloaded(opt_state, offloaded, result.grads), result.grads, result.loss
     )
-    if taken := sorted(result.aux.keys() & {*metrics, "wire_bytes"}):
+    aux, changes = synchronize_state((result.aux, result.changes), axis_tuple(axis_name))
+    changes = changes_if(step_was_taken(opt_state, new_state), changes, rest)
+    return params, new_state, changes, join_metrics(aux, metrics)
+
+
+def changes_if(ok: jax.Array, changes: Changes, rest: PyTree) -> Changes:
+    """Keeps the old model state unless `ok`, since statistics of a non-finite batch would corrupt it permanently."""
+    old = [None if new is None else x for x, new in zip(jax.tree.leaves(rest), changes, strict=True)]
+    return jax.tree.map(lambda new, old: jnp.where(ok, new, old), changes, old)
+
+
+def join_metrics(aux: dict[str, jax.Array], metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    if taken := sorted(aux.keys() & {*metrics, "wire_bytes"}):
         raise ValueError(
             f"auxiliary values must not have the names of the step's own metrics, got {taken[0]!r}. Give it another name."
         )
-    aux, changes = synchronize_state((result.aux, result.changes), workers)
-    if jax.tree.leaves(changes):
-        # Batch statistics from a non-finite batch would corrupt the model permanently.
-        ok = step_was_taken(opt_state, new_state)
-        old = [None if new is None else x for x, new in zip(jax.tree.leaves(rest), changes, strict=True)]
-        changes = jax.tree.map(lambda new, old: jnp.where(ok, new, old), changes, old)
-    return params, new_state, changes, aux | metrics
+    return aux | metrics
 
 
 def _fetch_offloaded(opt_state: OptState, offloaded: PyTree, grads: Grads) -> Any:

@@ -14,7 +14,7 @@ export NCCL_DEBUG=${NCCL_DEBUG:-WARN}
 
 xla=(
     # Starts a collective as early and waits for it as late as the program allows, with computation in between. For SCAPE this
-    # is the gather of masks during the backward pass. The pinned versions do this by default; the flag keeps it so.
+    # is the gather of masks during the backward pass. The trainer's steps ask for it themselves; a user's own may not.
     --xla_gpu_enable_latency_hiding_scheduler=true
     # Gives kernels of collectives priority over the computation at the same time, so that a busy GPU does not delay the
     # other nodes.

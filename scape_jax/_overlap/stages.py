@@ -1,0 +1,144 @@
+"""Splits an overlapped step into four stages, of which `differentiate` and `apply` do not depend on each other.
+
+`scape_jax.plain.overlap_step` has the equations. Between stages, local values have a leading axis of workers.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import PartitionSpec
+
+from _scape_common.adapters.gradients import HALFWAY
+from _scape_common.adapters.model_state import synchronize_state
+from _scape_common.arrays.finite import is_computed
+from _scape_common.mesh.shared_mesh import SharedMesh
+from _scape_common.typing import Batch, Grads, OptState, Params, PyTree, Specs
+from scape_jax._compress.transformation import CompressState
+from scape_jax._core.exchange import communicating_states
+from scape_jax._core.varying import axis_tuple
+from scape_jax._grad.masked_mean import mean_batch_weight
+from scape_jax._overlap.state import Overlap, OverlapState
+from scape_jax._train_step.jit_step import make_update_fn
+from scape_jax._train_step.layout import StepLayout
+from scape_jax._train_step.worker_step import changes_if, join_metrics, local_gradients, step_metrics
+
+_REPLICATED = PartitionSpec()
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Stages:
+    """Holds the stages as functions of global arrays, to be jitted together or apart. `specs` are those of the state."""
+
+    loss_fn: Callable[..., Any]
+    layout: StepLayout
+    specs: Specs
+    accumulate: int
+    has_aux: bool
+
+    def predict(self, params: Params, state: OverlapState, batch: Batch) -> tuple[Params, jax.Array | None]:
+        """Returns the next parameters as each worker predicts them, and the mean weight of the workers' batches."""
+
+        def on_worker(params: Params, state: OverlapState, batch: Batch) -> Any:
+            # A non-finite prediction would spoil the next gradient, and that the next prediction.
+            usable = lambda y, x: jnp.where(state.is_pending & jnp.isfinite(y), y, x)  # noqa: E731
+            predicted = jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
+            weight_fn = getattr(self.loss_fn, "batch_weight", None)
+            return _stack(predicted), mean_batch_weight(weight_fn, batch, self.layout.batch_axes)
+
+        in_specs = self.layout.param_specs, self.specs, self._local
+        return self.layout.map_workers(on_worker, in_specs, (self.specs.gradients, _REPLICATED))(
+            params, state, batch
+        )
+
+    def differentiate(
+        self, predicted: Params, weight: jax.Array | None, rest: PyTree, batch: Batch, *, halves: bool = False
+    ) -> tuple[Grads, PyTree, Overlap]:
+        """Returns the gradients, the local results for `finish`, and the points in time for `apply`."""
+        layout = self.layout
+        options: Any = {"accumulate": self.accumulate, "has_aux": self.has_aux, "frozen": layout.frozen}
+
+        def on_worker(predicted: Params, weight: jax.Array | None, rest: PyTree, batch: Batch) -> Any:
+            loss, grads, aux, changes, _ = local_gradients(
+                self.loss_fn,
+                _unstack(predicted),
+                rest,
+                batch,
+                weight,
+                layout.batch_axes,
+                halves=halves,
+                **options,
+            )
+            end = jnp.stack([is_computed(x) for x in jax.tree.leaves(grads)]).all()
+            times = Overlap(halfway=is_computed(aux.pop(HALFWAY, loss)), end=end)
+            loss, grads = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
+            return _stack((grads, (loss, aux, changes), times))
+
+        in_specs = self.specs.gradients, _REPLICATED, _REPLICATED, self._local
+        out_specs = self._local_gradients, self._local, self._local
+        return layout.map_workers(on_worker, in_specs, out_specs)(predicted, weight, rest, batch)
+
+    def apply(self, params: Params, state: OverlapState, times: Overlap) -> tuple[Params, OverlapState]:
+        """Exchanges the pending gradients, and updates the true parameters by their mean."""
+
+        def on_worker(params: Params, state: OverlapState, times: Overlap) -> Any:
+            params, optimizer = self._update(params, state, _unstack(times))
+            return params, state._replace(optimizer=optimizer, is_pending=jnp.zeros((), bool))
+
+        specs = self.layout.param_specs, self.specs
+        return self.layout.map_workers(on_worker, (*specs, self._local), specs)(params, state, times)
+
+    def finish(self, state: OverlapState, grads: Grads, rest: PyTree, results: PyTree) -> Any:
+        """Averages the local results, and returns (the state with the new gradients, model state changes, metrics)."""
+
+        def on_worker(state: OverlapState, grads: Grads, rest: PyTree, results: PyTree) -> Any:
+            grads = lax.pmean(grads, self.layout.replica_axes)
+            loss, aux, changes = synchronize_state(_unstack(results), axis_tuple(self.layout.batch_axes))
+            # Whether the optimizer skips this batch is known only in the next step.
+            floats = [x for x in jax.tree.leaves((loss, changes)) if jnp.issubdtype(x.dtype, jnp.floating)]
+            changes = changes_if(jnp.stack([jnp.isfinite(x).all() for x in floats]).all(), changes, rest)
+            metrics = join_metrics(aux, step_metrics(state.optimizer) | {"loss": loss})
+            return OverlapState(state.optimizer, grads, loss, jnp.ones((), bool)), changes, metrics  # type: ignore[call-arg]
+
+        in_specs = self.specs, self._local_gradients, _REPLICATED, self._local
+        mapped = self.layout.map_workers(on_worker, in_specs, (self.specs, _REPLICATED, _REPLICATED))
+        return mapped(state, grads, rest, results)
+
+    def step(self, is_pending: bool, params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
+        """Runs all stages, and returns (params, state, model state changes, metrics)."""
+        # Under vmap, a time that is local to a worker would make the whole update local.
+        is_timed = is_pending and not isinstance(self.layout.workers, SharedMesh)
+        # XLA starts no collective of the outer program inside a loop, so each of the two in `compress` needs its own loop.
+        halves = is_timed and any(isinstance(x, CompressState) for x in communicating_states(state))
+        grads, results, times = self.differentiate(
+            *self.predict(params, state, batch), rest, batch, halves=halves
+        )
+        if is_pending:
+            params, state = self.apply(params, state, times if is_timed else Overlap())
+            # XLA has one collective in flight at a time, so those of `finish` must not come before the exchange's.
+            params, state, grads, results = lax.optimization_barrier((params, state, grads, results))
+        return params, *self.finish(state, grads, rest, results)
+
+    @property
+    def _local(self) -> PartitionSpec:
+        return PartitionSpec(self.layout.batch_axes)
+
+    @property
+    def _local_gradients(self) -> Specs:
+        return self._local if self.layout.replica_axes else self.specs.gradients
+
+    def _update(self, params: Params, state: OverlapState, overlap: Overlap) -> tuple[Params, OptState]:
+        return make_update_fn(self.layout)(
+            params, state.optimizer, _unstack(state.gradients), state.loss, overlap
+        )[:2]
+
+
+def _stack(tree: PyTree) -> Any:
+    return jax.tree.map(lambda x: x[None], tree)
+
+
+def _unstack(tree: PyTree) -> Any:
+    return jax.tree.map(lambda x: x[0], tree)

@@ -1,0 +1,114 @@
+"""Defines the TrainStep of `make_train_step(..., overlap=True)`, whose state also holds the pending gradients."""
+
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec
+
+from _scape_common.adapters.partition import partition_model
+from _scape_common.arrays.trees import describe_mismatch, tree_signature
+from _scape_common.mesh.shared_mesh import result_sharding
+from _scape_common.typing import OptState, Params
+from scape_jax._baselines.all_reduce import AllReduceState
+from scape_jax._compress.transformation import CompressState
+from scape_jax._core.density import Level
+from scape_jax._core.exchange import communicating_states, is_preprocessor_state
+from scape_jax._overlap.programs import OverlapPrograms
+from scape_jax._overlap.stages import Stages
+from scape_jax._overlap.state import Overlap, OverlapState
+from scape_jax._train_step import bytes_sent
+from scape_jax._train_step.layout import StepLayout, state_specs
+from scape_jax._train_step.train_step import TrainStep
+
+
+class OverlappedStep(TrainStep):
+    """Exchanges the last step's gradients while it computes new ones. It also takes the state of a plain step."""
+
+    def _reset_layout(self, layout: StepLayout | None) -> None:
+        super()._reset_layout(layout)
+        for name in ("_overlapped", "_like"):
+            self.__dict__.pop(name, None)
+
+    def init(self, params: Params) -> Any:
+        return self._with_no_gradients(super().init(params))
+
+    def abstract_state(self, params: Params) -> Any:
+        return self._abstract_state(self._layout_for(partition_model(params, self._wrt)[0]))
+
+    def flush(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
+        trained, rest = partition_model(params, self._wrt)
+        layout, opt_state = self._validate_against_layout(trained, opt_state)
+        trained, opt_state = self._overlapped.flush(layout.place(trained), opt_state)
+        return rest.write(params, trained), opt_state
+
+    def telemetry(self, opt_state: OptState) -> dict[str, jax.Array]:
+        return super().telemetry(opt_state.optimizer if isinstance(opt_state, OverlapState) else opt_state)
+
+    def _run(self, *arguments: Any) -> Any:
+        params, opt_state, changes, metrics = self._overlapped.run(*arguments)
+        if self._with_telemetry:
+            metrics |= self.telemetry(opt_state) | {"wire_bytes": self.wire_bytes().total_bytes}
+        return params, opt_state, changes, metrics
+
+    def _build_program(self, level: Level) -> Any:
+        return self._overlapped.fused[True]
+
+    @functools.cached_property
+    def _overlapped(self) -> OverlapPrograms:
+        layout = self._require_layout("the step")
+        specs = state_specs(self._like, self.axis_name, layout.replica)
+        return OverlapPrograms(Stages(self._loss_fn, layout, specs, self.accumulate, self._has_aux))
+
+    @functools.cached_property
+    def _like(self) -> OverlapState:
+        return self._abstract_state(self._require_layout("the step"))
+
+    def _abstract_state(self, layout: StepLayout) -> OverlapState:
+        _check_optimizer(layout)
+        struct: Any = jax.ShapeDtypeStruct
+        gradients = jax.tree.map(
+            lambda x: struct((self.num_workers, *x.shape), jnp.float32), layout.params_like
+        )
+        like = OverlapState(layout.state.like, gradients, struct((), jnp.float32), struct((), bool))  # type: ignore[call-arg]
+
+        def shard(x: jax.ShapeDtypeStruct, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+            return struct(x.shape, x.dtype, sharding=result_sharding(self.workers, spec))
+
+        return jax.tree.map(shard, like, state_specs(like, self.axis_name, layout.replica))
+
+    def _with_no_gradients(self, optimizer: OptState) -> OverlapState:
+        like = self._like._replace(optimizer=None)
+        zeros = lambda: jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), like)  # noqa: E731
+        state = jax.jit(zeros, out_shardings=jax.tree.map(lambda x: x.sharding, like))()
+        return state._replace(optimizer=optimizer)
+
+    def _validate_against_layout(self, params: Params, opt_state: OptState) -> tuple[StepLayout, OptState]:
+        if not isinstance(opt_state, OverlapState):
+            layout, optimizer = super()._validate_against_layout(params, opt_state)
+            return layout, self._with_no_gradients(optimizer)
+        layout, _ = super()._validate_against_layout(params, opt_state.optimizer)
+        if tree_signature(opt_state.gradients) != tree_signature(self._like.gradients):
+            raise ValueError(
+                f"opt_state must have the gradients of {self.num_workers} workers, got others: "
+                f"{describe_mismatch(opt_state, self._like)}. scape_jax.resize_workers converts it."
+            )
+        return layout, opt_state
+
+
+def _check_optimizer(layout: StepLayout) -> None:
+    """Raises ValueError unless a worker can run the optimizer on its local gradient without communicating."""
+    state = layout.state.like
+    others = [x for x in communicating_states(state) if not isinstance(x, CompressState | AllReduceState)]
+    others += filter(is_preprocessor_state, jax.tree.leaves(state, is_leaf=is_preprocessor_state))
+    if others:
+        raise ValueError(
+            "overlap=True needs an optimizer that follows scape_jax.compress or a dense all-reduce, got one with a "
+            f"{type(others[0]).__name__}. Use optax.chain(scape_jax.compress(...), optimizer), or leave overlap out."
+        )
+    if any(bytes_sent.operand_bytes(layout, None, overlap=Overlap(predicts=True)).values()):
+        raise ValueError(
+            "with overlap=True only the exchange may communicate, and every wrapper around it must pass on the extra "
+            "arguments of update, as optax.chain and optax.partition do. Leave out the transformation that does not."
+        )
