@@ -19,6 +19,7 @@ from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_
 from scape_gasloc.train._hardware import DEVICES, Device, usable_share
 from scape_gasloc.train._memory import _needed_bytes, as_flags, what_fits
 from scape_gasloc.train._nodes import node_layout
+from scape_gasloc.train._overlap import EXTRA_STEPS
 
 ALONE, CONFIGURED = "alone", "configured"
 _FEWEST_ROUNDS = 10
@@ -56,9 +57,14 @@ class Search:
         if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
             return []
         name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
-        if self._given.resume is not None:  # only the bits may change
+        if self._given.resume is not None:  # only bits and overlap may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
             ways = {CONFIGURED: Changes()} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
+            if config.optimizer.bits and not config.optimizer.overlap:
+                ways[f"{name}_{config.optimizer.bits}bit_overlap"] = {
+                    "optimizer.overlap": True,
+                    "run.steps": round(EXTRA_STEPS * config.run.steps),
+                }
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
         found = list(self._variants_of(name)) or list(self._variants_of("adams"))
         if not any(x.config.optimizer.bits for x in found):  # onebit has less than half the state
@@ -76,6 +82,8 @@ class Search:
         yield from self._with_method(f"{name}_bf16", nodes, dense | {"optimizer.payload_dtype": "bfloat16"})
         for bits in (2, 1):
             yield from self._with_method(f"{name}_{bits}bit", nodes, dense | {"optimizer.bits": bits})
+        overlap = dense | {"optimizer.bits": 2, "optimizer.overlap": True}
+        yield from self._with_method(f"{name}_2bit_overlap", nodes, overlap)
         most = self.plan.config.run.steps // _FEWEST_ROUNDS
         lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= most]
         # Between two workers, gossip is an all-reduce with more bits.
@@ -101,7 +109,7 @@ class Search:
         ]
         arguments = _without(self.arguments, replaced)
         islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
-        changes = {"optimizer.bits": 0, "outer.name": "none"} | method | layout
+        changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout
         changes["run.steps"] = steps_to_loss(update(Config(), method | islands), config.run.steps)
         # A preset or a file may have settings of its own method, which only flags can take back.
         resets = {key: _DEFAULTS[key] for key in replaced if now[key] != _DEFAULTS[key]}

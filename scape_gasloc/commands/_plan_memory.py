@@ -15,6 +15,7 @@ _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}
 # What is tried beside micro-batches and recomputation. These change the results only by rounding.
 _SAME_RUN: tuple[Changes, ...] = ({}, {"model.loss_chunk": 256}, _OFFLOADED, _SHARDED | _OFFLOADED)
 _ONEBIT = {"optimizer.name": "onebit", "optimizer.bits": 0, "optimizer.density": 1, "optimizer.whiten": True}
+_NO_OVERLAP: Changes = {"optimizer.overlap": False}
 
 
 def has_room(config: Config, gpu: Device, name: str, bits: int) -> bool:
@@ -35,7 +36,8 @@ def advice(
     methods = [_ONEBIT if config.optimizer.bits else {"optimizer.name": "adams"}]
     methods += [_ONEBIT | _OFFLOADED] * bool(config.optimizer.bits)
     sharded = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
-    for changes in (*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *sharded):
+    tries = [*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *sharded]
+    for changes in [{}, *(x | _NO_OVERLAP for x in tries)] if config.optimizer.overlap else tries:
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
             if _needed_bytes(run, gpu) > room:

@@ -27,7 +27,8 @@ def base_config(name: str, arguments: Sequence[str], in_file: Mapping[str, Any])
     wants_help = not {"-h", "--help"}.isdisjoint(arguments)
     chosen = explicit_keys(arguments, in_file)
     if name == FINETUNE and not wants_help:
-        of_bits = {"optimizer.name": "adamw"} if "optimizer.bits" in chosen and allows_bits(chosen) else {}
+        needs_dense = not {"optimizer.bits", "optimizer.overlap"}.isdisjoint(chosen)
+        of_bits = {"optimizer.name": "adamw"} if needs_dense and allows_bits(chosen) else {}
         return settings.update(settings.preset(name), {"data.global_batch": _PLACEHOLDER_BATCH} | of_bits)
     base = _UNTUNED[name]() if name in _UNTUNED else settings.preset(name)
     return tune_defaults(name, base, (), {}) if wants_help and not in_file else base

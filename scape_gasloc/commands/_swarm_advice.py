@@ -58,6 +58,7 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
         "mesh.replicas": 1,
         "data.global_batch": config.data.global_batch // (mesh.workers * mesh.replicas) * islands * data,
         "optimizer.bits": config.optimizer.bits if data > 1 else 0,
+        "optimizer.overlap": False,
         "outer.name": outer.name if outer.name in _ALL_TO_ALL else name,
         "outer.local_steps": outer.steps_per_round,
         "outer.payload_dtype": "int8",

@@ -144,6 +144,10 @@ class Config(Settings):
             "all workers exchange in every step.",
         )
         require(
+            not self.optimizer.overlap,
+            f"optimizer.overlap must be left out with outer.name {outer.name}. --outer.delay hides a round's exchange.",
+        )
+        require(
             outer.delay == 0 or (self.mesh.devices_of_worker == 1 and self.optimizer.offload == "off"),
             f"outer.delay must be 0 with optimizer.offload, or mesh.fsdp or mesh.tensor above 1, got {outer.delay}. "
             "Leave it out.",

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 else:
     OptimizerName = Literal[tuple(OPTIMIZERS)]
 
+_DENSE = " or ".join(name for name, kind in OPTIMIZERS.items() if not kind.compresses)
+
 
 @dataclasses.dataclass(frozen=True)
 class OptimizerConfig(Settings):
@@ -97,6 +99,9 @@ class OptimizerConfig(Settings):
     bits: int = 0
     """adamw, adams and muon quantize their gradients to about this many bits an entry: 1, 2 or 4, by `scape_jax.compress`.
     Their other settings stay as they are. That takes about 4.2 bytes of state per parameter. 0 disables it."""
+    overlap: bool = False
+    """adamw, adams and muon exchange their gradients during the next step, which computes at predicted parameters. That
+    hides a slow link, for a slightly higher loss. It starts after the warm-up, and may change when a run resumes."""
 
     @property
     def _spec(self) -> Spec:
@@ -114,7 +119,7 @@ class OptimizerConfig(Settings):
     def _title(self) -> str:
         """Returns the optimizer's display name, such as "whitened adamw in 2 bits"."""
         bits = f" in {self.bits} bit{'s' * (self.bits > 1)}" if self.bits else ""
-        return "whitened " * self.whiten + self.name + bits
+        return "whitened " * self.whiten + self.name + bits + " with overlap" * self.overlap
 
     @property
     def _depends_on_sharding(self) -> bool:
@@ -183,16 +188,20 @@ class OptimizerConfig(Settings):
         )
         if self.bits:
             self._check_bits()
+        require(
+            not self.overlap or not (self._spec.compresses or self.whiten or self.offload != "off"),
+            f"optimizer.overlap needs optimizer.name {_DENSE}, whiten False and offload off, got {self.name}, {self.whiten} "
+            f"and {self.offload}. Set these, or use --optimizer.overlap False.",
+        )
 
     def _check_bits(self) -> None:
         require(
             self.bits in BITS,
             f"optimizer.bits must be 0, 1, 2 or 4, got {self.bits}. 2 is usual, and 0 disables it.",
         )
-        dense = " or ".join(name for name, kind in OPTIMIZERS.items() if not kind.compresses)
         require(
             not self._spec.compresses,
-            f"optimizer.bits needs optimizer.name {dense}, got {self.name}, which compresses in its own way. Choose one of "
+            f"optimizer.bits needs optimizer.name {_DENSE}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
         for key, default in (("payload_dtype", "float32"), ("dense", " ".join(OptimizerConfig.dense))):
@@ -206,7 +215,7 @@ class OptimizerConfig(Settings):
 def allows_bits(chosen: Collection[str]) -> bool:
     """Returns whether AdamW with `optimizer.bits` supports all the `chosen` settings."""
     keys = {key.removeprefix("optimizer.") for key in chosen if key.startswith("optimizer.")}
-    of_trainer = ("bits", "offload", "no_decay", "embedding_factor")
+    of_trainer = ("bits", "overlap", "offload", "no_decay", "embedding_factor")
     return "payload_dtype" not in keys and all(k in of_trainer or OPTIMIZERS["adamw"].takes(k) for k in keys)
 
 

@@ -45,7 +45,13 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
             "in islands of one worker. --outer.payload_dtype int8 shrinks what rounds send",
         )
     if config.mesh.data == 1:
-        yield "optimizer.bits", "with a single worker, which sends nothing (mesh.data)"
+        for key in ("optimizer.bits", "optimizer.overlap"):
+            yield key, "with a single worker, which sends nothing (mesh.data)"
+    if config.mesh.devices_of_worker > 1:
+        yield (
+            "optimizer.overlap",
+            "on the time with mesh.fsdp or mesh.tensor, whose collectives wait for the exchange",
+        )
     if not optimizer.weight_decay:
         yield "optimizer.no_decay", "without optimizer.weight_decay"
 

@@ -9,6 +9,7 @@ import numpy as np
 from scape_gasloc.config import Config
 from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
+from scape_gasloc.train._overlap import EXTRA_STEPS
 
 # Steps to the dense loss over the dense run's, as means of AdamW and Muon in scripts/bench/race.py, by the steps of a round.
 _ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.15, 10: 1.22, 30: 1.49, 60: 1.65}
@@ -42,7 +43,7 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     elif optimizer._spec.compresses:
         factor = _SPARSE
     if outer.name == "none":
-        return round(factor * dense_steps)
+        return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
     all_reduces = outer.name in _ALL_TO_ALL or outer.topology == "complete" or config.mesh.worker == 2
     measured = _ALL_REDUCE_ROUNDS if all_reduces else _GOSSIP_ROUNDS
     lengths, factors = np.log(list(measured)), list(measured.values())

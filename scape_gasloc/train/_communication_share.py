@@ -10,10 +10,12 @@ from scape_gasloc import models
 from scape_gasloc.config import Config
 from scape_gasloc.report._units import ESTIMATED, SHARE
 from scape_gasloc.train._link_probe import Link
+from scape_gasloc.train._overlap import EXTRA_STEPS, hidden_secs, overlap_start
 from scape_gasloc.train.optimizers import density_warmup_steps
 from scape_jax._compress.layout import sent_bytes
 
 _NOTABLE_SHARE = 0.2
+_SATURATED_SHARE = 0.85  # with overlap, the link slows a run only if it is nearly always busy
 _WORTHWHILE_GAIN = 0.1  # share of a step that fewer bits must save, since compression takes time too
 _LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may distort one
 
@@ -22,7 +24,7 @@ class CommunicationShare:
     """Adds the share to the records of a run with several processes, or in a swarm.
 
     Timed rounds measure it, with the wait for slower workers. Other exchanges are part of one program with the
-    computation, so their time is estimated from the measured `link`.
+    computation, so their time is estimated from the measured `link`. With overlap, that includes the hidden time.
     """
 
     def __init__(self, config: Config, link: Link | None):
@@ -50,7 +52,9 @@ class CommunicationShare:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
         config, share = self._config, record.get(SHARE, 0.0)
         warms_up = config.optimizer.has_density and record["step"] <= density_warmup_steps(config)
-        self._notable_lines = self._notable_lines + 1 if share >= _NOTABLE_SHARE and not warms_up else 0
+        warms_up |= config.optimizer.overlap and record["step"] <= overlap_start(config)
+        notable = _SATURATED_SHARE if config.optimizer.overlap else _NOTABLE_SHARE
+        self._notable_lines = self._notable_lines + 1 if share >= notable and not warms_up else 0
         if self._has_advised or self._notable_lines < _LINES_BEFORE_ADVICE:
             return None
         self._has_advised = True
@@ -69,6 +73,10 @@ class CommunicationShare:
         if not optimizer._spec.compresses:
             bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())
             saved = gain(sent_bytes(params, config.mesh.data, bits=bits).total_bytes)
+            if optimizer.bits and (hidden := self._overlap_gain(record[SHARE])) >= max(
+                saved, _WORTHWHILE_GAIN
+            ):
+                return f"Stop the run and resume it with --optimizer.overlap True to save up to {hidden:.0%}."
             if saved >= _WORTHWHILE_GAIN:
                 dtype = " --optimizer.payload_dtype float32" * (optimizer.payload_dtype != "float32")
                 return f"Stop the run and resume it with --optimizer.bits {bits}{dtype} to save up to {saved:.0%}."
@@ -79,6 +87,14 @@ class CommunicationShare:
             f"A new run with --data.global_batch {2 * data.global_batch} --data.accumulate {2 * data.accumulate} would "
             "exchange half as often per token. The command plan shows whether local steps would be faster still."
         )
+
+    def _overlap_gain(self, share: float) -> float:
+        """Returns the share of the time to a loss that switching overlap on would save."""
+        optimizer, on_gpu = self._config.optimizer, jax.default_backend() != "cpu"
+        is_serial = not on_gpu and jax.local_device_count() > 1
+        if optimizer.overlap or optimizer.whiten or optimizer.offload != "off" or is_serial:
+            return 0.0
+        return 1 - EXTRA_STEPS * (1 - hidden_secs(self._config, share, 1 - share, on_gpu))
 
     def _remedy_for_rounds(self, record: Mapping[str, Any]) -> str:
         outer, local = self._config.outer, record.get("local_secs", [0.0])

@@ -1,8 +1,8 @@
 """Simulates a run's wall time as if each worker had its own device and a link of `link.bandwidth`.
 
 A worker's step takes the time that it takes here, where the workers of a device share it. Messages go over the links of
-scape_gasloc/network after the steps, or with `outer.delay` beside them. Each worker has its own clock, and waits for its
-peers only. Links inside an island cost nothing.
+scape_gasloc/network after the steps, or with `outer.delay` or overlap beside them. Each worker has its own clock, and waits
+for its peers only. Links inside an island cost nothing.
 """
 
 import collections
@@ -15,6 +15,7 @@ import gasloc_jax
 from scape_gasloc.config import Config
 from scape_gasloc.network import _collectives as collectives
 from scape_gasloc.network._links import Links, Network
+from scape_gasloc.train._overlap import hidden_secs, overlap_start
 from scape_gasloc.train.outer import make_outer
 
 SIMULATED = "simulated_secs"  # in metrics.jsonl, summary.json and the totals of a checkpoint
@@ -26,7 +27,7 @@ class LinkClock:
 
     def __init__(self, config: Config, workers_per_device: int, step: int, totals: dict[str, float]):
         link, outer, workers = config.link, config.outer, config.linked_workers
-        self._outer, self._given_secs = outer, link.step_secs
+        self._config, self._outer, self._given_secs = config, outer, link.step_secs
         self._sharing, self._totals = workers_per_device, totals
         network = Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs)
         self._links = Links(network, workers)
@@ -68,4 +69,6 @@ class LinkClock:
         done = collectives.gossip_round(self._links, ready, pool, graph, sent_bytes)
         if delay:
             done = np.maximum(done, ready + delay * step_secs) + (steps - delay) * step_secs
+        elif self._config.optimizer.overlap and self._round >= overlap_start(self._config):
+            done = done - hidden_secs(self._config, float(np.min(done - ready)), step_secs, on_gpu=True)
         self._now, self._round = done, self._round + 1

@@ -26,6 +26,7 @@ from scape_jax._whiten.cost import Cost, whitening_cost
 
 _BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
+_OVERLAP_BYTES = 8  # per parameter, the most that tests/gpu_compile/compile_overlap.py finds
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
 
 
@@ -41,6 +42,7 @@ class MemoryEstimate:
     outer_bytes: int = 0
     swarm_bytes: int = 0
     other_bytes: int = 0
+    overlap_bytes: int = 0
 
     @property
     def total_bytes(self) -> int:
@@ -87,6 +89,8 @@ def estimate_memory(
         left = of_one.activations_bytes + gradients - 4 * parameters
         least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
         of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - left))
+    if optimizer.overlap:  # the predicted parameters, and the exchange's buffers beside the activations
+        of_one = dataclasses.replace(of_one, overlap_bytes=_OVERLAP_BYTES * sharing * parameters)
     gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
     # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from.

@@ -78,6 +78,7 @@ def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, A
         offload=config.optimizer.offload_wanted,
         param_specs=None if division is None else models.param_specs(model, division),
         replica_axis=REPLICA_AXIS if config.mesh.replicas > 1 else None,
+        overlap=config.optimizer.overlap,
     )
 
 

@@ -1,5 +1,6 @@
 """Initializes, saves and restores the training state."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -9,12 +10,13 @@ import jax
 
 from scape_gasloc import models
 from scape_gasloc._files import Place, place
-from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint import Checkpoints, Restored, runs
+from scape_gasloc.config import update
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._link_clock import SIMULATED
-from scape_gasloc.train._setup import Setup
+from scape_gasloc.train._setup import Setup, make_step
 from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds
@@ -133,13 +135,8 @@ def restore(
     back: take the newest checkpoint from before this streak, and the data that come after it.
     """
     method = make_method(setup)
-    before = None if back is None else back.first_step
-
-    def init() -> Any:
-        # The leaves that can restart do not depend on the parameters' values.
-        return method.begin(models.init_params(setup.model, 0, setup.param_shardings))[1]
-
-    saved = checkpoints.resume(*method.abstract(), setup.config, method.resize, note, before, init)
+    step = checkpoints.newest_whole(note, before=None if back is None else back.first_step)
+    saved = _read_checkpoint(setup, method, checkpoints, step)
     method.check(saved.step, note)
     loader = _make_loader(setup)
     loader.set_state(saved.data_state if back is None else saved.data_state | back.data_state)
@@ -155,6 +152,28 @@ def restore(
         text = f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
         text = "\n".join(filter(None, (text, saved.told)))
     return State(saved.step, saved.params, saved.opt_state, loader, totals, told=text, method=method)
+
+
+def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, step: int) -> Restored:
+    """Reads a checkpoint with the `optimizer.overlap` that saved it, and then converts it to this run's."""
+    config, overlapped = setup.config, checkpoints.read_meta(step)["config"].get("optimizer.overlap", False)
+    like = method.abstract()
+    if overlapped != config.optimizer.overlap:
+        with contextlib.suppress(ValueError):  # other settings differ too, which `restore` will name
+            config = update(config, {"optimizer.overlap": overlapped})
+            old_step = make_step(config, setup.schedule, setup.step.workers)[1]
+            method = DataParallel(dataclasses.replace(setup, config=config, step=old_step))
+            like = method.abstract()
+
+    def init() -> Any:
+        # The leaves that can restart do not depend on the parameters' values.
+        return method.begin(models.init_params(setup.model, 0, setup.param_shardings))[1]
+
+    saved = checkpoints.restore(*like, config, step, method.resize, init)
+    if config is setup.config:
+        return saved
+    params, state = (old_step if overlapped else setup.step).flush(saved.params, saved.opt_state)
+    return dataclasses.replace(saved, params=params, opt_state=state.optimizer if overlapped else state)
 
 
 def abstract_state(setup: Setup) -> tuple[Any, Any]:

@@ -16,6 +16,7 @@ from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.evaluate import place
+from scape_gasloc.train._overlap import overlap_start
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.optimizers import density_warmup_steps
 from scape_jax._core.exchange import step_stats
@@ -146,9 +147,11 @@ class DataParallel(Method):
         self._note: Callable[[str], Any] = print
         self._steps_to_compile_for = 0  # from `check` to the first step
         self._steps_after_first = 0  # from the first step to the second, if that starts the other compilation
+        self._steps_until_overlap = 0
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
+        self._steps_until_overlap = overlap_start(self._setup.config) - step
 
     def begin(self, params: Params) -> tuple[Any, Any]:
         opt_state = self._setup.step.init(params)
@@ -180,11 +183,17 @@ class DataParallel(Method):
         elif self._steps_after_first:
             self._precompile_final_step(params, opt_state, batch, self._steps_after_first)
             self._steps_after_first = 0
-        return self._setup.step(params, opt_state, batch)
+        params, opt_state, metrics = self._setup.step(params, opt_state, batch)
+        if self._steps_until_overlap > 0:
+            self._steps_until_overlap -= 1
+            params, opt_state = self._setup.step.flush(params, opt_state)
+        return params, opt_state, metrics
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         two = self._precompile_final_step(params, opt_state, batch, left)
         what = "two programs, for the first steps and for the final density" if two else "the step"
+        if self._setup.config.optimizer.overlap and self._steps_until_overlap > 0:
+            self._note(f"overlap starts after the warm-up of {overlap_start(self._setup.config)} steps")
         self._note(f"compiling {what} ...")
 
     def _can_defer_compile(self, left: int) -> bool:
@@ -241,6 +250,9 @@ class DataParallel(Method):
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         pass
+
+    def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
+        return self._setup.step.flush(params, opt_state)
 
 
 def resize_workers(opt_state: OptState, num_workers: int, optimizer: OptimizerConfig) -> Any:

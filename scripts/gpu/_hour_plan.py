@@ -7,9 +7,12 @@ from typing import Any
 
 WORKERS = 8
 _ROUNDS = {"optimizer.name": "adamw", "mesh.worker": WORKERS, "mesh.data": 1, "outer.local_steps": 10}
+_COMPRESS = {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.whiten": False}
 # Changes of the configuration `demo`. SCAPE has the settings of scape-demo.
 METHODS: dict[str, dict[str, Any]] = {
     "adamw": {"optimizer.name": "adamw"},
+    "compress": _COMPRESS,
+    "overlap": _COMPRESS | {"optimizer.overlap": True},
     "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
     "diloco": _ROUNDS | {"outer.name": "diloco"},
     "gasloc": _ROUNDS | {"outer.name": "gasloc"},

@@ -25,6 +25,7 @@ ROUNDS = {
 STEPS = {
     "mesh.data": 2, "optimizer.name": "adams", "run.steps": 4000, "checkpoint.every": 5, "run.folder": "run",
 }  # fmt: skip
+OVERLAP = {"optimizer.overlap": True, "schedule.warmup_fraction": 0.0}
 
 
 @pytest.fixture(scope="module")
@@ -53,9 +54,10 @@ def start(tmp_path):
 
 
 @long
-def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start):
+@pytest.mark.parametrize("more", [{}, OVERLAP], ids=["plain", "overlap"])
+def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start, more):
     """Process 0, whose end JAX's own service in the others does not survive either."""
-    lost, run = 0, start(*options(update(tiny(corpus), STEPS)))
+    lost, run = 0, start(*options(update(tiny(corpus), STEPS | more)))
     run.wait(lambda: run.steps() >= 12)
     run.processes[lost].kill()
     other = 1 - lost
@@ -79,8 +81,9 @@ def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start):
             "checkpoint.every": 0,
         },  # lines and evaluations far apart: nobody waits for one of them
         {"eval.every": 1, "eval.batches": 0, "checkpoint.every": 1, "checkpoint.keep": 100},
+        OVERLAP | {"checkpoint.every": 0},
     ],
-    ids=["in a step", "in an evaluation or a save"],
+    ids=["in a step", "in an evaluation or a save", "overlap"],
 )
 def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, where):
     """Case 19 (a) and (c); half an average is not logged."""

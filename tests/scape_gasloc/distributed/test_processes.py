@@ -150,8 +150,10 @@ def test_two_processes_write_each_record_once(corpus, tmp_path):
 
 
 @long
-def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path):
+@pytest.mark.parametrize("overlap", [False, True], ids=["plain", "overlap"])
+def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path, overlap):
     bits = {
+        "optimizer.overlap": overlap,
         "optimizer.name": "adamw",
         "optimizer.bits": 2,
         "optimizer.dense": OptimizerConfig.dense,

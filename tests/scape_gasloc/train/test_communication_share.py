@@ -34,7 +34,8 @@ def test_the_share_is_measured_in_timed_rounds_and_else_estimated():
             {},
             "--optimizer.bits 2 --optimizer.payload_dtype float32",
         ),
-        ("--optimizer.bits 2", NARROW, {"wire_bytes": 3e5}, "--optimizer.bits 1"),
+        ("--optimizer.bits 2 --mesh.fsdp 2", NARROW, {"wire_bytes": 3e5}, "--optimizer.bits 1"),
+        ("--optimizer.bits 2", NARROW, {"wire_bytes": 3e5}, "--optimizer.overlap True"),
         ("--optimizer.name onebit", NARROW, {}, "--optimizer.density 0.25"),
         ("", DISTANT, {}, "--data.global_batch 16 --data.accumulate 2"),
         (ROUNDS, NARROW, {}, "--outer.payload_dtype int4"),
@@ -42,7 +43,8 @@ def test_the_share_is_measured_in_timed_rounds_and_else_estimated():
         (ROUNDS, NARROW, {"local_secs": [1, 5], "exchange_secs": [4.1, 0.1]}, "--outer.adapt True"),
     ],
 )
-def test_a_lasting_share_gets_one_line_with_valid_flags(flags, link, more, advised):
+def test_a_lasting_share_gets_one_line_with_valid_flags(flags, link, more, advised, monkeypatch):
+    monkeypatch.setattr("jax.local_device_count", lambda: 1)
     share, record = (
         CommunicationShare(config_of(flags), link),
         {"step": 9, "wire_bytes": 4e6, "communication_estimated": True},

@@ -1,0 +1,24 @@
+"""Models what `optimizer.overlap` saves and costs, for `plan`, the simulated link and a run's advice."""
+
+from scape_gasloc.config import Config
+from scape_gasloc.train.schedules import warmup_steps
+
+EXTRA_STEPS = 1.05  # to the same loss
+
+
+def overlap_start(config: Config) -> int:
+    """Returns the steps before overlap starts. In the warm-up, errors of the prediction would do lasting harm."""
+    return warmup_steps(config.schedule, config.run.steps)
+
+
+def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gpu: bool) -> float:
+    """Returns how much of an exchange overlap hides behind forward and backward passes of `compute_secs`."""
+    mesh, accumulate = config.mesh, config.data.accumulate
+    # Collectives inside the passes wait for the exchange.
+    if mesh.devices_of_worker > 1 or (mesh.replicas > 1 and not on_gpu):
+        return 0.0
+    if not (on_gpu and config.optimizer.bits):
+        return min(exchange_secs, compute_secs)
+    # The all-to-all has the first half of the micro-batches, or the only one's forward pass. The all-gather has the rest.
+    first = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
+    return min(exchange_secs / 2, first) + min(exchange_secs / 2, compute_secs - first)

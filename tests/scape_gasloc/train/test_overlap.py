@@ -1,0 +1,92 @@
+"""`--optimizer.overlap` in the trainer, in `plan` and on the simulated link."""
+
+import io
+
+import jax
+import numpy as np
+import pytest
+
+from scape_gasloc import config as settings
+from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint._leaves import by_path
+from scape_gasloc.commands import plan
+from scape_gasloc.report import metrics
+from scape_gasloc.simulate._time_to_loss import steps_to_loss
+from scape_gasloc.train import build, train
+from scape_gasloc.train._link_clock import SIMULATED, LinkClock
+from scape_gasloc.train._state import restore
+from tests.helpers import assert_bit_equal, long
+from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+
+OVERLAP = {"optimizer.name": "adamw", "optimizer.overlap": True, "mesh.data": 2}
+OVERLAP |= {"optimizer.dense": settings.OptimizerConfig.dense, "schedule.warmup_fraction": 0.2}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"optimizer.name": "scape"},
+        {"optimizer.whiten": True},
+        {"optimizer.offload": "on"},
+        {"outer.name": "diloco"},
+    ],
+    ids=str,
+)
+def test_other_combinations_are_refused(changes):
+    with pytest.raises(ValueError, match=r"optimizer\.overlap"):
+        settings.update(settings.preset("tiny"), OVERLAP | changes)
+
+
+def run(config, folder, resume_from=None):
+    """Returns the losses and the last checkpoint, whose optimizer must have got every step's gradient."""
+    if resume_from:
+        with Checkpoints(folder) as checkpoints:
+            checkpoints.set_aside(after=resume_from)
+    else:
+        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
+    setup = build(config)
+    assert train(setup, folder, resume=bool(resume_from), out=io.StringIO()).exit_code == 0
+    with Checkpoints(folder) as checkpoints, (state := restore(setup, checkpoints)).loader:
+        assert (
+            max(x for path, x in by_path(state.opt_state).items() if path.endswith("count"))
+            == config.run.steps
+        )
+    return metrics.series(metrics.read(folder), "loss")[1], jax.device_get((state.params, state.opt_state))
+
+
+@long
+def test_a_run_resumes_bit_for_bit_or_with_other_settings(tmp_path):
+    config = tiny(write_corpus(tmp_path), **OVERLAP, checkpoint__every=3, checkpoint__keep=9)
+    losses, state = run(config, folder := tmp_path / "run")
+    assert losses[-1] < 0.95 * losses[0]
+    assert_bit_equal(run(config, folder, 6)[1], state)
+    plain = run(settings.update(config, {"optimizer.overlap": False}), tmp_path / "plain")[0]
+    assert losses[:3] == pytest.approx(plain[:3], abs=1e-5) and abs(losses[3] - plain[3]) > 1e-4
+    changes = {3: {"optimizer.overlap": False, "mesh.data": 4}, 6: {}, 9: {"optimizer.bits": 2}}
+    for step, change in changes.items():
+        np.testing.assert_allclose(run(settings.update(config, change), folder, step)[0], losses, atol=0.1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_faster"), [("1gbit", True), ("100gbit", False), ("1gbit --mesh.fsdp 2", False)]
+)
+def test_plan_prefers_overlap_only_where_it_shortens_the_time_to_the_loss(flags, is_faster):
+    arguments = f"--config llama500m-compressed --workers 64 --device h100 --bandwidth {flags}".split()
+    options, config, _ = plan._parse(arguments)
+    secs = []
+    for x in (config, settings.update(config, {"optimizer.overlap": True})):
+        secs.append(steps_to_loss(x, 1000) * plan.make_plan(x, options)[0].predict_configured().step_secs)
+    assert (secs[1] < secs[0]) == is_faster
+
+
+@pytest.mark.parametrize(("sent_bytes", "secs"), [(0.8e6, 1.0), (3e6, 3.0)])
+def test_the_simulated_link_takes_the_longer_of_step_and_exchange(sent_bytes, secs):
+    link = {
+        "link.bandwidth": "8mbit",
+        "link.step_secs": 1.0,
+        "schedule.warmup_fraction": 0.1,
+        "run.steps": 10,
+    }
+    clock = LinkClock(settings.update(settings.preset("tiny"), OVERLAP | link), 1, 0, {})
+    warm_up, later = (clock.add(1, sent_bytes, None)[SIMULATED] for _ in range(2))
+    assert (warm_up, later - warm_up) == pytest.approx((1 + sent_bytes / 1e6, secs), rel=0.01)
