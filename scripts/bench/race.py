@@ -24,7 +24,7 @@ from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.folder import bind_to_text
 from scripts.bench._lib.processes import torchft_versions
 from scripts.bench._lib.study import Missing, Study, write_table
-from scripts.bench._race import plan, report
+from scripts.bench._race import curves, plan, report
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import LINE, Run
 from scripts.bench._race.timings import Field, Timings
@@ -46,7 +46,7 @@ class Settings:
     contestants: tuple[str, ...] = dataclasses.field(
         default=plan.DEFAULT_CONTESTANTS, metadata={"choices": plan.CONTESTANTS}
     )
-    """Those to train and time, beside DDP. "DDP, PowerSGD of rank 16" can also be chosen."""
+    """Those to train and time, beside DDP. The last three choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
     """Those whose dense loss is the goal, and which the contestants use."""
     speeds: tuple[float, ...] = (100,)
@@ -63,6 +63,8 @@ class Settings:
     """When a run that need not end is cut short, on slow links and on those without a limit."""
     compiled: bool = True
     """Whether the peers use torch.compile, which needs a C++ compiler."""
+    curves: bool = False
+    """Race only two workers, with AdamW and 1 ms of round trip, and plot their times against all speeds."""
 
 
 def _check(settings: Settings) -> None:
@@ -131,9 +133,33 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
         headline.savefig(settings.out / "headline.png", dpi=110)
 
 
+def _over_speeds(settings: Settings) -> None:
+    study, track = Study[Run](settings.out / "runs.jsonl"), None
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        track = Track(
+            settings.text.absolute(), settings.peer_python, settings.compiled, curves.ROUND_TRIP_SECS
+        )
+        study = Study(study.journal, track.train)
+    base = Run(plan.BASELINE, "adamw", settings.size, settings.rows, settings.steps)
+    try:
+        field = curves.field_of(study, base, settings.contestants)
+    except Missing:
+        raise ValueError(f"{settings.out} lacks runs. Give --text to train them.") from None
+    path = settings.out / "timings.jsonl"
+    if track and settings.turns:
+        curves.time_all(track, field, path, settings.speeds, settings.most_secs[0])
+    write_table(settings.out, "curves", list(curves.table(field, path, settings.speeds)))
+    if path.exists():
+        curves.picture(field, path, settings.speeds).savefig(settings.out / "curves.png", dpi=110)
+
+
 def main(settings: Settings) -> None:
     """Trains and times what the folder lacks, and writes the tables and the picture."""
     _check(settings)
+    if settings.curves:
+        _over_speeds(settings)
+        return
     for mbit in settings.speeds:
         _at_speed(settings, Timings(settings.out / "timings.jsonl", mbit))
 

@@ -14,7 +14,7 @@ from scape_gasloc.data.corpus import prepare_stdlib
 from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
-from scripts.bench._race import plan, report
+from scripts.bench._race import curves, plan, report
 from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, EVEN, FREE, UNEVEN
 from scripts.bench._race.run import Track, clock_of
 from scripts.bench._race.task import Run
@@ -24,6 +24,7 @@ from tests.scape_gasloc.launch.test_links import namespaces_or_skip
 BASE = Run(BASELINE)
 DILOCO, GASLOC, ONEBIT = "torchft's DiLoCo", "GASLoC", "onebit"
 SENT = {BASELINE: 2e6, BFLOAT16: 1e6, COMPRESS: 2e5, DILOCO: 1e6, GASLOC: 3e5, ONEBIT: 7e4}
+ALL_SENT = SENT | dict.fromkeys((plan.OVERLAP, plan.DOUBLED), SENT[COMPRESS])
 
 
 def needing(times):
@@ -32,7 +33,7 @@ def needing(times):
     def train(run):
         loss = 2 + 10 * (run.steps / (1 if run.contestant == BASELINE else times(run))) ** -0.3 + run.seed
         curve = [(run.steps // 2, loss + 1), (run.steps, loss)]
-        return {"loss": loss, "curve": curve, "bytes": SENT[run.contestant] / (run.local_steps or 1)}
+        return {"loss": loss, "curve": curve, "bytes": ALL_SENT[run.contestant] / (run.local_steps or 1)}
 
     return train
 
@@ -75,7 +76,7 @@ class Ideal:
     def time(self, run, mbits, most_secs):
         link = {100: EVEN, 10: UNEVEN, math.inf: FREE}[slowest := min(mbits, default=math.inf)]
         self.timed.append((run, link, most_secs == math.inf))
-        sent = SENT[run.contestant] / (run.local_steps or 1)
+        sent = ALL_SENT[run.contestant] / (run.local_steps or 1)
         pace = 0.05 + 8e-6 * sent / slowest
         return {"clock": [(x, pace * x) for x in (60, run.steps if most_secs == math.inf else 180)]}
 
@@ -183,3 +184,25 @@ def test_variants_that_do_not_divide_the_steps_are_skipped(tmp_path):
 def test_powersgd_of_rank_16_tries_no_other_rank(tmp_path):
     study = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0})
     assert [run.rank for run in plan.tuned(study, BASE, "DDP, PowerSGD of rank 16")] == [16]
+
+
+def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp_path):
+    train = needing(lambda run: 0.99 * 8 / run.rows + run.local_steps / 100)
+    settings = race.Settings(tmp_path, contestants=(COMPRESS, DILOCO), speeds=(10, 100), curves=True)
+    with pytest.raises(ValueError, match="Give --text"):
+        race.main(settings)
+    study = Study(tmp_path / "runs.jsonl", train)
+    field, track, path = (
+        curves.field_of(study, BASE, settings.contestants),
+        Ideal(),
+        tmp_path / "timings.jsonl",
+    )
+    for _ in range(2):
+        curves.time_all(track, field, path, settings.speeds, 15)
+    assert len(track.timed) == 5 * 3 + 4 and {run.workers for run, _, _ in track.timed} == {2}
+    race.main(settings)
+    rows = [list(row.values()) for row in json.loads((tmp_path / "tables.json").read_text())["curves"]]
+    assert rows[0] == ["`compress`", "1,020", "214", "67*", "51*"]
+    assert rows[2][:2] == ["`compress` with twice the batch", "510"]
+    plotted = curves.picture(field, path, settings.speeds).axes[0].lines[-1].get_ydata()
+    assert [f"{x:.0f}" for x in plotted] == [rows[4][2], rows[3][3].rstrip("*")]

@@ -58,7 +58,8 @@ def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
     return Contestant(label, form, ladders, start, tuple({"local_steps": x} for x in lengths))
 
 
-_STEPS, _ROUNDS = "--mesh.data 4", "--mesh.data 1 --mesh.worker 4 --outer.evaluate_workers False"
+_STEPS = "--mesh.data {workers}"
+_ROUNDS = "--mesh.data 1 --mesh.worker {workers} --outer.evaluate_workers False"
 BASELINE, BFLOAT16, COMPRESS = "DDP", "DDP, bfloat16", "compress"
 PEERS = {
     BFLOAT16: Contestant("DDP in bfloat16", "bfloat16"),
@@ -104,15 +105,23 @@ CONTESTANTS = {
 DEFAULT_CONTESTANTS = tuple(CONTESTANTS)
 _RANK_16 = "DDP, PowerSGD of rank 16"  # without the search over ranks
 CONTESTANTS[_RANK_16] = PEERS[_RANK_16] = PEERS["DDP, PowerSGD"]._replace(variants=({"rank": 16},))
+OVERLAP, DOUBLED = "compress, overlap", "compress, twice the batch"
+CONTESTANTS[OVERLAP] = Contestant(
+    "`compress` with overlap", f"{CONTESTANTS[COMPRESS].form} --optimizer.overlap True"
+)
+CONTESTANTS[DOUBLED] = Contestant("`compress` with twice the batch", CONTESTANTS[COMPRESS].form, ("rate",))
+Rules = Mapping[str, Contestant]
 
 
-def tuned(study: Study[Run], base: Run, name: str) -> list[Run]:
+def tuned(study: Study[Run], base: Run, name: str, rules: Rules = CONTESTANTS) -> list[Run]:
     """The best run of each of the contestant's variants, with the optimizer and the steps of `base`."""
-    contestant = CONTESTANTS[name]
+    contestant = rules[name]
     ladders, (first, *others) = contestant.ladders, contestant.variants
     # A variant needs whole rounds, and two lines of the log to be timed.
     others = [x for x in others if base.steps % (unit := Run("", **x).log_every) == 0 and base.steps > unit]
-    start = base if name == BASELINE else tuned(study, base, BASELINE)[0]
+    start = base if name == BASELINE else tuned(study, base, BASELINE, rules)[0]
+    if name == DOUBLED:
+        start = replace(start, rows=2 * base.rows, steps=of_length(base, base.steps / 2).steps)
     start = replace(start, contestant=name, **contestant.start, **first)
     best = study.tuned(start, {x: LADDERS[x] for x in ladders})
     return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:1]}) for x in others)]
@@ -159,7 +168,7 @@ class Entry(NamedTuple):
     shortest: Run
 
 
-def entries(study: Study[Run], base: Run, name: str) -> list[Entry]:
+def entries(study: Study[Run], base: Run, name: str, rules: Rules = CONTESTANTS) -> list[Entry]:
     """The contestant's variants that finish."""
-    goal = study.result(tuned(study, base, BASELINE)[0])["loss"]
-    return [Entry(x, run) for x in tuned(study, base, name) if (run := shortest(study, x, goal))]
+    goal = study.result(tuned(study, base, BASELINE, rules)[0])["loss"]
+    return [Entry(x, run) for x in tuned(study, base, name, rules) if (run := shortest(study, x, goal))]

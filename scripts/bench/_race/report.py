@@ -34,11 +34,11 @@ Fields = Mapping[str, Field]  # by optimizer
 PLOTTED = (BFLOAT16, "torchft's DiLoCo", COMPRESS, "SCAPE", "GASLoC")  # in the README
 
 
-def _variant(run: Run) -> str:
+def variant(run: Run) -> str:
     return f", rank {run.rank}" if run.rank else f", rounds of {run.local_steps}" if run.local_steps else ""
 
 
-def _secs(timings: Timings, run: Run, link: str) -> str:
+def secs_cell(timings: Timings, run: Run, link: str) -> str:
     """The median and the range of the runs that ended, or else a counted time with a star."""
     secs, star = timings.secs(run, link), "" if timings.endings(run, link) else "*"
     spread = f" ({min(secs):,.0f} to {max(secs):,.0f})" if len(secs) > 1 else ""
@@ -69,13 +69,13 @@ def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
             (tuned, run), slow = even[name], uneven[name].shortest
             fewer = study.result(dense)["bytes"] / study.result(run)["bytes"]
             yield row | {
-                "method": row["method"] + _variant(run),
+                "method": row["method"] + variant(run),
                 "bytes": f"1/{round(fewer, 1 if fewer < 3 else 0):g}",
                 "loss": _loss(study, tuned, dense),
                 "steps": f"{run.steps:,}",
-                EVEN: _secs(timings, run, EVEN),
-                UNEVEN: _secs(timings, slow, UNEVEN) + _variant(slow) * (slow != run),
-                FREE: _secs(timings, run, FREE),
+                EVEN: secs_cell(timings, run, EVEN),
+                UNEVEN: secs_cell(timings, slow, UNEVEN) + variant(slow) * (slow != run),
+                FREE: secs_cell(timings, run, FREE),
             }
 
 

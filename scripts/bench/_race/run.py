@@ -1,9 +1,10 @@
-"""Carries out a run as four processes: by our trainer, or by torch_worker.py with the same weights and batches."""
+"""Carries out a run as several processes: by our trainer, or by torch_worker.py with the same weights and batches."""
 
 import collections
 import contextlib
 import dataclasses
 import json
+import os
 import pathlib
 import sys
 import tempfile
@@ -23,10 +24,11 @@ from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._lib import english
 from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
-from scripts.bench._race.plan import CONTESTANTS
-from scripts.bench._race.task import DENSITY_WARMUP, LENGTH, WORKERS, Run, threads
+from scripts.bench._race.plan import CONTESTANTS, OVERLAP
+from scripts.bench._race.task import DENSITY_WARMUP, LENGTH, Run, threads
 
 _HELD_OUT_ROWS = 512
+_ON_OWN_CORES = 'exec taskset -c "$(printenv "CORES$JAX_PROCESS_ID")" "$@"'
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,10 +69,13 @@ class Track:
         said: collections.deque[str] = collections.deque(maxlen=40)
         is_torch = CONTESTANTS[run.contestant].is_torch
         # Where no clock runs, our workers are devices of one process, which compiles the same program only once.
-        hosts = 1 if evaluates and not is_torch else WORKERS
+        hosts = 1 if evaluates and not is_torch else run.workers
         with tempfile.TemporaryDirectory() as name, shaped(hosts, links=links, latency=latency) as cluster:
             folder = pathlib.Path(name)
             command, environment = (self._peer if is_torch else self._ours)(run, folder, evaluates)
+            if len(cores := sorted(os.sched_getaffinity(0))) >= hosts > 1:
+                environment |= {f"CORES{i}": ",".join(map(str, cores[i::hosts])) for i in range(hosts)}
+                command = ["sh", "-c", _ON_OWN_CORES, "sh", *command]
             cluster.start(
                 command, environment=environment, on_line=lambda n, text: said.append(f"[{n}] {text}")
             )
@@ -87,13 +92,13 @@ class Track:
         return records
 
     def _ours(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
-        batches = _HELD_OUT_ROWS // (WORKERS * run.rows)
+        batches = _HELD_OUT_ROWS // (run.workers * run.rows)
         outer = {"learning_rate": run.outer_rate, "momentum": run.outer_momentum, "measure": False}
         # What the peers do not report is off, since it would compile while the clock runs.
         settings: dict[str, dict[str, Any]] = {
             "run": {"folder": folder, "steps": run.steps, "seed": run.seed, "compare_every": 0},
             "model": self._shape(run),
-            "data": {"source": self.text, "global_batch": WORKERS * run.rows, "length": LENGTH},
+            "data": {"source": self.text, "global_batch": run.workers * run.rows, "length": LENGTH},
             "schedule": _schedule(run),
             "optimizer": {
                 name: getattr(run, name) for name in ("embedding_factor", "b1", "b2", "weight_decay")
@@ -106,17 +111,25 @@ class Track:
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
-        devices = {"JAX_NUM_CPU_DEVICES": str(WORKERS)} if evaluates else {"PJRT_NPROC": str(threads())}
+        devices = (
+            {"JAX_NUM_CPU_DEVICES": str(run.workers)}
+            if evaluates
+            else {"PJRT_NPROC": str(threads(run.workers) + (run.contestant == OVERLAP))}
+        )
         environment = {"JAX_PLATFORMS": "cpu"} | devices
-        return [*train, *flags, *CONTESTANTS[run.contestant].form.split()], environment
+        return [
+            *train,
+            *flags,
+            *CONTESTANTS[run.contestant].form.format(workers=run.workers).split(),
+        ], environment
 
     def _peer(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
-        model, rows = ModelConfig(**self._shape(run)).build(), WORKERS * run.rows
+        model, rows = ModelConfig(**self._shape(run)).build(), run.workers * run.rows
         train, held_out = (
             open_tokens(self.text / f"{x}.tokens", verify=False) for x in ("train", "validation")
         )
         with make_loader(
-            train, global_batch=rows, length=LENGTH, seed=run.seed, num_workers=WORKERS
+            train, global_batch=rows, length=LENGTH, seed=run.seed, num_workers=run.workers
         ) as loader:
             batches = [next(loader)["tokens"] for _ in range(run.steps)]
         np.savez(
@@ -156,14 +169,19 @@ def clock_of(run: Run, records: list[dict[str, Any]]) -> list[tuple[int, float]]
     steps, speeds = metrics.series(records, "tokens_per_sec")
     if len(steps) < 2:
         return []
-    secs = np.diff([0, *steps]) * WORKERS * run.rows * LENGTH / np.array([speeds[1], *speeds[1:]])
+    secs = np.diff([0, *steps]) * run.workers * run.rows * LENGTH / np.array([speeds[1], *speeds[1:]])
     return [*zip(steps, np.cumsum(secs).round(3).tolist(), strict=True)]
 
 
 def steady_from(run: Run) -> int:
     """The first logged step after which all take equally long. What a line reports is compiled after the first one."""
-    warms_up = "density_warmup" in CONTESTANTS[run.contestant].form
-    return run.log_every * (2 + warms_up * int(DENSITY_WARMUP * run.steps) // run.log_every)
+    form = CONTESTANTS[run.contestant].form
+    warmup = (
+        _schedule(run)["warmup_fraction"]
+        if "overlap" in form
+        else DENSITY_WARMUP * ("density_warmup" in form)
+    )
+    return run.log_every * (2 + int(warmup * run.steps) // run.log_every)
 
 
 def _has_enough(run: Run, records: list[dict[str, Any]], most_secs: float) -> bool:

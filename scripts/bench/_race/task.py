@@ -12,9 +12,9 @@ MUON_MOMENTUM = 0.95
 DENSITY_WARMUP = 0.1  # of a run
 
 
-def threads() -> int:
+def threads(workers: int = WORKERS) -> int:
     """A worker's share of the cores. By default both frameworks would take all of them in every process."""
-    return max(1, len(os.sched_getaffinity(0)) // WORKERS)
+    return max(1, len(os.sched_getaffinity(0)) // workers)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,6 +48,7 @@ class Run:
     outer_rate: float = 1.0
     outer_momentum: float = 0.0
     seed: int = 0
+    workers: int = WORKERS
 
     @property
     def inner_rate(self) -> float:

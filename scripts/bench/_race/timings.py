@@ -43,8 +43,10 @@ class Timings:
 
     def clocks(self, run: Run, link: str) -> list[Any]:
         """Those of the runs that ended, or if there are none, of those that were cut short."""
-        key = {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link}
-        clocks = [x["clock"] for x in journal.read(self.path) if key.items() <= x.items()]
+        key = run, self.mbit, link
+        clocks = [
+            x["clock"] for x in journal.read(self.path) if (Run(**x["run"]), x["mbit"], x["link"]) == key
+        ]
         return [clock for clock in clocks if clock[-1][0] == run.steps] or clocks
 
     def secs(self, run: Run, link: str) -> list[float]:

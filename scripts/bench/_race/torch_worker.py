@@ -22,7 +22,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 from examples.torch_hook import CompressState, compress_hook
 from scripts.bench._lib.torch_llama import Llama
-from scripts.bench._race.task import MUON_MOMENTUM, WORKERS, Run, threads
+from scripts.bench._race.task import MUON_MOMENTUM, Run, threads
 
 _LIGHTHOUSE_PORT = 29510
 _TIMEOUT = datetime.timedelta(minutes=10)  # The first worker evaluates while the others wait.
@@ -99,13 +99,13 @@ def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str
             return work
 
     address, own = f"{first_host}:{_LIGHTHOUSE_PORT}", socket.gethostname()
-    lighthouse = LighthouseServer(address, WORKERS, quorum_tick_ms=10) if dist.get_rank() == 0 else None
+    lighthouse = LighthouseServer(address, run.workers, quorum_tick_ms=10) if dist.get_rank() == 0 else None
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
     dist.barrier()
     manager = Manager(
         pg=Narrow(timeout=_TIMEOUT),
         use_async_quorum=False,
-        min_replica_size=WORKERS,
+        min_replica_size=run.workers,
         load_state_dict=model.load_state_dict,
         state_dict=model.state_dict,
         replica_id=own,
@@ -133,13 +133,13 @@ def main(folder: pathlib.Path) -> None:
     task = json.loads((folder / "task.json").read_text())
     run, rank = Run(**task["run"]), int(os.environ["JAX_PROCESS_ID"])
     address = os.environ["JAX_COORDINATOR_ADDRESS"]
-    torch.set_num_threads(threads())
-    dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, WORKERS, rank)
+    torch.set_num_threads(threads(run.workers))
+    dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, run.workers, rank)
     model, text = (
         Llama(dict(np.load(folder / "weights.npz")), task["model"], split=True),
         np.load(folder / "text.npz"),
     )
-    batches, rates = torch.tensor(text["train"]).long().chunk(WORKERS, 1)[rank], text["rates"].tolist()
+    batches, rates = torch.tensor(text["train"]).long().chunk(run.workers, 1)[rank], text["rates"].tolist()
     inner, in_rounds = optimizers(model, run), task["form"] == "DiLoCo"
     loss_of = model if in_rounds else ddp(model, task["form"], run.rank)
     loss_of = torch.compile(loss_of) if task["compiled"] else loss_of
@@ -162,7 +162,9 @@ def main(folder: pathlib.Path) -> None:
             # DDP compiles once more after it has ordered its buckets.
             if step % run.log_every and (in_rounds or step != 2):
                 continue
-            tokens_per_sec = (step - logged) * WORKERS * tokens[:, 1:].numel() / (time.perf_counter() - began)
+            tokens_per_sec = (
+                (step - logged) * run.workers * tokens[:, 1:].numel() / (time.perf_counter() - began)
+            )
             write(
                 step=step,
                 loss=loss.item(),

@@ -1,0 +1,86 @@
+"""Races two workers with a core each at several link speeds, for the curves of the README."""
+
+import math
+import pathlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from matplotlib.figure import Figure
+
+from scripts.bench._lib.study import Row, Study
+from scripts.bench._race import plan
+from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, EVEN, OVERLAP, PEERS
+from scripts.bench._race.report import secs_cell, variant
+from scripts.bench._race.run import Track
+from scripts.bench._race.task import Run
+from scripts.bench._race.timings import Field, Timings
+
+ROUND_TRIP_SECS = 0.001
+_NO_LIMIT = 0.0
+_ROUNDS = {"b2": 0.999, "weight_decay": 0.025, "outer_momentum": 0.7}
+# Tuning starts from each contestant's best settings among four workers. Between two, GASLoC is DiLoCo with more bits.
+_DILOCOS = {
+    "torchft's DiLoCo": _ROUNDS | {"rate": 0.0226, "embedding_factor": 32.0, "b1": 0.5, "outer_rate": 1.0},
+    "DiLoCo": _ROUNDS | {"rate": 0.0113, "embedding_factor": 4.0, "b1": 0.8, "outer_rate": 0.7},
+}
+
+
+def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
+    """Tunes the contestants, and finds their shortest runs to the dense loss. Those that `names` lacks are left out."""
+    base = replace(base, workers=2, embedding_factor=8.0, weight_decay=0.025)
+    rules = {name: CONTESTANTS[name] for name in (BFLOAT16, COMPRESS, OVERLAP, DOUBLED)}
+    for name, start in _DILOCOS.items():
+        lengths = {"local_steps": 10}, {"local_steps": 30}
+        rules[name] = CONTESTANTS[name]._replace(
+            ladders=("outer_momentum", "rate"), start=start, variants=lengths
+        )
+    dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
+    chosen = [x for x in rules if x in names or (x in (OVERLAP, DOUBLED) and COMPRESS in names)]
+    return {name: plan.entries(study, base, name, rules | dense) for name in chosen}
+
+
+def time_all(
+    track: Track, field: Field, path: pathlib.Path, speeds: Sequence[float], most_secs: float
+) -> None:
+    """Times the start of every run at every speed, and each contestant's best run to its end at the middle speed."""
+    for mbit in (*speeds, _NO_LIMIT):
+        timings = Timings(path, mbit)
+        for run in (entry.shortest for entries in field.values() for entry in entries):
+            if not timings.clocks(run, EVEN):
+                timings.add(run, EVEN, track.time(run, [mbit] * run.workers if mbit else [], most_secs))
+    timings = Timings(path, sorted(speeds)[(len(speeds) - 1) // 2])
+    for _, run in timings.fastest(field, EVEN).values():
+        if not timings.endings(run, EVEN):
+            timings.add(run, EVEN, track.time(run, [timings.mbit] * run.workers, math.inf))
+
+
+def table(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Iterator[Row]:
+    """Yields the steps and the seconds to the dense loss of each contestant's variants."""
+    columns = {f"{x:g} Mbit/s" if x else "no limit": Timings(path, x) for x in (*speeds, _NO_LIMIT)}
+    for name, entries in field.items():
+        for _, run in entries:
+            row = {
+                "seconds to the dense loss": CONTESTANTS[name].label + variant(run),
+                "steps": f"{run.steps:,}",
+            }
+            yield row | {title: secs_cell(timings, run, EVEN) for title, timings in columns.items()}
+
+
+def picture(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Figure:
+    """Plots the time of each contestant's fastest variant against the link's speed."""
+    figure, speeds = Figure(figsize=(8, 3.6), layout="constrained"), sorted(speeds)
+    axes = figure.subplots()
+    for name, entries in field.items():
+        if entries and name != DOUBLED:
+            secs = [min(Timings(path, x).median(run, EVEN) for _, run in entries) for x in speeds]
+            axes.loglog(
+                speeds, secs, "--o" if name in PEERS else "-o", label=CONTESTANTS[name].label.replace("`", "")
+            )
+    axes.set(xlabel="link speed (Mbit/s)", ylabel="time to the dense run's loss (s)")
+    low, high = axes.get_ylim()
+    ticks = [x * 10**n for n in range(6) for x in (1, 2, 5) if low <= x * 10**n <= high]
+    axes.set_xticks(speeds, [f"{x:g}" for x in speeds])
+    axes.set_yticks(ticks, [f"{x:,}" for x in ticks])
+    axes.minorticks_off()
+    axes.legend(frameon=False)
+    return figure
