@@ -50,7 +50,7 @@ HARD = Run(
     "adamw", b1=0.9, workers=16, batch=8192, steps=400, local_steps=20, rate=0.0113, embedding_rate=0.0874,
     exchange="compress", bits=2,
 )  # fmt: skip
-PARTS = ("main", "limits", "control", "rivals", "hard")
+PARTS = ("main", "limits", "control", "rivals", "hard", "overlap")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,7 +63,8 @@ class Settings:
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
     """main has compress, limits varies the workers, text and batch, control shows what rounding alone does, rivals has
-    the other exchanges, and hard has AdamW with b1 = 0.9, 16 workers and 400 large batches."""
+    the other exchanges, hard has AdamW with b1 = 0.9, 16 workers and 400 large batches, and overlap repeats main and hard
+    with overlap."""
     sizes: tuple[float, ...] = tuple(SEEDS)
     """Millions of parameters."""
 
@@ -75,11 +76,23 @@ def dense_run(optimizer: str, size: float) -> Run:
 
 def twin(run: Run) -> Run:
     """The dense run on the same batches. They depend on the number of workers only with unlike text."""
-    return replace(run, exchange="", bits=0, workers=run.workers if run.unlike else 4)
+    return replace(run, exchange="", bits=0, overlap=False, workers=run.workers if run.unlike else 4)
 
 
 def limit_run(optimizer: str, limit: str) -> Run:
     return replace(dense_run(optimizer, min(SEEDS)), exchange="compress", bits=2, **LIMITS[limit])
+
+
+def overlap_runs() -> Iterator[tuple[str, Run, tuple[int, ...]]]:
+    """Yields the name, the run and the seeds of each setting in which overlap is tried."""
+    for size, seeds in ((0.3, SEEDS[0.3]), (1.0, (0,))):
+        for name in OPTIMIZERS:
+            yield (
+                f"{name}, {size:g} M",
+                replace(dense_run(name, size), exchange="compress", bits=2, overlap=True),
+                seeds,
+            )
+    yield "AdamW, `b1=0.9`, 16 workers", replace(HARD, overlap=True), SEEDS[HARD.size]
 
 
 def tasks(settings: Settings) -> Iterator[list[Run]]:
@@ -88,6 +101,9 @@ def tasks(settings: Settings) -> Iterator[list[Run]]:
         for size in settings.sizes:
             if part == "hard" and size == HARD.size:
                 yield from ([replace(x, seed=seed) for seed in SEEDS[size]] for x in (twin(HARD), HARD))
+            for _, run, seeds in overlap_runs():
+                if part == "overlap" and size == run.size:
+                    yield from ([replace(x, seed=seed) for seed in seeds] for x in (twin(run), run))
             for optimizer in OPTIMIZERS:
                 runs = [limit_run(optimizer, x) for x in LIMITS if part == "limits" and size == min(SEEDS)]
                 dense = dense_run(optimizer, size)
@@ -132,6 +148,16 @@ def hard_table(study: Study[Run]) -> Iterator[Row]:
         yield {"loss in float32": dense, "`compress`": gap}
 
 
+def overlap_table(study: Study[Run]) -> Iterator[Row]:
+    for name, run, seeds in overlap_runs():
+        if gap := _cell(study, run, seeds):
+            yield {
+                "setting": name,
+                "`compress`": _cell(study, replace(run, overlap=False), seeds),
+                "with overlap": gap,
+            }
+
+
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the tables."""
     for name, known in (("parts", PARTS), ("sizes", SEEDS)):
@@ -147,7 +173,8 @@ def main(settings: Settings) -> None:
                     study.result(run)
     elif not journal.exists():
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
-    for name, table in (("sizes", sizes_table), ("limits", limits_table), ("hard", hard_table)):
+    tables = {"sizes": sizes_table, "limits": limits_table, "hard": hard_table, "overlap": overlap_table}
+    for name, table in tables.items():
         if rows := list(table(Study[Run](journal))):
             write_table(settings.out, name, rows)
 

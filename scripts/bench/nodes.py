@@ -3,7 +3,7 @@
     python scripts/bench/nodes.py --text data/ladder --out runs/nodes
 
 The hosts are on this machine, each with its own boot id, network interface and half of the cores. The command resumes where
-it was stopped. The parts `share` and `advice` are timings, which need an idle machine.
+it was stopped. The parts `share`, `advice` and `overlap` are timings, which need an idle machine.
 """
 
 import collections
@@ -62,9 +62,9 @@ class Settings:
     """A folder that scape-gasloc prepare made, with at most 1,024 ids."""
     out: pathlib.Path
     """Folder for the runs and their tables."""
-    parts: tuple[str, ...] = ("bytes", "loss", "share", "advice")
+    parts: tuple[str, ...] = ("bytes", "loss", "share", "advice", "overlap")
     """bytes reads the interface's counters, loss compares compress with dense training, share checks the reported share of
-    communication, and advice times all candidates of plan."""
+    communication, advice times all candidates of plan, and overlap times steps with and without it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -185,13 +185,26 @@ def share_table(study: Study[Run]) -> Iterator[Row]:
     }.items():
         row = {"reported / measured share": name}
         for mbit in MBITS:
-            slow, free = study.result(Run(f"{task(0.3, TOKENS, 10_000)} {flags}", mbits=f"{mbit} 0"))[
+            # The two speeds take turns, since the machine's own speed drifts.
+            phases = study.result(Run(f"{task(0.3, TOKENS, 10_000)} {flags}", mbits=f"{mbit} 0 " * 3))[
                 "phases"
             ]
+            slow, free = (statistics.median(x["tokens_per_sec"] for x in phases[i::2]) for i in range(2))
             row[f"{mbit} Mbit/s"] = (
-                f"{slow[SHARE]:.0%} / {1 - slow['tokens_per_sec'] / free['tokens_per_sec']:.0%}"
+                f"{statistics.median(x[SHARE] for x in phases[::2]):.0%} / {1 - slow / free:.0%}"
             )
         yield row
+
+
+def overlap_table(study: Study[Run]) -> Iterator[Row]:
+    """Times steps of `compress` after the warm-up, on a link where its exchange takes most of the computation's time."""
+    for name, overlap in (("`compress`", False), ("with overlap", True)):
+        flags = f"--optimizer.bits 2 --schedule.warmup_fraction 0 --optimizer.overlap {overlap}"
+        phases = study.result(Run(f"{task(1.0, TOKENS, 10_000)} {flags}", mbits="15 0 " * 5))["phases"]
+        slow, free = (
+            1e3 * TOKENS / statistics.median(x["tokens_per_sec"] for x in phases[i::2]) for i in range(2)
+        )
+        yield {"ms per step": name, "15 Mbit/s": f"{slow:.0f}", "no limit": f"{free:.0f}"}
 
 
 def advice_table(study: Study[Run]) -> Iterator[Row]:
@@ -201,7 +214,17 @@ def advice_table(study: Study[Run]) -> Iterator[Row]:
     ]
 
     def measured_secs(x: Candidate, phase: int) -> float:
-        run = Run(" ".join(x.arguments), x.config.linked_workers, mbits=" ".join(map(str, MBITS)))
+        # Only the first steps are timed, so the warm-up without overlap is timed as a run of its own.
+        if x.config.optimizer.overlap:
+            flags, early = (
+                ("--optimizer.overlap False", "--schedule.warmup_fraction 0"),
+                x.config.schedule.warmup_fraction,
+            )
+            return early * whole_secs(x, phase, flags[0]) + (1 - early) * whole_secs(x, phase, flags[1])
+        return whole_secs(x, phase)
+
+    def whole_secs(x: Candidate, phase: int, *flags: str) -> float:
+        run = Run(" ".join([*x.arguments, *flags]), x.config.linked_workers, mbits=" ".join(map(str, MBITS)))
         return x.config.run.steps * TOKENS / study.result(run)["phases"][phase]["tokens_per_sec"]
 
     def label(x: Candidate) -> str:
@@ -225,7 +248,13 @@ def advice_table(study: Study[Run]) -> Iterator[Row]:
 
 def main(settings: Settings) -> None:
     """Runs what the folder lacks, and writes the tables."""
-    tables = {"bytes": bytes_table, "loss": loss_table, "share": share_table, "advice": advice_table}
+    tables = {
+        "bytes": bytes_table,
+        "loss": loss_table,
+        "share": share_table,
+        "advice": advice_table,
+        "overlap": overlap_table,
+    }
     if unknown := [x for x in settings.parts if x not in tables]:
         raise ValueError(f"parts must be among {', '.join(tables)}, got {unknown[0]!r}.")
     bind_to_text(settings.out, settings.text)

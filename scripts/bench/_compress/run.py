@@ -10,10 +10,11 @@ import optax
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.train._sharing import mesh_for
 from scripts.bench._compress import rivals
-from scripts.bench._lib import english
+from scripts.bench._lib import english, loop
 from scripts.bench._whitening import point
-from scripts.bench._whitening.run import groups_of, numbers_of, optimizer_of
+from scripts.bench._whitening.run import _SCHEDULE, groups_of, numbers_of, optimizer_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,6 +28,7 @@ class Run(point.Run):
 
     exchange: str = ""
     bits: int = 0
+    overlap: bool = False
 
 
 def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, Any]:
@@ -55,4 +57,21 @@ def _trainer(run: Run, model: models.LlamaConfig) -> english.Trainer:
         front, sent = rivals.low_rank(params, workers, sent)
     elif run.exchange == "quantiser":
         front, sent = rivals.plain_quantiser(params, workers, run.bits)
-    return english.in_steps(model, optax.chain(front, tx), workers, sent)
+    return (_with_overlap if run.overlap else english.in_steps)(model, optax.chain(front, tx), workers, sent)
+
+
+def _with_overlap(model: models.LlamaConfig, tx: Any, workers: int, sent_bytes: int) -> english.Trainer:
+    """Overlaps after the warm-up, as the trainer does."""
+    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh_for({"data": workers}), overlap=True)
+
+    def advance(params: Any, state: Any, batch: Any) -> Any:
+        params, state, metrics = step(params, state, batch)
+        compressed, (numbers, _) = state.optimizer
+        if int(compressed.count) < round(_SCHEDULE["warmup"] * float(numbers["the_steps"])):
+            params, state = step.flush(params, state)
+        return params, state, metrics
+
+    start = lambda params: (step.place(params), step.init(params))  # noqa: E731
+    return english.Trainer(
+        start, loop.in_steps(advance), lambda state: step.flush(*state)[0], int(sent_bytes)
+    )
