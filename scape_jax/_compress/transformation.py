@@ -75,7 +75,7 @@ def compress(
       >>> tx = optax.chain(scape_jax.compress("data"), optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
       >>> params = {"w": jax.ShapeDtypeStruct((4096, 1024), jnp.float32)}
       >>> round(scape_jax.wire_bytes(params, num_workers=8, method="compress").ratio)
-      15
+      14
 
     References:
       Error feedback at workers and owners is DoubleSqueeze's, arXiv 1905.05957. The subspaces are tracked as in PowerSGD,
