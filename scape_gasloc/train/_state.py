@@ -161,9 +161,10 @@ def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, ste
     if overlapped != config.optimizer.overlap:
         with contextlib.suppress(ValueError):  # other settings differ too, which `restore` will name
             config = update(config, {"optimizer.overlap": overlapped})
-            old_step = make_step(config, setup.schedule, setup.step.workers)[1]
-            method = DataParallel(dataclasses.replace(setup, config=config, step=old_step))
-            like = method.abstract()
+    if config is not setup.config:
+        old_step = make_step(config, setup.schedule, setup.step.workers)[1]
+        method = DataParallel(dataclasses.replace(setup, config=config, step=old_step))
+        like = method.abstract()
 
     def init() -> Any:
         # The leaves that can restart do not depend on the parameters' values.
