@@ -3,7 +3,8 @@
 from scape_gasloc.config import Config
 from scape_gasloc.train.schedules import warmup_steps
 
-EXTRA_STEPS = 1.05  # to the same loss: they make up for 0.017 nats, about what scripts/bench/compress.py finds
+# To the same loss. They make up for 0.017 nats, about what scripts/bench/compress.py finds.
+EXTRA_STEPS = 1.05
 
 
 def overlap_start(config: Config) -> int:

@@ -22,9 +22,9 @@ from scape_jax._core import collectives
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
+from scape_jax._core.overlap import Overlap
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import AxisName, mark_replicated
-from scape_jax._overlap.state import Overlap
 
 Implementation = Literal["xla", "pallas", "triton", None]
 

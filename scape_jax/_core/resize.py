@@ -23,7 +23,7 @@ from scape_jax._core.checks import check_integer, check_one_of
 from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
 from scape_jax._core.flax_boxes import unbox
 from scape_jax._core.layout import BLOCK_SIZE
-from scape_jax._overlap.state import OverlapState
+from scape_jax._core.overlap import OverlapState
 
 
 def resize_workers(

@@ -9,7 +9,7 @@ from jax.sharding import Mesh
 from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Filter, Specs
 from scape_jax._core.varying import AxisName
-from scape_jax._overlap.train_step import OverlappedStep
+from scape_jax._train_step.overlap_step import OverlappedStep
 from scape_jax._train_step.train_step import TrainStep
 
 

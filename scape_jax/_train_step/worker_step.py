@@ -21,9 +21,9 @@ from scape_jax._core.chain import apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
+from scape_jax._core.overlap import Overlap
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.masked_mean import make_weighting, mean_batch_weight
-from scape_jax._overlap.state import Overlap
 
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:

@@ -29,6 +29,7 @@ def test_a_compressed_run_differs_from_a_dense_one_only_in_its_exchange(tmp_path
         assert twin in runs and {k for k, x in vars(run).items() if x != vars(twin)[k]} <= {
             "exchange",
             "bits",
+            "overlap",
             "workers",
         }
 

@@ -19,9 +19,9 @@ from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree, Specs
 from scape_jax._compress.transformation import CompressState
 from scape_jax._core.exchange import communicating_states
+from scape_jax._core.overlap import Overlap, OverlapState
 from scape_jax._core.varying import axis_tuple
 from scape_jax._grad.masked_mean import mean_batch_weight
-from scape_jax._overlap.state import Overlap, OverlapState
 from scape_jax._train_step.jit_step import make_update_fn
 from scape_jax._train_step.layout import StepLayout
 from scape_jax._train_step.worker_step import changes_if, join_metrics, local_gradients, step_metrics

@@ -15,11 +15,11 @@ from scape_jax._baselines.all_reduce import AllReduceState
 from scape_jax._compress.transformation import CompressState
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states, is_preprocessor_state
-from scape_jax._overlap.programs import OverlapPrograms
-from scape_jax._overlap.stages import Stages
-from scape_jax._overlap.state import Overlap, OverlapState
+from scape_jax._core.overlap import Overlap, OverlapState
 from scape_jax._train_step import bytes_sent
 from scape_jax._train_step.layout import StepLayout, state_specs
+from scape_jax._train_step.overlap_programs import OverlapPrograms
+from scape_jax._train_step.overlap_stages import Stages
 from scape_jax._train_step.train_step import TrainStep
 
 

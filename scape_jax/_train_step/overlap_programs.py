@@ -11,8 +11,8 @@ from _scape_common.collectives.hlo_parser import parse_collectives
 from _scape_common.collectives.latency_hiding import jit_hiding_latency
 from _scape_common.typing import Batch, Params, PyTree
 from scape_jax._compat import warn
-from scape_jax._overlap.stages import Stages
-from scape_jax._overlap.state import Overlap, OverlapState
+from scape_jax._core.overlap import Overlap, OverlapState
+from scape_jax._train_step.overlap_stages import Stages
 
 
 class OverlapPrograms:
