@@ -197,14 +197,14 @@ def share_table(study: Study[Run]) -> Iterator[Row]:
 
 
 def overlap_table(study: Study[Run]) -> Iterator[Row]:
-    """Times steps of `compress` after the warm-up, on a link where its exchange takes most of the computation's time."""
+    """Times steps of `compress` after the warm-up, on links where its exchange takes most of the computation's time."""
     for name, overlap in (("`compress`", False), ("with overlap", True)):
         flags = f"--optimizer.bits 2 --schedule.warmup_fraction 0 --optimizer.overlap {overlap}"
-        phases = study.result(Run(f"{task(1.0, TOKENS, 10_000)} {flags}", mbits="15 0 " * 5))["phases"]
-        slow, free = (
-            1e3 * TOKENS / statistics.median(x["tokens_per_sec"] for x in phases[i::2]) for i in range(2)
-        )
-        yield {"ms per step": name, "15 Mbit/s": f"{slow:.0f}", "no limit": f"{free:.0f}"}
+        phases = study.result(Run(f"{task(1.0, TOKENS, 10_000)} {flags}", mbits="15 18 0 " * 4))["phases"]
+        row = {"ms per step": name}
+        for i, link in enumerate(("15 Mbit/s", "18 Mbit/s", "no limit")):
+            row[link] = f"{1e3 * TOKENS / statistics.median(x['tokens_per_sec'] for x in phases[i::3]):.0f}"
+        yield row
 
 
 def advice_table(study: Study[Run]) -> Iterator[Row]:

@@ -184,7 +184,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "compress_limits": _of("compress/tables.json", "limits"),
     "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
-    **{f"nodes_{x}": _of("nodes/tables.json", x) for x in ("bytes", "loss", "share", "advice")},
+    **{f"nodes_{x}": _of("nodes/tables.json", x) for x in ("bytes", "loss", "share", "advice", "overlap")},
     "headline": _race_summary,
     "race": _race,
     "torch_hook": _torch_hook,
