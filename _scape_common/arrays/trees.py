@@ -1,4 +1,4 @@
-"""Formats leaf paths and differences between pytrees for error messages."""
+"""Names, compares and reshapes the leaves of pytrees."""
 
 import re
 from typing import Any
@@ -7,6 +7,14 @@ import jax
 import numpy as np
 
 from _scape_common.typing import PyTree
+
+
+def add_leading_axis(tree: PyTree) -> Any:
+    return jax.tree.map(lambda x: x[None], tree)
+
+
+def drop_leading_axis(tree: PyTree) -> Any:
+    return jax.tree.map(lambda x: x[0], tree)
 
 
 def path_name(path: tuple) -> str:

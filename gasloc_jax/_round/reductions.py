@@ -10,11 +10,12 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.model_state import broadcast_from, exact_mean, synchronize_state
+from _scape_common.arrays.trees import drop_leading_axis
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Specs
 from gasloc_jax._round.layout import Layout
 from gasloc_jax._round.local_step import InnerState
-from gasloc_jax._round.worker_round import RoundState, drop_leading_axis
+from gasloc_jax._round.worker_round import RoundState
 
 
 class Reductions:

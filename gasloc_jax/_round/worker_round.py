@@ -14,7 +14,7 @@ from jax import lax
 
 from _scape_common.adapters.micro_batches import relative_weight
 from _scape_common.adapters.partition import Rest
-from _scape_common.arrays.trees import named_leaves
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, named_leaves
 from _scape_common.typing import Batch, OptState, Params, PyTree, Scalar
 from gasloc_jax._checks import path_name
 from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, materialize_on_cpu
@@ -275,14 +275,6 @@ def reset_if_nonfinite(params: Params, inner: OptState, anchor: Params) -> tuple
 def _target_weighted_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
     """Selects the metrics that are averaged by target weight, which are the loss and the auxiliary values."""
     return {name: x for name, x in metrics.items() if name in ("loss", "aux")}
-
-
-def add_leading_axis(tree: PyTree) -> Any:
-    return jax.tree.map(lambda x: x[None], tree)
-
-
-def drop_leading_axis(tree: PyTree) -> Any:
-    return jax.tree.map(lambda x: x[0], tree)
 
 
 def _zero_where_nonfinite(x: jax.Array) -> jax.Array:

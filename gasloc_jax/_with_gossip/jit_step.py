@@ -13,12 +13,12 @@ from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, synchronize_state
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, restrict_specs
 from _scape_common.mesh.retrace import constant_specs, map_with_retrace
 from _scape_common.mesh.user_mesh import on_mesh, shard_map_workers
 from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
-from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
 
 

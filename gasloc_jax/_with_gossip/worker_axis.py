@@ -13,9 +13,10 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from _scape_common.adapters.flatten import is_array
 from _scape_common.adapters.initial_params import place_param
 from _scape_common.adapters.model_state import per_worker_key, synchronize_state
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
-from gasloc_jax._round.worker_round import add_leading_axis, drop_leading_axis, reset_if_nonfinite
+from gasloc_jax._round.worker_round import reset_if_nonfinite
 from gasloc_jax._with_gossip.batch_args import array_spec
 
 

@@ -59,13 +59,14 @@ def resize_workers(
     check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
     check_one_of("selection", selection, ("block", "leaf"))
     rows = None if "leaf" in (selection, block_size) else int(block_size)
-    if isinstance(opt_state, OverlapState):
-        gradients = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), opt_state.gradients)
-        return opt_state._replace(
-            optimizer=resize_workers(opt_state.optimizer, num_workers), gradients=gradients
-        )
+
+    def is_state(node: PyTree) -> bool:
+        return isinstance(node, OverlapState) or is_communicating_state(node) or is_preprocessor_state(node)
 
     def resize(node: PyTree) -> Any:
+        if isinstance(node, OverlapState):
+            gradients = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), node.gradients)
+            return node._replace(optimizer=resize_workers(node.optimizer, num_workers), gradients=gradients)
         if not (
             is_preprocessor_state(node) or (is_communicating_state(node) and hasattr(node, "per_worker"))
         ):
@@ -76,9 +77,7 @@ def resize_workers(
         per_worker = {name: getattr(node, name) for name in node.per_worker}
         return node._replace(**jax.tree.map(lambda x: resize_worker_axis(x, num_workers), per_worker))
 
-    resized_state = jax.tree.map(
-        resize, unbox(opt_state), is_leaf=lambda x: is_communicating_state(x) or is_preprocessor_state(x)
-    )
+    resized_state = jax.tree.map(resize, unbox(opt_state), is_leaf=is_state)
     return jax.tree.structure(opt_state).unflatten(jax.tree.leaves(resized_state))
 
 

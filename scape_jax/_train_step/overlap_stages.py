@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec
 from _scape_common.adapters.gradients import HALFWAY
 from _scape_common.adapters.model_state import synchronize_state
 from _scape_common.arrays.finite import is_computed
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree, Specs
 from scape_jax._compress.transformation import CompressState
@@ -47,7 +48,7 @@ class Stages:
             usable = lambda y, x: jnp.where(state.is_pending & jnp.isfinite(y), y, x)  # noqa: E731
             predicted = jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
             weight_fn = getattr(self.loss_fn, "batch_weight", None)
-            return _stack(predicted), mean_batch_weight(weight_fn, batch, self.layout.batch_axes)
+            return add_leading_axis(predicted), mean_batch_weight(weight_fn, batch, self.layout.batch_axes)
 
         in_specs = self.layout.param_specs, self.specs, self._local
         return self.layout.map_workers(on_worker, in_specs, (self.specs.gradients, _REPLICATED))(
@@ -64,7 +65,7 @@ class Stages:
         def on_worker(predicted: Params, weight: jax.Array | None, rest: PyTree, batch: Batch) -> Any:
             loss, grads, aux, changes, _ = local_gradients(
                 self.loss_fn,
-                _unstack(predicted),
+                drop_leading_axis(predicted),
                 rest,
                 batch,
                 weight,
@@ -75,7 +76,7 @@ class Stages:
             end = jnp.stack([is_computed(x) for x in jax.tree.leaves(grads)]).all()
             times = Overlap(halfway=is_computed(aux.pop(HALFWAY, loss)), end=end)
             loss, grads = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
-            return _stack((grads, (loss, aux, changes), times))
+            return add_leading_axis((grads, (loss, aux, changes), times))
 
         in_specs = self.specs.gradients, _REPLICATED, _REPLICATED, self._local
         out_specs = self._local_gradients, self._local, self._local
@@ -85,7 +86,7 @@ class Stages:
         """Exchanges the pending gradients, and updates the true parameters by their mean."""
 
         def on_worker(params: Params, state: OverlapState, times: Overlap) -> Any:
-            params, optimizer = self._update(params, state, _unstack(times))
+            params, optimizer = self._update(params, state, drop_leading_axis(times))
             return params, state._replace(optimizer=optimizer, is_pending=jnp.zeros((), bool))
 
         specs = self.layout.param_specs, self.specs
@@ -96,7 +97,9 @@ class Stages:
 
         def on_worker(state: OverlapState, grads: Grads, rest: PyTree, results: PyTree) -> Any:
             grads = lax.pmean(grads, self.layout.replica_axes)
-            loss, aux, changes = synchronize_state(_unstack(results), axis_tuple(self.layout.batch_axes))
+            loss, aux, changes = synchronize_state(
+                drop_leading_axis(results), axis_tuple(self.layout.batch_axes)
+            )
             # Whether the optimizer skips this batch is known only in the next step.
             floats = [x for x in jax.tree.leaves((loss, changes)) if jnp.issubdtype(x.dtype, jnp.floating)]
             changes = changes_if(jnp.stack([jnp.isfinite(x).all() for x in floats]).all(), changes, rest)
@@ -132,13 +135,5 @@ class Stages:
 
     def _update(self, params: Params, state: OverlapState, overlap: Overlap) -> tuple[Params, OptState]:
         return make_update_fn(self.layout)(
-            params, state.optimizer, _unstack(state.gradients), state.loss, overlap
+            params, state.optimizer, drop_leading_axis(state.gradients), state.loss, overlap
         )[:2]
-
-
-def _stack(tree: PyTree) -> Any:
-    return jax.tree.map(lambda x: x[None], tree)
-
-
-def _unstack(tree: PyTree) -> Any:
-    return jax.tree.map(lambda x: x[0], tree)

@@ -35,12 +35,15 @@ class OverlappedStep(TrainStep):
         return self._with_no_gradients(super().init(params))
 
     def abstract_state(self, params: Params) -> Any:
-        return self._abstract_state(self._layout_for(partition_model(params, self._wrt)[0]))
+        layout = self._layout_for(partition_model(params, self._wrt)[0])
+        return self._like if layout is self._layout else self._abstract_state(layout)
 
     def flush(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         trained, rest = partition_model(params, self._wrt)
         layout, opt_state = self._validate_against_layout(trained, opt_state)
-        trained, opt_state = self._overlapped.flush(layout.place(trained), opt_state)
+        trained, opt_state = self._overlapped.flush(
+            *self._donatable((layout.place(trained), opt_state), rest)
+        )
         return rest.write(params, trained), opt_state
 
     def telemetry(self, opt_state: OptState) -> dict[str, jax.Array]:
@@ -88,13 +91,13 @@ class OverlappedStep(TrainStep):
         if not isinstance(opt_state, OverlapState):
             layout, optimizer = super()._validate_against_layout(params, opt_state)
             return layout, self._with_no_gradients(optimizer)
-        layout, _ = super()._validate_against_layout(params, opt_state.optimizer)
+        layout, optimizer = super()._validate_against_layout(params, opt_state.optimizer)
         if tree_signature(opt_state.gradients) != tree_signature(self._like.gradients):
             raise ValueError(
                 f"opt_state must have the gradients of {self.num_workers} workers, got others: "
                 f"{describe_mismatch(opt_state, self._like)}. scape_jax.resize_workers converts it."
             )
-        return layout, opt_state
+        return layout, opt_state._replace(optimizer=optimizer)
 
 
 def _check_optimizer(layout: StepLayout) -> None:

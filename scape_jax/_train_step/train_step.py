@@ -17,7 +17,7 @@ from _scape_common.adapters.partition import Rest, apply_changes, partition_mode
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh, resolve_mesh
-from _scape_common.typing import Batch, Filter, OptState, Params, Shaped, Specs
+from _scape_common.typing import Batch, Filter, OptState, Params, PyTree, Shaped, Specs
 from scape_jax._core.checks import check_integer
 from scape_jax._core.density import Level
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -191,8 +191,7 @@ class TrainStep:
             compiled.
         """
         trained, opt_state, rest, batch = self._prepare_arguments(params, opt_state, batch)
-        if list(map(id, jax.tree.leaves((trained, opt_state)))) != self._returned:
-            trained, opt_state = copy_aliased_buffers((trained, opt_state), (rest, batch))
+        trained, opt_state = self._donatable((trained, opt_state), (rest, batch))
         trained, opt_state, changes, metrics = self._run(trained, opt_state, rest, batch)
         self._returned = list(map(id, jax.tree.leaves((trained, opt_state))))
         return apply_changes(rest, changes).write(params, trained), opt_state, metrics
@@ -307,6 +306,11 @@ class TrainStep:
         if self._with_telemetry:
             metrics["wire_bytes"] = self.wire_bytes(self._programs.steps_taken).total_bytes
         return *results, metrics
+
+    def _donatable(self, donated: PyTree, kept: PyTree) -> Any:
+        """Copies the buffers that occur twice. The last step's results have none."""
+        is_returned = list(map(id, jax.tree.leaves(donated))) == self._returned
+        return donated if is_returned else copy_aliased_buffers(donated, kept)
 
     def _layout_for(self, params: Params) -> StepLayout:
         """Returns the layout for these parameters. The first one is kept until `init` gets another model."""

@@ -161,12 +161,19 @@ def test_model_state_and_batch_weights_are_those_of_a_step_without_overlap():
     np.testing.assert_allclose(*found, atol=1e-5, equal_nan=False)
 
 
+def test_flush_takes_a_state_that_holds_one_buffer_twice():
+    step = step_of(DENSE)
+    params, state, _ = run(step, BATCHES[:1])
+    state = optax.tree.set(state, nu=optax.tree.get(state, "mu"))  # both are still zero
+    assert_bit_equal(step.flush(params, state), step.flush(*run(step, BATCHES[:1])[:2]))
+
+
 def test_another_number_of_workers_keeps_the_pending_mean():
     params, state = jax.device_get(run(step_of(DENSE))[:2])
     wider = scape_jax.make_train_step(loss_fn, DENSE, make_mesh(4), overlap=True)
     with pytest.raises(ValueError, match="resize_workers"):
         wider.flush(params, state)
-    resized, _ = wider.flush(params, scape_jax.resize_workers(state, 4))
+    resized, _ = wider.flush(*scape_jax.resize_workers((params, state), 4))
     np.testing.assert_allclose(resized["w"], by_equations(), atol=1e-4)
 
 
