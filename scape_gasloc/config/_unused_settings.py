@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted
 from scape_gasloc.config._optimizers import names_taking
-from scape_gasloc.config._outer_section import WITHOUT_STEP
+from scape_gasloc.config._outer_section import _ALL_TO_ALL, WITHOUT_STEP
 
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
 _ARGUMENTS = {"density_warmup_fraction": "density_warmup_steps", "no_decay": "weight_decay_mask"}
@@ -65,6 +65,11 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
             yield key, f"with outer.name {outer.name}, which has no outer step"
     if not outer.adapt:
         yield "outer.fewest_steps", "without outer.adapt"
+    has_fixed_peers = (
+        outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3
+    )
+    if not has_fixed_peers:
+        yield "outer.delay", "on the time while the peers change. Use --outer.topology ring or complete"
     if outer.topology != "random_ring":
         yield "outer.peers", "without outer.topology random_ring"
 

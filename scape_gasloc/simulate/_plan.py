@@ -16,7 +16,7 @@ from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, s
 from scape_gasloc.simulate._simulate import Prediction, predict
 from scape_gasloc.train import _hardware
 from scape_gasloc.train._hardware import Device, update_secs
-from scape_gasloc.train._overlap import hidden_secs
+from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import make_outer
 from scape_jax._optax.node_traffic import node_bytes
@@ -99,7 +99,11 @@ class Plan:
                 _hardware.whitening_secs(self.device, config.model.build()) / config.mesh.devices_of_worker
             )
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
-        step = self._predict_step(method_from_config(config), machine, self.workers, config.outer.delay)
+        step = self._predict_step(method := method_from_config(config), machine, self.workers)
+        if config.outer.delay:
+            delayed = self._predict_step(method, machine, self.workers, config.outer.delay)
+            exposed = max(delayed.exposed_secs, step.exposed_secs * exposed_despite_delay(config))
+            return dataclasses.replace(delayed, exposed_secs=exposed)
         if not config.optimizer.overlap:
             return step
         hidden = hidden_secs(config, step.exposed_secs, step.compute_secs, bool(self.device or self.card))

@@ -7,10 +7,11 @@ import jax
 import numpy as np
 
 from scape_gasloc import models
-from scape_gasloc.config import Config
+from scape_gasloc.config import Config, update
 from scape_gasloc.report._units import ESTIMATED, SHARE
 from scape_gasloc.train._link_probe import Link
-from scape_gasloc.train._overlap import EXTRA_STEPS, hidden_secs, overlap_start
+from scape_gasloc.train._memory import memory_problem
+from scape_gasloc.train._overlap import EXTRA_STEPS, exposed_despite_delay, hidden_secs, overlap_start
 from scape_gasloc.train.optimizers import density_warmup_steps
 from scape_jax._compress.layout import sent_bytes
 
@@ -41,11 +42,11 @@ class CommunicationShare:
         if self._link is None:
             return {}
         exposed = sum(map(self._link.exchange_secs, sent))
-        if (
-            jax.default_backend() != "cpu"
-        ):  # the delayed steps run beside the exchange, and the others fill the rest
+        if self._config.outer.delay and jax.default_backend() != "cpu":
+            # The delayed steps run beside the exchange, and the others fill the rest.
             delayed = self._config.outer.delay * len(sent)
-            exposed -= delayed * max(0.0, secs - exposed) / (steps - delayed)
+            hidden = delayed * max(0.0, secs - exposed) / (steps - delayed)
+            exposed = max(exposed - hidden, exposed * exposed_despite_delay(self._config))
         return {SHARE: float(np.clip(exposed / secs, 0, 1)), ESTIMATED: True}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
@@ -93,6 +94,8 @@ class CommunicationShare:
         optimizer, on_gpu = self._config.optimizer, jax.default_backend() != "cpu"
         is_serial = not on_gpu and jax.local_device_count() > 1
         if optimizer.overlap or optimizer.whiten or optimizer.offload != "off" or is_serial:
+            return 0.0
+        if memory_problem(update(self._config, {"optimizer.overlap": True})):
             return 0.0
         return 1 - EXTRA_STEPS * (1 - hidden_secs(self._config, share, 1 - share, on_gpu))
 

@@ -1,6 +1,7 @@
-"""Models what `optimizer.overlap` saves and costs, for `plan`, the simulated link and a run's advice."""
+"""Models what `optimizer.overlap` and `outer.delay` save, for `plan`, the simulated link and a run's advice."""
 
 from scape_gasloc.config import Config
+from scape_gasloc.train.outer import make_outer
 from scape_gasloc.train.schedules import warmup_steps
 
 # To the same loss. They make up for 0.017 nats, about what scripts/bench/compress.py finds.
@@ -23,3 +24,12 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
     # The all-to-all has the first half of the micro-batches, or the only one's forward pass. The all-gather has the rest.
     first = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
     return min(exchange_secs / 2, first) + min(exchange_secs / 2, compute_secs - first)
+
+
+def exposed_despite_delay(config: Config) -> float:
+    """Returns the share of a round's exchange that no `outer.delay` hides, since XLA runs one collective beside a loop."""
+    pool = make_outer(config).pool(config.mesh.worker)
+    if len(pool.graphs) > 1:  # a conditional chooses the peers
+        return 1.0
+    is_averaged = pool.all_reduce and config.outer.payload_density == 1
+    return 1 - 1 / max(1, 1 + config.outer.has_residual if is_averaged else len(pool.graphs[0].messages))

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from scape_gasloc.commands import pretrain
+from scape_gasloc.train import _memory
 from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._link_probe import Link
 
@@ -53,3 +54,12 @@ def test_a_lasting_share_gets_one_line_with_valid_flags(flags, link, more, advis
     assert list(map(bool, lines)) == [False, False, False, True, False]
     assert " ".join(re.findall(r"--\S+ \S+", lines[3])) == advised
     assert config_of(f"{flags} {advised}") != config_of(flags)
+
+
+def test_overlap_is_not_advised_if_it_would_not_fit(monkeypatch):
+    config = config_of("--optimizer.bits 2")
+    monkeypatch.setattr("jax.local_device_count", lambda: 1)
+    monkeypatch.setattr(_memory, "available_bytes", lambda: _memory._needed_bytes(config))
+    share = CommunicationShare(config, NARROW)
+    record = {"step": 9, "wire_bytes": 3e5, "communication_estimated": True, "communication_share": 0.6}
+    assert not share.advice(record) and "--optimizer.bits 1" in share.advice(record)

@@ -79,6 +79,24 @@ def test_plan_prefers_overlap_only_where_it_shortens_the_time_to_the_loss(flags,
     assert (secs[1] < secs[0]) == is_faster
 
 
+@pytest.mark.parametrize(
+    ("method", "exposed"),
+    [
+        ("diloco", 0),
+        ("diloco --outer.payload_dtype int4", 0.5),
+        ("gasloc --outer.topology ring", 0.5),
+        ("gasloc", 1),
+    ],
+)
+def test_plan_lets_a_delay_hide_only_what_xla_hides(method, exposed):
+    flags = "--config gasloc134m --device h100 --bandwidth 10gbit --outer.local_steps 48 --outer.name"
+    secs = []
+    for delay in (0, 20):
+        options, config, _ = plan._parse(f"{flags} {method} --outer.delay {delay}".split())
+        secs.append(plan.make_plan(config, options)[0].predict_configured().exposed_secs)
+    assert secs[1] / secs[0] == pytest.approx(exposed, abs=0.01)
+
+
 @pytest.mark.parametrize(("sent_bytes", "secs"), [(0.8e6, 1.0), (3e6, 3.0)])
 def test_the_simulated_link_takes_the_longer_of_step_and_exchange(sent_bytes, secs):
     link = {
