@@ -214,6 +214,7 @@ class Loop:
         state, stop, folder = self._state, self._run.stop, self._run.folder
         self._log.flush()
         if state.step == self._config.run.steps and streak is None:
+            self._run.watchdog.begin_phase("last update")  # which may compile
             state.params, state.opt_state = self._method.finish(state.params, state.opt_state)
         else:
             self._method.leave()  # so that nobody waits for it while it saves

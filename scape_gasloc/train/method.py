@@ -183,10 +183,13 @@ class DataParallel(Method):
         elif self._steps_after_first:
             self._precompile_final_step(params, opt_state, batch, self._steps_after_first)
             self._steps_after_first = 0
+        elif self._setup.config.optimizer.overlap and self._steps_until_overlap == -1:
+            # The first step with pending gradients may compile, for which a note extends the watchdog's deadline.
+            self._note("starting to overlap ...")
         params, opt_state, metrics = self._setup.step(params, opt_state, batch)
         if self._steps_until_overlap > 0:
-            self._steps_until_overlap -= 1
             params, opt_state = self._setup.step.flush(params, opt_state)
+        self._steps_until_overlap -= 1
         return params, opt_state, metrics
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:

@@ -1,15 +1,20 @@
 """`--optimizer.overlap` in the trainer, in `plan` and on the simulated link."""
 
+import dataclasses
 import io
+from threading import current_thread, main_thread
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
+import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.commands import plan
+from scape_gasloc.distributed._watchdog import Watchdog
 from scape_gasloc.report import metrics
 from scape_gasloc.simulate._time_to_loss import steps_to_loss
 from scape_gasloc.train import build, train
@@ -65,6 +70,43 @@ def test_a_run_resumes_bit_for_bit_or_with_other_settings(tmp_path):
     changes = {3: {"optimizer.overlap": False, "mesh.data": 4}, 6: {}, 9: {"optimizer.bits": 2}}
     for step, change in changes.items():
         np.testing.assert_allclose(run(settings.update(config, change), folder, step)[0], losses, atol=0.1)
+
+
+def toy_setup(config, bad_row=-1):
+    """Returns a setup that compiles quickly, and whose gradient is NaN on the worker that reads `bad_row`."""
+
+    def loss_fn(params, batch):
+        is_bad = (batch["tokens"] == bad_row).all(1).any()
+        return jnp.where(is_bad, jnp.nan, 1.0) * params["embed"]["embedding"].sum()
+
+    setup = build(config)
+    step = scape_jax.make_train_step(loss_fn, setup.step.tx, setup.mesh, overlap=True)
+    return dataclasses.replace(setup, step=step)
+
+
+@pytest.fixture
+def toy_config(tmp_path):
+    config = tiny(write_corpus(tmp_path), **OVERLAP, checkpoint__every=4, run__folder=str(tmp_path / "run"))
+    runs.new_folder(config)
+    return config
+
+
+@long
+def test_nothing_compiles_under_the_deadline_of_a_step(toy_config, monkeypatch):
+    """The overlapped program compiles after the warm-up, and in a resumed run `flush` compiles at the end."""
+    config = settings.update(toy_config, {"schedule.warmup_fraction": 0.5, "run.steps": 12})
+    deadlines, on_event = [], Watchdog._on_compile_event
+
+    def record(watchdog, event, secs, **names):
+        if event.endswith("backend_compile_duration") and current_thread() is main_thread():
+            deadlines.append(watchdog.deadline_secs)
+        on_event(watchdog, event, secs, **names)
+
+    monkeypatch.setattr(Watchdog, "_on_compile_event", record)
+    train(toy_setup(config), config.run.folder, out=io.StringIO())
+    longer = settings.update(config, {"run.steps": 20})
+    train(toy_setup(longer), config.run.folder, resume=True, out=io.StringIO())
+    assert [x for x in deadlines if x < 3600] == [] and deadlines
 
 
 @pytest.mark.parametrize(
