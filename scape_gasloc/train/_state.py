@@ -143,6 +143,7 @@ def restore(
     checkpoints.go_on_from(saved.step)
     method.set_state(saved.data_state.get("method", {}))
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
+    params, opt_state = saved.params, saved.opt_state
     if back is None:
         notes = (saved.told, change_of_rate(saved.config, setup.config, saved.step))
         text = "\n".join(filter(None, notes))
@@ -151,7 +152,10 @@ def restore(
         left_out = back.data_state["step"] - saved.data_state["step"]
         text = f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
         text = "\n".join(filter(None, (text, saved.told)))
-    return State(saved.step, saved.params, saved.opt_state, loader, totals, told=text, method=method)
+        if setup.config.optimizer.overlap:
+            # The pending gradients may have begun the streak, and must not count towards another.
+            params, opt_state = setup.step.flush(params, opt_state)
+    return State(saved.step, params, opt_state, loader, totals, told=text, method=method)
 
 
 def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, step: int) -> Restored:

@@ -19,7 +19,7 @@ from scape_gasloc.report import metrics
 from scape_gasloc.simulate._time_to_loss import steps_to_loss
 from scape_gasloc.train import build, train
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
-from scape_gasloc.train._state import restore
+from scape_gasloc.train._state import restore, start
 from tests.helpers import assert_bit_equal, long
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 
@@ -107,6 +107,15 @@ def test_nothing_compiles_under_the_deadline_of_a_step(toy_config, monkeypatch):
     longer = settings.update(config, {"run.steps": 20})
     train(toy_setup(longer), config.run.folder, resume=True, out=io.StringIO())
     assert [x for x in deadlines if x < 3600] == [] and deadlines
+
+
+@long
+def test_a_rollback_gets_past_a_bad_gradient_in_its_checkpoint(toy_config):
+    config = settings.update(toy_config, {"run.most_skipped": 1, "run.rollbacks": 2})
+    with start(build(config)).loader as loader:
+        batches = [next(loader)["tokens"] for _ in range(4)]
+    outcome = train(toy_setup(config, batches[-1][:1]), config.run.folder, out=(out := io.StringIO()))
+    assert (outcome.exit_code, out.getvalue().count("rolling back to step 4")) == (0, 1)
 
 
 @pytest.mark.parametrize(
