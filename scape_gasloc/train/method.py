@@ -148,10 +148,12 @@ class DataParallel(Method):
         self._steps_to_compile_for = 0  # from `check` to the first step
         self._steps_after_first = 0  # from the first step to the second, if that starts the other compilation
         self._steps_until_overlap = 0
+        self._resumes_at_end = False
 
     def check(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
         self._steps_until_overlap = overlap_start(self._setup.config) - step
+        self._resumes_at_end = step == self._setup.config.run.steps
 
     def begin(self, params: Params) -> tuple[Any, Any]:
         opt_state = self._setup.step.init(params)
@@ -255,6 +257,8 @@ class DataParallel(Method):
         pass
 
     def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
+        if self._resumes_at_end:  # That checkpoint is not written again, and the summary must describe it.
+            return params, opt_state
         return self._setup.step.flush(params, opt_state)
 
 

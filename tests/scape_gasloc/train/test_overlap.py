@@ -118,6 +118,19 @@ def test_a_rollback_gets_past_a_bad_gradient_in_its_checkpoint(toy_config):
     assert (outcome.exit_code, out.getvalue().count("rolling back to step 4")) == (0, 1)
 
 
+@long
+def test_a_run_that_is_ended_at_its_checkpoint_evaluates_the_saved_parameters(toy_config, tmp_path):
+    config, folder = settings.update(toy_config, {"eval.every": 8, "eval.batches": 1}), tmp_path / "run"
+    train(toy_setup(config), folder, out=io.StringIO())
+    saved_loss = metrics.series(metrics.read(folder), "validation_loss")[1][0]
+    with Checkpoints(folder) as checkpoints:
+        checkpoints.set_aside(after=8)
+    (folder / "summary.json").unlink()
+    shorter = settings.update(config, {"run.steps": 8})
+    outcome = train(toy_setup(shorter), folder, resume=True, out=io.StringIO())
+    assert outcome.summary["validation_loss"] == saved_loss
+
+
 @pytest.mark.parametrize(
     ("flags", "is_faster"), [("1gbit", True), ("100gbit", False), ("1gbit --mesh.fsdp 2", False)]
 )
