@@ -10,7 +10,8 @@ EXTRA_STEPS = 1.05
 
 def overlap_start(config: Config) -> int:
     """Returns the steps before overlap starts. In the warm-up, errors of the prediction would do lasting harm."""
-    return warmup_steps(config.schedule, config.run.steps)
+    first, last = config.schedule.start_step, config.schedule.end_step or config.run.steps
+    return first + warmup_steps(config.schedule, last - first)
 
 
 def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gpu: bool) -> float:

@@ -198,7 +198,7 @@ class DataParallel(Method):
         two = self._precompile_final_step(params, opt_state, batch, left)
         what = "two programs, for the first steps and for the final density" if two else "the step"
         if self._setup.config.optimizer.overlap and self._steps_until_overlap > 0:
-            self._note(f"overlap starts after the warm-up of {overlap_start(self._setup.config)} steps")
+            self._note(f"overlap starts after the warm-up, at step {overlap_start(self._setup.config)}")
         self._note(f"compiling {what} ...")
 
     def _can_defer_compile(self, left: int) -> bool:

@@ -19,7 +19,9 @@ from scape_gasloc.report import metrics
 from scape_gasloc.simulate._time_to_loss import steps_to_loss
 from scape_gasloc.train import build, train
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
+from scape_gasloc.train._overlap import overlap_start
 from scape_gasloc.train._state import restore, start
+from scape_gasloc.train.schedules import make_schedule
 from tests.helpers import assert_bit_equal, long
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 
@@ -40,6 +42,12 @@ OVERLAP |= {"optimizer.dense": settings.OptimizerConfig.dense, "schedule.warmup_
 def test_other_combinations_are_refused(changes):
     with pytest.raises(ValueError, match=r"optimizer\.overlap"):
         settings.update(settings.preset("tiny"), OVERLAP | changes)
+
+
+@pytest.mark.parametrize("changes", [{}, {"schedule.end_step": 20}, {"schedule.start_step": 50}], ids=str)
+def test_overlap_starts_at_the_peak_of_the_learning_rate(changes):
+    config = settings.update(settings.preset("tiny"), OVERLAP | {"run.steps": 100} | changes)
+    assert overlap_start(config) == 1 + np.argmax(make_schedule(config.schedule, 100)(np.arange(100)))
 
 
 def run(config, folder, resume_from=None):
