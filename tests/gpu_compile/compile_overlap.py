@@ -23,6 +23,7 @@ RUNS = {
     "compress": _DENSE | {"optimizer.bits": 2},
     "overlap": _OVERLAP,
     "overlap, one micro-batch": _OVERLAP | {"data.accumulate": 1, "data.global_batch": 32},
+    "compress, nodes": _DENSE | {"optimizer.bits": 2, "mesh.data": 2, "mesh.replicas": 4},
     "overlap, nodes": _OVERLAP | {"mesh.data": 2, "mesh.replicas": 4},
     "overlap, FSDP": _OVERLAP | {"mesh.data": 2, "mesh.fsdp": 4},
     "overlap, bfloat16": _DENSE | {"optimizer.overlap": True, "optimizer.payload_dtype": "bfloat16"},
