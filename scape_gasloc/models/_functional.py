@@ -133,9 +133,9 @@ def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[P
     documents that share a row (see Decoder.features). Equal configs give the same function object, so jit compiles it once.
 
     The target -100 has weight 0. Any other id outside the vocabulary makes the loss and its gradient NaN, and so does a
-    target with a weight that follows one. Training steps and rounds use two attributes of the function: ``batch_weight``
-    gives the total weight of a batch, by which workers and micro-batches are averaged, and ``batch_on_host`` checks
-    batches in host memory, where such ids are an error.
+    target with a weight that follows one. Training steps and rounds use attributes of the function: ``batch_weight``
+    gives the total weight of a batch, by which workers and micro-batches are averaged, ``batch_on_host`` checks
+    batches in host memory, where such ids are an error, and ``compute_dtype`` names what overlap may hold in bfloat16.
 
     division: how the parameters are sharded (see `param_specs`). A mesh with its axes must be set, as inside shard_map.
     """
@@ -145,6 +145,12 @@ def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[P
         total, weight = sums(params, batch)
         return jnp.where(weight > 0, total / jnp.where(weight > 0, weight, 1.0), 0.0)
 
+    def compute_dtype(path: str) -> str | None:
+        # Gradients that are summed over tokens, chunks or devices need float32.
+        is_cast_once = path.startswith("layers/") and path.endswith("/kernel") and division is None
+        return config.dtype if is_cast_once else None
+
+    loss.compute_dtype = compute_dtype  # type: ignore[attr-defined]
     loss.batch_weight = batch_weight  # type: ignore[attr-defined]
     loss.batch_on_host = functools.partial(batch_on_host, config.vocab_size)  # type: ignore[attr-defined]
     return loss

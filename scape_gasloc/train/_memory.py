@@ -26,7 +26,7 @@ from scape_jax._whiten.cost import Cost, whitening_cost
 
 _BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
-_OVERLAP_BYTES = 8  # per parameter, the most that tests/gpu_compile/compile_overlap.py finds
+_OVERLAP_BYTES = 8  # per parameter, with a prediction in float32; one in bfloat16 needs less
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
 
 

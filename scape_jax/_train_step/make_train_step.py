@@ -57,7 +57,8 @@ def make_train_step(
         densely once a step, and each send one shard of the worker's messages. The state does not depend on their number.
       overlap: exchange each step's gradients during the next step, which meanwhile computes at the parameters that the
         worker's own gradient predicts. It needs `compress` or a dense all-reduce. The returned parameters, and the metrics
-        of the optimizer, are then one update behind: call `step.flush` at the end.
+        of the optimizer, are then one update behind: call `step.flush` at the end. In mixed precision, save memory by giving
+        loss_fn an attribute `compute_dtype`, which maps a path such as "mlp/kernel" to its prediction's dtype, or to None.
 
     The non-trainable state is synchronized after each step: floating-point arrays are averaged, and everything else is taken
     from worker 0. Its PRNG keys differ for each worker, step and micro-batch. They belong to the model, so a run that

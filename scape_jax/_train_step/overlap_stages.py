@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec
 from _scape_common.adapters.gradients import HALFWAY
 from _scape_common.adapters.model_state import synchronize_state
 from _scape_common.arrays.finite import is_computed
-from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, path_name
 from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree, Specs
 from scape_jax._compress.transformation import CompressState
@@ -47,6 +47,9 @@ class Stages:
             # A non-finite prediction would spoil the next gradient, and that the next prediction.
             usable = lambda y, x: jnp.where(state.is_pending & jnp.isfinite(y), y, x)  # noqa: E731
             predicted = jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
+            if dtype_of := getattr(self.loss_fn, "compute_dtype", None):
+                cast = lambda path, x: x.astype(dtype_of(path_name(path)) or x.dtype)  # noqa: E731
+                predicted = jax.tree.map_with_path(cast, predicted)
             weight_fn = getattr(self.loss_fn, "batch_weight", None)
             return add_leading_axis(predicted), mean_batch_weight(weight_fn, batch, self.layout.batch_axes)
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 import io
+from pathlib import Path
 from threading import current_thread, main_thread
 
 import jax
@@ -11,6 +12,7 @@ import pytest
 
 import scape_jax
 from scape_gasloc import config as settings
+from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.commands import plan
@@ -48,6 +50,28 @@ def test_other_combinations_are_refused(changes):
 def test_overlap_starts_at_the_peak_of_the_learning_rate(changes):
     config = settings.update(settings.preset("tiny"), OVERLAP | {"run.steps": 100} | changes)
     assert overlap_start(config) == 1 + np.argmax(make_schedule(config.schedule, 100)(np.arange(100)))
+
+
+@long
+def test_a_prediction_in_the_compute_dtype_gives_the_same_gradients():
+    model = settings.update(settings.preset("tiny"), {"model.dtype": "bfloat16"}).model.build()
+    loss, dtypes, found = models.loss_fn(model), [], []
+    batch = {"tokens": np.frombuffer(Path(__file__).read_bytes()[: 4 * 17], np.uint8).reshape(4, 17)}
+
+    def watched(params, batch):
+        dtypes.append({x.dtype.name for x in jax.tree.leaves(params)})
+        return loss(params, batch)
+
+    for compute_dtype in (None, loss.compute_dtype):
+        watched.compute_dtype, watched.batch_weight = compute_dtype, loss.batch_weight
+        step = scape_jax.make_train_step(
+            watched, scape_jax.adamw(0.01, axis_name="data"), 2, accumulate=2, overlap=True
+        )
+        params = models.init_params(model, 0)
+        found.append(jax.tree.leaves(step(params, step.init(params), batch)[1].gradients))
+    assert (dtypes[0], dtypes[-1]) == ({"float32"}, {"float32", "bfloat16"})
+    for wide, narrow in zip(*jax.device_get(found), strict=True):
+        assert np.linalg.norm(wide - narrow) < 2**-8 * np.linalg.norm(wide)
 
 
 def run(config, folder, resume_from=None):
