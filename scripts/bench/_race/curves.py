@@ -18,10 +18,11 @@ from scripts.bench._race.timings import Field, Timings
 ROUND_TRIP_SECS = 0.001
 _NO_LIMIT = 0.0
 _ROUNDS = {"b2": 0.999, "weight_decay": 0.025, "outer_momentum": 0.7}
-# Tuning starts from each contestant's best settings among four workers. Between two, GASLoC is DiLoCo with more bits.
+# Tuning starts from each contestant's best settings among four workers, with half the rate for the wider model.
+# Between two workers, GASLoC is DiLoCo with more bits.
 _DILOCOS = {
-    "torchft's DiLoCo": _ROUNDS | {"rate": 0.0226, "embedding_factor": 32.0, "b1": 0.5, "outer_rate": 1.0},
-    "DiLoCo": _ROUNDS | {"rate": 0.0113, "embedding_factor": 4.0, "b1": 0.8, "outer_rate": 0.7},
+    "torchft's DiLoCo": _ROUNDS | {"rate": 0.016, "embedding_factor": 32.0, "b1": 0.5, "outer_rate": 1.0},
+    "DiLoCo": _ROUNDS | {"rate": 0.008, "embedding_factor": 4.0, "b1": 0.8, "outer_rate": 0.7},
 }
 
 
