@@ -78,7 +78,8 @@ def best(method: str) -> Row:
 def _race() -> Iterator[Row]:
     units = {"loss": "loss gap (nats)"} | {link: f"{link} (s)" for link in LINKS}
     for row in read("race/tables.json")["race"]:
-        yield {units.get(column, column): cell for column, cell in row.items()}
+        if row["optimizer"] == "AdamW":
+            yield {units.get(column, column): cell for column, cell in row.items() if column != "optimizer"}
 
 
 def _race_summary() -> Iterator[Row]:
