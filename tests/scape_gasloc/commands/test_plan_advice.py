@@ -60,14 +60,15 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
         ("1tbit", "adamw"),
         ("60gbit", "adamw_bf16"),
         ("10gbit", "adamw_2bit"),
-        ("300mbit", "diloco_int4"),
+        ("300mbit", "adamw_2bit_overlap"),
+        ("50mbit", "diloco_int4"),
         ("1mbit", "alone"),
     ],
 )
 def test_advice_goes_with_the_link(link, name):
     run = "--config llama500m-compressed --data.global_batch 16 --workers 2 --device rtx3090-48gb"
     best = fastest(candidates_of(f"{run} --bandwidth {link}")[1])
-    assert best.name == name and (best.config.run.steps > 100_000) == (name == "diloco_int4")
+    assert best.name == name and (best.config.run.steps > 100_000) == name.endswith(("int4", "overlap"))
 
 
 def test_the_workers_of_a_node_share_its_link():
