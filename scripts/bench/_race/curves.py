@@ -17,23 +17,20 @@ from scripts.bench._race.timings import Field, Timings
 
 ROUND_TRIP_SECS = 0.001
 _NO_LIMIT = 0.0
-_ROUNDS = {"b2": 0.999, "weight_decay": 0.025, "outer_momentum": 0.7}
-# Tuning starts from each contestant's best settings among four workers, with half the rate for the wider model.
-# Between two workers, GASLoC is DiLoCo with more bits.
-_DILOCOS = {
-    "torchft's DiLoCo": _ROUNDS | {"rate": 0.016, "embedding_factor": 32.0, "b1": 0.5, "outer_rate": 1.0},
-    "DiLoCo": _ROUNDS | {"rate": 0.008, "embedding_factor": 4.0, "b1": 0.8, "outer_rate": 0.7},
-}
+_DILOCOS = "torchft's DiLoCo", "DiLoCo"  # Between two workers, GASLoC is DiLoCo with more bits.
+# The tuning of both starts from torchft's best settings among four workers, with half the rate for the wider model.
+_INNER = {"rate": 0.016, "embedding_factor": 32.0, "b1": 0.5, "b2": 0.999, "weight_decay": 0.025}
+_OUTER = {"outer_rate": 1.0, "outer_momentum": 0.7}
 
 
 def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
     """Tunes the contestants, and finds their shortest runs to the dense loss. Those that `names` lacks are left out."""
     base = replace(base, workers=2, embedding_factor=8.0, weight_decay=0.025)
     rules = {name: CONTESTANTS[name] for name in (BFLOAT16, COMPRESS, OVERLAP, DOUBLED)}
-    for name, start in _DILOCOS.items():
+    for name in _DILOCOS:
         lengths = {"local_steps": 10}, {"local_steps": 30}
         rules[name] = CONTESTANTS[name]._replace(
-            ladders=("outer_momentum", "rate"), start=start, variants=lengths
+            ladders=("outer_momentum", "rate"), start=_INNER | _OUTER, variants=lengths
         )
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
     chosen = [x for x in rules if x in names or (x in (OVERLAP, DOUBLED) and COMPRESS in names)]
