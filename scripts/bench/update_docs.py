@@ -78,8 +78,13 @@ def best(method: str) -> Row:
 def _race() -> Iterator[Row]:
     units = {"loss": "loss gap (nats)"} | {link: f"{link} (s)" for link in LINKS}
     for row in read("race/tables.json")["race"]:
-        if row["optimizer"] == "AdamW":
-            yield {units.get(column, column): cell for column, cell in row.items() if column != "optimizer"}
+        yield {units.get(column, column): cell for column, cell in row.items()}
+
+
+def _race_with_adamw() -> Iterator[Row]:
+    for row in _race():
+        if row.pop("optimizer") == "AdamW":
+            yield row
 
 
 def _race_summary() -> Iterator[Row]:
@@ -188,6 +193,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{f"nodes_{x}": _of("nodes/tables.json", x) for x in ("bytes", "loss", "share", "advice", "overlap")},
     "headline": _race_summary,
     "race": _race,
+    "race_adamw": _race_with_adamw,
     "torch_hook": _torch_hook,
     "whitening": lambda: _whitening_rows("methods"),
     "whitening_settings": lambda: _whitening_rows("settings"),
