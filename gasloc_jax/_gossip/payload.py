@@ -111,13 +111,36 @@ class _FewBits(Payload):
         return rotated(from_bits(message[0], self.bits)).reshape(-1)
 
 
-def make_payload(dtype: DTypeLike | None, block_size: int = 256) -> Payload:
-    """Returns the codec for a payload dtype, where None means float32.
+class _RandomizedFewBits(_FewBits):
+    """Flips fixed random signs before the rotation, as in DRIVE.
+
+    Entries that move together, as in a norm's scale or the output layer, would otherwise rotate into a few large ones,
+    which the quantizer clips in every round.
+    """
+
+    def _flip(self, x: jax.Array) -> jax.Array:
+        # Unlike a Generator's, this stream is the same in all versions of NumPy, and so on all hosts.
+        signs = np.random.RandomState(0).choice(np.array([-1, 1], np.float32), (1, self.granularity))
+        return (signs * x.reshape(-1, self.granularity)).reshape(-1)
+
+    def encode(self, x: jax.Array) -> tuple[jax.Array, ...]:
+        return super().encode(self._flip(x))
+
+    def decode(self, message: tuple[jax.Array, ...]) -> jax.Array:
+        return self._flip(super().decode(message))
+
+
+def make_payload(dtype: DTypeLike | None, block_size: int = 256, *, random_signs: bool = True) -> Payload:
+    """Returns the codec for a payload dtype, where None means float32. A codec is returned as it is.
+
+    `random_signs` randomizes the Hadamard rotation of int4, int2 and int1. False gives the codec of version 0.3.
 
     Raises:
       ValueError: another dtype, or a block size that is not a whole number >= 1; for int4, int2 and int1 a power of two
         from 32 on.
     """
+    if isinstance(dtype, Payload):
+        return dtype
     check_integer("payload_block_size", block_size, 1, "Typical: 256.")
     size = int(block_size)
     try:
@@ -139,4 +162,4 @@ def make_payload(dtype: DTypeLike | None, block_size: int = 256) -> Payload:
         raise ValueError(
             f"payload_block_size must be a power of two from 32 on for {dtype}, got {block_size}. Typical: 256."
         )
-    return _FewBits(dtype, size)
+    return (_RandomizedFewBits if random_signs else _FewBits)(dtype, size)

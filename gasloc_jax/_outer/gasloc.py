@@ -97,7 +97,8 @@ def gasloc(
       topology: who exchanges with whom in a round. None: random_pairs().
       axis_name: mesh axis of the workers; None: one worker.
       payload_dtype: jnp.float32 (None), jnp.bfloat16 or jnp.int8, and on the complete graph, which averages
-        pseudo-gradients, also jnp.int4, jnp.int2 and jnp.int1. Quantization uses error feedback.
+        pseudo-gradients, also jnp.int4, jnp.int2 and jnp.int1. Quantization uses error feedback. A codec from
+        `make_payload` is accepted too, and brings its own block size.
       payload_block_size: entries that share a scale in int8 and below.
       payload_density: below 1 this is SPICE. Of every 4096 parameters a worker sends that fraction, those which have moved
         most since they were last sent, and each entry becomes the mean over the worker and those peers that sent it. The

@@ -19,7 +19,13 @@ _RESUME = (
     "alone."
 )
 # These have no effect on what the buffers mean.
-_MAY_CHANGE = ("outer.measure", "outer.evaluate_workers", "outer.leaving_drift", "optimizer.bits")
+_MAY_CHANGE = (
+    "outer.measure",
+    "outer.evaluate_workers",
+    "outer.leaving_drift",
+    "outer.random_signs",
+    "optimizer.bits",
+)
 _OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from scape_gasloc._files import Place
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted, update
+from scape_gasloc.config._outer_section import FEW_BITS
 from scape_gasloc.config._settings_file import read_values
 
 # Values for a run that lacks them. All other missing settings had the behaviour of their default.
@@ -16,17 +17,22 @@ _LEGACY_DEFAULTS = {"optimizer.revision": 1, "mesh.workers_per_device": 1}
 
 def completed(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Fills in the dotted settings that a legacy checkpoint lacks."""
-    migrated = _migrate_outer_name(stored.get("outer.name"), "outer.peers" in stored)
-    return {**dotted(Config()), **_LEGACY_DEFAULTS, **stored, **migrated}
+    outer = {name.removeprefix("outer."): x for name, x in stored.items() if name.startswith("outer.")}
+    return {**dotted(Config()), **_LEGACY_DEFAULTS, **stored, **_migrate_outer(outer)}
 
 
 def read(path: Place) -> Config:
     """Reads a run's config.json."""
     stored = read_values(path)
     config = update(update(Config(), _LEGACY_DEFAULTS), stored)
-    return update(config, _migrate_outer_name(config.outer.name, "peers" in (stored.get("outer") or {})))
+    return update(config, _migrate_outer(stored.get("outer") or {}))
 
 
-def _migrate_outer_name(outer_name: str | None, has_peers: bool) -> dict[str, str]:
-    """Maps dadam and local_dadam to local_gossip for runs older than outer.peers, which mixed after their steps."""
-    return {"outer.name": "local_gossip"} if outer_name in ("dadam", "local_dadam") and not has_peers else {}
+def _migrate_outer(outer: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the dotted settings with which the rounds of a stored `outer` section keep their behaviour."""
+    migrated: dict[str, Any] = {}
+    if outer.get("name") in ("dadam", "local_dadam") and "peers" not in outer:
+        migrated["outer.name"] = "local_gossip"  # runs older than outer.peers mixed after their steps
+    if outer.get("payload_dtype") in FEW_BITS and "random_signs" not in outer:
+        migrated["outer.random_signs"] = False
+    return migrated

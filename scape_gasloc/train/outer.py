@@ -72,7 +72,7 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
     """Builds the outer optimizer that `config.outer` describes, communicating over the worker axis."""
     o = config.outer
     exchange: dict[str, Any] = dict(
-        payload_dtype=o.payload_dtype,
+        payload_dtype=gasloc_jax.make_payload(o.payload_dtype, random_signs=o.random_signs),
         # In an island of several devices, each device sends its shard of the parameters.
         island_axis=AXIS_NAME if config.mesh.data > 1 else None,
     )

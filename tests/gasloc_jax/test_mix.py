@@ -196,6 +196,20 @@ def test_few_bits_feed_back_half_of_what_they_lose(payload):
     np.testing.assert_allclose(mean["a"][0].reshape(-1), np.concatenate(means)[: sent.shape[1]], atol=1e-5)
 
 
+@pytest.mark.parametrize(("dtype", "gaussian_error"), [("int4", 0.012), ("int2", 0.12), ("int1", 0.36)])
+def test_few_bits_keep_entries_that_move_together(dtype, gaussian_error):
+    """As a norm's scale does, or the output weights of unused tokens."""
+    shifts = np.stack([np.full(256, 2.0), np.repeat([8.0, 0.0], 128), np.tile([4.0, -4.0], 128)])
+    x = (shifts + np.random.default_rng(0).standard_normal((16, *shifts.shape))).astype(np.float32)
+
+    def errors(codec):
+        decoded = np.asarray(jax.jit(lambda x: codec.decode(codec.encode(x)))(x.ravel())).reshape(x.shape)
+        return np.square(decoded - x).sum((0, 2)) / np.square(x).sum((0, 2))
+
+    assert errors(gj.make_payload(dtype)).max() < 1.5 * gaussian_error
+    assert errors(gj.make_payload(dtype, random_signs=False)).min() > 0.6
+
+
 @pytest.mark.parametrize("payload", ["int4", "int1"])
 def test_few_bits_leave_frozen_parameters_alone(payload):
     """A frozen leaf, which shares blocks with its neighbours, and unused words of a vocabulary."""

@@ -6,6 +6,7 @@ import re
 import numpy as np
 import pytest
 
+from gasloc_jax import make_payload
 from gasloc_jax.reference import Optax, Sgd
 from scape_gasloc import config as settings
 from scape_gasloc.config import _stored_settings
@@ -90,6 +91,21 @@ def test_a_stored_run_keeps_the_rule_that_its_name_meant(name, tmp_path):
         for key in ("peers", "payload_density"):
             nested["outer"].pop(key, None)
             flat.pop(f"outer.{key}", None)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "is_legacy", "random_signs"),
+    [("int4", True, False), ("int4", False, True), ("int8", True, True)],
+)
+def test_a_stored_run_keeps_its_rotation(dtype, is_legacy, random_signs, tmp_path):
+    config, path = config_of("diloco", 4, payload_dtype=dtype), tmp_path / "config.json"
+    nested, flat = settings.to_dict(config), settings.dotted(config)
+    if is_legacy:
+        del nested["outer"]["random_signs"], flat["outer.random_signs"]
+    path.write_text(json.dumps(nested))
+    stored = _stored_settings.read(path)
+    assert stored.outer.random_signs == _stored_settings.completed(flat)["outer.random_signs"] == random_signs
+    assert make_outer(stored).mixer.payload == make_payload(dtype, random_signs=random_signs)
 
 
 def test_local_dadam_in_few_bits_is_plain_gossip_and_says_so():
