@@ -148,7 +148,7 @@ def _over_speeds(settings: Settings) -> None:
         raise ValueError(f"{settings.out} lacks runs. Give --text to train them.") from None
     path = settings.out / "timings.jsonl"
     if track and settings.turns:
-        curves.time_all(track, field, path, settings.speeds, settings.most_secs[0])
+        curves.time_all(track, field, path, settings.speeds, settings.most_secs[0], settings.turns)
     write_table(settings.out, "curves", list(curves.table(field, path, settings.speeds)))
     if path.exists():
         curves.picture(field, path, settings.speeds).savefig(settings.out / "curves.png", dpi=110)

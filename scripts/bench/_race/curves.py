@@ -38,15 +38,20 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
 
 
 def time_all(
-    track: Track, field: Field, path: pathlib.Path, speeds: Sequence[float], most_secs: float
+    track: Track, field: Field, path: pathlib.Path, speeds: Sequence[float], most_secs: float, turns: int = 1
 ) -> None:
-    """Times the start of every run at every speed, and each contestant's best run to its end at the middle speed."""
+    """Times the start of every run at every speed, and each contestant's best run to its end at the middle speed.
+
+    There, those close behind the best run to their end `turns` times.
+    """
     for mbit in (*speeds, _NO_LIMIT):
         timings = Timings(path, mbit)
         for run in (entry.shortest for entries in field.values() for entry in entries):
             if not timings.clocks(run, EVEN):
                 timings.add(run, EVEN, track.time(run, [mbit] * run.workers if mbit else [], most_secs))
     timings = Timings(path, sorted(speeds)[(len(speeds) - 1) // 2])
+    while wanted := timings.next_turn(field, EVEN, turns):
+        timings.add(wanted.run, EVEN, track.time(wanted.run, [timings.mbit] * wanted.run.workers, math.inf))
     for _, run in timings.fastest(field, EVEN).values():
         if not timings.endings(run, EVEN):
             timings.add(run, EVEN, track.time(run, [timings.mbit] * run.workers, math.inf))

@@ -76,12 +76,12 @@ class Timings:
         for link in (EVEN, UNEVEN):
             runs = [x.shortest for name in self.fastest(field, link) for x in field[name]]
             yield from (Wanted(run, link) for run in runs if not self.clocks(run, link))
-            while more := self._next(field, link, turns):
+            while more := self.next_turn(field, link, turns):
                 yield more
         runs = [x.shortest for x in self.fastest(field, EVEN).values()]
         yield from (Wanted(run, FREE) for run in runs if not self.clocks(run, FREE))
 
-    def _next(self, field: Field, link: str, turns: int) -> Wanted | None:
+    def next_turn(self, field: Field, link: str, turns: int) -> Wanted | None:
         """Those close behind the best take turns, because the machine's speed drifts."""
         runs = [x.shortest for x in self.fastest(field, link).values()]
         # Beside a method with an optimizer of its own, the best of the others would be cut short.
