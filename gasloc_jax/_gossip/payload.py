@@ -130,10 +130,13 @@ class _RandomizedFewBits(_FewBits):
         return self._flip(super().decode(message))
 
 
-def make_payload(dtype: DTypeLike | None, block_size: int = 256, *, random_signs: bool = True) -> Payload:
+def make_payload(
+    dtype: DTypeLike | None, block_size: int = 256, *, random_signs: bool | None = None
+) -> Payload:
     """Returns the codec for a payload dtype, where None means float32. A codec is returned as it is.
 
-    `random_signs` randomizes the Hadamard rotation of int4, int2 and int1. False gives the codec of version 0.3.
+    `random_signs` randomizes the Hadamard rotation of int4, int2 and int1. None does so only for int4, which then trains
+    like int8. With fewer bits, either choice can end at a much lower loss than the other.
 
     Raises:
       ValueError: another dtype, or a block size that is not a whole number >= 1; for int4, int2 and int1 a power of two
@@ -162,4 +165,6 @@ def make_payload(dtype: DTypeLike | None, block_size: int = 256, *, random_signs
         raise ValueError(
             f"payload_block_size must be a power of two from 32 on for {dtype}, got {block_size}. Typical: 256."
         )
+    if random_signs is None:
+        random_signs = dtype == jnp.int4
     return (_RandomizedFewBits if random_signs else _FewBits)(dtype, size)

@@ -66,9 +66,9 @@ class OuterConfig(Settings):
     """Neighbours of a worker in a random_ring, half of them on each side."""
     payload_density: float = 1.0
     """Fraction of the parameters in a message, those that have moved most. Below 1, gasloc becomes SPICE."""
-    random_signs: bool = True
-    """Randomize the Hadamard rotation of int4, int2 and int1. Such runs from version 0.3 or earlier resume with False, which
-    clips entries that move together. It may change at a resume."""
+    random_signs: bool | None = None
+    """Randomize the Hadamard rotation of int4, int2 and int1, so that entries that move together are not clipped. None
+    does so only for int4. Runs from version 0.3 or earlier resume without it, unless it is given."""
 
     @property
     def momentum_in_use(self) -> float:

@@ -8,7 +8,6 @@ from typing import Any
 from scape_gasloc._files import Place
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted, update
-from scape_gasloc.config._outer_section import FEW_BITS
 from scape_gasloc.config._settings_file import read_values
 
 # Values for a run that lacks them. All other missing settings had the behaviour of their default.
@@ -33,6 +32,6 @@ def _migrate_outer(outer: Mapping[str, Any]) -> dict[str, Any]:
     migrated: dict[str, Any] = {}
     if outer.get("name") in ("dadam", "local_dadam") and "peers" not in outer:
         migrated["outer.name"] = "local_gossip"  # runs older than outer.peers mixed after their steps
-    if outer.get("payload_dtype") in FEW_BITS and "random_signs" not in outer:
+    if outer.get("payload_dtype") == "int4" and "random_signs" not in outer:
         migrated["outer.random_signs"] = False
     return migrated

@@ -206,8 +206,9 @@ def test_few_bits_keep_entries_that_move_together(dtype, gaussian_error):
         decoded = np.asarray(jax.jit(lambda x: codec.decode(codec.encode(x)))(x.ravel())).reshape(x.shape)
         return np.square(decoded - x).sum((0, 2)) / np.square(x).sum((0, 2))
 
-    assert errors(gj.make_payload(dtype)).max() < 1.5 * gaussian_error
+    assert errors(gj.make_payload(dtype, random_signs=True)).max() < 1.5 * gaussian_error
     assert errors(gj.make_payload(dtype, random_signs=False)).min() > 0.6
+    assert gj.make_payload(dtype) == gj.make_payload(dtype, random_signs=dtype == "int4")
 
 
 @pytest.mark.parametrize("payload", ["int4", "int1"])

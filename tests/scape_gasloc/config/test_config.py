@@ -23,7 +23,7 @@ def test_preset_is_whole_and_survives_json(name, tmp_path):
     config = settings.preset(name)
     config.save(tmp_path / "config.json")
     assert settings.Config.load(tmp_path / "config.json") == config
-    assert len((tmp_path / "config.json").read_text().splitlines()) <= 161  # one screen
+    assert len((tmp_path / "config.json").read_text().splitlines()) <= 162  # one screen
     assert config.model.build().max_length >= config.data.length
 
 

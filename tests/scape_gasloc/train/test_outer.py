@@ -95,7 +95,7 @@ def test_a_stored_run_keeps_the_rule_that_its_name_meant(name, tmp_path):
 
 @pytest.mark.parametrize(
     ("dtype", "is_legacy", "random_signs"),
-    [("int4", True, False), ("int4", False, True), ("int8", True, True)],
+    [("int4", True, False), ("int4", False, None), ("int2", True, None)],
 )
 def test_a_stored_run_keeps_its_rotation(dtype, is_legacy, random_signs, tmp_path):
     config, path = config_of("diloco", 4, payload_dtype=dtype), tmp_path / "config.json"
