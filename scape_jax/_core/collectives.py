@@ -105,7 +105,15 @@ def all_gather(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None
         return lax.bitcast_convert_type(all_gather(bits, axis_name, until), jnp.bfloat16)
     if axis.is_simulated(axis_name):
         return shared_map.all_gather(x, axis_name)
-    return send_shards(functools.partial(low_latency.all_gather, axis_name=axis_name), x, until=until)
+    return send_shards(functools.partial(_all_gather, axis_name=axis_name), x, until=until)
+
+
+def _all_gather(x: jax.Array, axis_name: Any) -> jax.Array:
+    """Lets two CPU processes swap large arrays. gloo's all-gather uses one direction at a time if either is late."""
+    plain = functools.partial(low_latency.all_gather, axis_name=axis_name)
+    if not _can_swap(x, axis_name) or low_latency.is_small_message(x.size * x.dtype.itemsize):
+        return plain(x)
+    return lax.platform_dependent(x, cpu=lambda x: _swap_rows(jnp.stack([x, x]), axis_name), default=plain)
 
 
 def all_to_all(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None) -> jax.Array:
@@ -118,12 +126,23 @@ def all_to_all(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None
 def _all_to_all(x: jax.Array, axis_name: Any) -> jax.Array:
     """Lets two CPU processes use both directions of their link at once. More would pay a round trip for each peer."""
     plain = lambda x: lax.all_to_all(x, axis_name, 0, 0)  # noqa: E731
-    is_pair = len(x) == 2 and isinstance(axis_name, str) and low_latency.is_between_processes(axis_name)
-    if not is_pair or jax.typeof(x).manual_axis_type.varying:
+    if not _can_swap(x, axis_name):
         return plain(x)
+    return lax.platform_dependent(x, cpu=functools.partial(_swap_rows, axis_name=axis_name), default=plain)
+
+
+def _can_swap(x: jax.Array, axis_name: Any) -> bool:
+    """Returns whether the workers are two CPU processes under `check_vma=False`, and `x` has something to swap."""
+    is_pair = isinstance(axis_name, str) and axis_size(axis_name) == 2
+    if not (is_pair and x.size and low_latency.is_between_processes(axis_name)):
+        return False
+    return not jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
+
+
+def _swap_rows(x: jax.Array, axis_name: str) -> jax.Array:
+    """Computes the all-to-all of two workers by an all-reduce."""
     peer = 1 - lax.axis_index(axis_name)
-    swapped = lambda x: x.at[peer].set(gloo.swap(x[peer], axis_name, ((0, 1),)))  # noqa: E731
-    return lax.platform_dependent(x, cpu=swapped, default=plain)
+    return x.at[peer].set(gloo.swap(x[peer], axis_name, ((0, 1),)))
 
 
 def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:

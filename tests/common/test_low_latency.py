@@ -8,6 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from _scape_common.collectives import gloo, low_latency
+from scape_jax._core.collectives import all_gather
 from tests.common.test_gloo import assert_same_bits, over_workers, values
 
 
@@ -48,6 +49,28 @@ def test_psum_and_all_gather_match_lax(between_processes, monkeypatch, shape, ex
     sums = jax.tree.map(lambda x: np.asarray(x.sum(0, dtype=x.dtype)), tree)
     assert_same_bits(jax.device_get(program(tree)), (sums, tree["matrix"]))
     assert collectives(program) == expected
+
+
+@pytest.mark.parametrize(
+    ("size", "dtype", "check_vma", "is_swapped"),
+    [
+        (9, "float32", False, True),
+        (9, "bfloat16", False, True),
+        (4, "float32", False, False),
+        (9, "float32", True, False),
+    ],
+)
+def test_two_processes_gather_large_arrays_by_a_swap(
+    between_processes, monkeypatch, size, dtype, check_vma, is_swapped
+):
+    monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 16)
+    mesh, x = Mesh(np.array(jax.devices()[:2]), ("w",)), values(2, size, dtype=dtype)
+    mapped = jax.shard_map(
+        lambda x: all_gather(x[0], "w"), mesh=mesh, in_specs=P("w"), out_specs=P(), check_vma=check_vma
+    )
+    program = jax.jit(mapped).lower(x).compile()
+    assert_same_bits([np.asarray(shard.data) for shard in program(x).addressable_shards], [x, x])
+    assert collectives(program) == [0, is_swapped, not is_swapped]
 
 
 @pytest.mark.long
