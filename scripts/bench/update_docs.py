@@ -88,7 +88,7 @@ def _race_with_adamw() -> Iterator[Row]:
 
 
 def _race_summary() -> Iterator[Row]:
-    """Yields the README's rows: the plotted methods and the fastest one, with AdamW on even links."""
+    """Yields the plotted methods and the fastest one, with AdamW on even links."""
     labels = tuple(CONTESTANTS[name].label for name in (*PLOTTED, "DiLoCo"))
     for row in read("race/tables.json")["race"]:
         if row["optimizer"] == "AdamW" and row["method"].startswith(labels):
@@ -191,6 +191,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "public_scripts": _of("public_scripts/tables.json", "scripts"),
     "compress_step": lambda: _beside_pytorch("compress"),
     **{f"nodes_{x}": _of("nodes/tables.json", x) for x in ("bytes", "loss", "share", "advice", "overlap")},
+    "curves": _of("curves/tables.json", "curves"),
     "headline": _race_summary,
     "race": _race,
     "race_adamw": _race_with_adamw,

@@ -19,6 +19,7 @@ from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, EVEN, FREE, U
 from scripts.bench._race.run import Track, clock_of
 from scripts.bench._race.task import Run
 from scripts.bench._race.timings import Timings, secs_at
+from scripts.bench.update_docs import RESULTS
 from tests.scape_gasloc.launch.test_links import namespaces_or_skip
 
 BASE = Run(BASELINE)
@@ -184,6 +185,18 @@ def test_variants_that_do_not_divide_the_steps_are_skipped(tmp_path):
 def test_powersgd_of_rank_16_tries_no_other_rank(tmp_path):
     study = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0})
     assert [run.rank for run in plan.tuned(study, BASE, "DDP, PowerSGD of rank 16")] == [16]
+
+
+def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path):
+    stored = RESULTS / "curves"
+    for name in ("runs.jsonl", "timings.jsonl"):
+        shutil.copy(stored / name, tmp_path)
+    race.main(race.Settings(tmp_path, size=1.0, rows=16, speeds=(10, 30, 100, 300), curves=True))
+    assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
+    goal = min(x["loss"] for x in journal.read(stored / "runs.jsonl") if x["point"]["contestant"] == BASELINE)
+    timed = journal.read(stored / "timings.jsonl")
+    reached = {x["run"]["contestant"] for x in timed if x["loss"] is not None and x["loss"] <= goal}
+    assert reached == {x["run"]["contestant"] for x in timed}
 
 
 def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp_path):
