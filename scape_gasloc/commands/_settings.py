@@ -13,6 +13,7 @@ from scape_gasloc import config as settings
 from scape_gasloc.commands._flag_values import respelled
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
+from scape_gasloc.config._stored_settings import legacy_codec
 from scape_gasloc.config._tuned_defaults import PICKED_FOR, outer_step, tune_gossip, tuned
 from scape_gasloc.config.presets import _UNTUNED
 
@@ -39,7 +40,10 @@ def apply_file(
 ) -> settings.Config:
     """Applies a settings file to `base`, dropping a run's automatic outer step if the new method gets none."""
     config = settings.update(base, in_file)
-    if not in_file.keys() >= _RUN_SECTIONS or peek_setting(config, arguments, "outer.name") in PICKED_FOR:
+    if not in_file.keys() >= _RUN_SECTIONS:
+        return config
+    config = settings.update(config, legacy_codec(in_file.get("outer") or {}))
+    if peek_setting(config, arguments, "outer.name") in PICKED_FOR:
         return config
     picked, step = outer_step(config), (config.outer.learning_rate, config.outer.momentum)
     if step != tuple(picked.values()) or step == PUBLISHED_STEP:

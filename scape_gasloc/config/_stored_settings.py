@@ -29,9 +29,13 @@ def read(path: Place) -> Config:
 
 def _migrate_outer(outer: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the dotted settings with which the rounds of a stored `outer` section keep their behaviour."""
-    migrated: dict[str, Any] = {}
+    migrated = legacy_codec(outer)
     if outer.get("name") in ("dadam", "local_dadam") and "peers" not in outer:
         migrated["outer.name"] = "local_gossip"  # runs older than outer.peers mixed after their steps
-    if outer.get("payload_dtype") == "int4" and "random_signs" not in outer:
-        migrated["outer.random_signs"] = False
     return migrated
+
+
+def legacy_codec(outer: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the dotted setting that keeps the rotation of an int4 run older than outer.random_signs."""
+    is_legacy = outer.get("payload_dtype") == "int4" and "random_signs" not in outer
+    return {"outer.random_signs": False} if is_legacy else {}

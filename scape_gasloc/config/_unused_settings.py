@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted
 from scape_gasloc.config._optimizers import names_taking
-from scape_gasloc.config._outer_section import _ALL_TO_ALL, WITHOUT_STEP
+from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
 
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
 _ARGUMENTS = {"density_warmup_fraction": "density_warmup_steps", "no_decay": "weight_decay_mask"}
@@ -63,6 +63,8 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
     if outer.name in WITHOUT_STEP:
         for key in ("outer.learning_rate", "outer.momentum"):
             yield key, f"with outer.name {outer.name}, which has no outer step"
+    if outer.payload_dtype not in FEW_BITS:
+        yield "outer.random_signs", f"with outer.payload_dtype {outer.payload_dtype}, which is not rotated"
     if not outer.adapt:
         yield "outer.fewest_steps", "without outer.adapt"
     has_fixed_peers = (

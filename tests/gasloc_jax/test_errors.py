@@ -69,6 +69,8 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "payload_dtype must be jnp.float32, jnp.bfloat16, jnp.int8, .. got dtype('float16'). Use one":
         lambda: gj.gasloc(payload_dtype="float16"),
     "payload_dtype must be jnp.float32, .. got 'fp8'. Use one": lambda: gj.gasloc(payload_dtype="fp8"),
+    "payload_block_size must be left out with a codec, got 64":
+        lambda: gj.diloco(payload_dtype=gj.make_payload("int4"), payload_block_size=64),
     "payload_block_size must be a whole number >= 1, got 0. Typical: 256.": lambda: gj.gasloc(payload_block_size=0),
     "payload_dtype must not be int2 where workers send .. with random_pairs: .. gasloc_jax.diloco":
         lambda: gj.gasloc(payload_dtype="int2"),

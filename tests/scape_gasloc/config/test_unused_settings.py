@@ -21,6 +21,7 @@ ROUNDS = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1}
         ({"outer.learning_rate": 0.7}, {"outer.name": "local_sgd"}, ROUNDS),
         ({"outer.local_steps": 10}, {}, ROUNDS),
         ({"outer.fewest_steps": 2}, ROUNDS, {"outer.adapt": True}),
+        ({"outer.random_signs": True}, ROUNDS | {"outer.name": "diloco"}, {"outer.payload_dtype": "int2"}),
         ({"outer.delay": 1}, ROUNDS | {"mesh.worker": 4}, {"outer.topology": "ring"}),
         ({"optimizer.density": 0.1}, ADAMW, {"optimizer.name": "scape"}),
         ({"optimizer.density_warmup_fraction": 0.5}, ADAMW, {"optimizer.name": "scape"}),
