@@ -121,7 +121,7 @@ class _RandomizedFewBits(_FewBits):
     def _flip(self, x: jax.Array) -> jax.Array:
         # Unlike a Generator's, this stream is the same in all versions of NumPy, and so on all hosts.
         signs = np.random.RandomState(0).choice(np.array([-1, 1], np.float32), (1, self.granularity))
-        return (signs * x.reshape(-1, self.granularity)).reshape(-1)
+        return (x.reshape(-1, self.granularity) * signs).reshape(-1)
 
     def encode(self, x: jax.Array) -> tuple[jax.Array, ...]:
         return super().encode(self._flip(x))
