@@ -13,6 +13,7 @@ import yaml
 from packaging.markers import default_environment
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from scape_gasloc import __version__
 from scape_gasloc._shell_commands import NAMES
@@ -282,6 +283,14 @@ def test_the_version_is_the_newest_release():
         newest.groups() == (__version__, str(citation["date-released"]))
         and citation["version"] == __version__
     )
+
+
+def test_the_version_is_above_those_of_all_released_commits():
+    """`pip install -U` keeps an installation of the same version, so its users would never get a fix."""
+    headings = re.findall(r"^## (\S+), commit (\w+)", text_of(ROOT / "CHANGELOG.md"), re.MULTILINE)
+    archives = {path.name for path in (ROOT / "tests").rglob("released-*.tar.xz")}
+    assert archives and archives <= {f"released-{commit}.tar.xz" for _, commit in headings}
+    assert Version(__version__) > max(Version(version) for version, _ in headings)
 
 
 def test_continuous_check_is_executable():
