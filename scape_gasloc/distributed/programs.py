@@ -13,7 +13,7 @@ import pathlib
 import jax
 
 from scape_gasloc import _compat
-from scape_gasloc.distributed import _cpu_isa
+from scape_gasloc.distributed import _cpu_isa, _gpu_cache
 from scape_gasloc.distributed._host_collectives import of_all
 
 PROGRAMS = "runs/.compiled"  # where scripts keep them
@@ -33,11 +33,14 @@ def compile_once(folder: str | pathlib.Path) -> None:
     """Compiles CPU programs on rank 0 only, and shares and caches them. Every process must call it.
 
     Where hosts differ in their processors or in their settings for JAX and XLA, each process compiles for itself.
+    GPU processes ignore `folder`. They keep a cache that the user has set only if all of them share it.
 
     Args:
       folder: of compiled programs. JAX_COMPILATION_CACHE_DIR overrides it. It may be kept, and need not be shared: the key
         contains the version of JAX, the program, its compiler options and the type of processor.
     """
+    if jax.default_backend() == "gpu" and jax.process_count() > 1:
+        _gpu_cache.disable_unshared_cache()
     if jax.default_backend() != "cpu":
         return
     compression = _compat.set_cache_key_processor(_cpu_isa.fingerprint())
