@@ -125,6 +125,7 @@ class _Pipeline:
         self.stream = self.backend.Stream(device.index)  # so that the backward pass never waits for the link
         self.names: dict[Tensor, str] = {}
         self.exchanges: list[Iterator[bool]] = []
+        self.active_group, self.pending = self.group, list[Any]()  # all pending work is of this group
         self.buckets: list[tuple[Future[Tensor], list[Tensor]]] = []
 
     def submit(self, buffers: list[Tensor], grads: dict[str, Tensor], index: int, is_last: bool) -> Future:
@@ -142,12 +143,26 @@ class _Pipeline:
                 self._advance(self._average_sparse(buffers[0]))
             elif self.ranks > 1:
                 for x in buffers if self.node_group else ():
+                    self._switch_group(self.node_group)
                     dist.reduce(x.mul_(self.workers / self.ranks), group=self.node_group, group_dst=0)
                 for chunk in _batches(_pieces(grads), _CHUNK_ENTRIES) if self.worker >= 0 else ():
                     self._advance(self._average_chunk(chunk))
             if is_last or not self.state._overlap:
                 self._complete_futures(is_last)
+        if self.node_group and not self.buckets:  # DDP may now use its group, as for unused parameters
+            self.backend.current_stream(self.device).wait_stream(self.stream)
         return future
+
+    def _switch_group(self, group: Any) -> None:
+        """Waits for the work of another group, since concurrent NCCL communicators can deadlock."""
+        if group is not self.active_group:
+            self._wait(self.pending)
+        self.active_group = group
+
+    def _wait(self, works: list[Any]) -> None:
+        for work in [x for x in works if x in self.pending]:  # gloo hangs in a second wait for a message
+            self.pending.remove(work)
+            work.wait()  # with NCCL only the stream waits
 
     def _advance(self, *new: Iterator[bool]) -> None:
         started = [x for x in new if next(x)]  # first, so that the link is busy while the others compute
@@ -179,9 +194,11 @@ class _Pipeline:
         """Sends the rows that were used uncompressed, as DDP does."""
         rows = grad.div_(self.ranks).coalesce()
         self.state.sent_bytes += (self.ranks - 1) * (rows.indices().nbytes + rows.values().nbytes)
+        self._switch_group(self.state.group)
         work = dist.all_reduce(grad, group=self.state.group, async_op=True)
+        self.pending.append(work)
         yield True
-        work.wait()
+        self._wait([work])
 
     def _average_chunk(self, chunk: dict[str, Tensor]) -> Iterator[bool]:
         """Runs a reduce-scatter and an all-gather, both as all-to-alls, since a ring waits for each worker in turn."""
@@ -211,15 +228,16 @@ class _Pipeline:
         """Exchanges bytes that have a row for each worker, or one row for all."""
         sent = torch.cat([x.expand(self.workers, -1) for x in messages], 1)
         received, others = sent.clone(), [i for i in range(self.workers) if i != self.worker]
+        self._switch_group(self.group)
         if sent.is_cpu:  # gloo's all-to-all sends before it offers to receive, so two ranks would take turns
             works = [dist.irecv(received[i], group=self.group, tag=_TAG, group_src=i) for i in others]
             works += [dist.isend(sent[i], group=self.group, tag=_TAG, group_dst=i) for i in others]
         else:
             works = [dist.all_to_all_single(received, sent, group=self.group, async_op=True)]
         self.state.sent_bytes += sent[1:].numel()
+        self.pending += filter(None, works)
         yield True
-        for work in filter(None, works):
-            work.wait()  # with NCCL only the stream waits
+        self._wait(works)
         return received.split([x.shape[1] for x in messages], 1)
 
 
@@ -237,9 +255,18 @@ def _worker_groups(state: CompressState, device: torch.device) -> tuple[Any, Any
         nodes.setdefault(node, []).append(rank)
     if len(nodes) in (1, ranks):
         return state.group, None, ranks
-    backend = dist.get_backend(state.group)
-    node_group, _ = dist.new_subgroups_by_enumeration(list(nodes.values()), backend=backend)
-    return dist.new_group([x[0] for x in nodes.values()], backend=backend), node_group, len(nodes)
+    options = {"backend": dist.get_backend(state.group), "timeout": _timeout(state.group, device)}
+    node_group, _ = dist.new_subgroups_by_enumeration(list(nodes.values()), **options)
+    return dist.new_group([x[0] for x in nodes.values()], **options), node_group, len(nodes)
+
+
+def _timeout(group: Any, device: torch.device) -> Any:
+    """Returns a group's timeout, which new groups do not inherit and for which torch has no public getter."""
+    group = group or dist.group.WORLD
+    try:
+        return group._get_backend(device).options._timeout
+    except (AttributeError, RuntimeError):  # not every backend has options
+        return group.get_group_store().timeout  # the same, unless the program made its own store
 
 
 def _pieces(grads: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:

@@ -61,6 +61,8 @@ def test_compiled_hook_matches_reference(run):
         pytest.param("embedding_has_bounded_memory", 1, marks=pytest.mark.long),
         ("host_never_waits", 2),
         ("collective_of_gpus_keeps_the_bits", 2),
+        ("node_groups_inherit_the_timeout", 4),
+        ("one_group_is_in_flight", 4),
         ("overflow_drops_all_residuals", 2),
         ("sparse_embedding_is_exact", 2),
         ("other_dtypes_and_layouts", 2),

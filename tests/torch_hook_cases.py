@@ -362,6 +362,50 @@ def nodes_reduce_first(nodes):
     assert apart.sent_bytes > 0
 
 
+def node_groups_inherit_the_timeout():
+    dist.distributed_c10d.default_pg_timeout = timedelta(seconds=0.5)
+    dist.group.WORLD.get_group_store().set_timeout(timedelta(seconds=99))
+    assert torch_hook._timeout(None, torch.device("cpu")) == timedelta(seconds=280)
+    model = hooked(layers(), CompressState(node=str(dist.get_rank() // 2)))
+    for step in range(3):
+        loss = model(draw(step, 8, 64)).sum()
+        time.sleep(step == 2 and dist.get_rank() == 0)
+        loss.backward()
+
+
+def one_group_is_in_flight():
+    """Takes the collectives of GPUs, with a sparse gradient between dense ones. Work is in flight until its `wait`."""
+    in_flight, groups, overlaps = {}, set(), []
+
+    def watch(collective):
+        def start(*arguments, group=None, **options):
+            assert set(in_flight.values()) <= {group}, f"{collective.__name__} starts beside another group"
+            groups.add(group)
+            if (work := collective(*arguments, group=group, **options)) is None:
+                return None
+            in_flight[work] = group
+            return mock.Mock(wait=lambda: (work.wait(), in_flight.pop(work)))
+
+        return start
+
+    def train(overlap):
+        module = nn.Sequential(layers(), nn.Embedding(100, 64, sparse=True), layers())
+        module.forward = lambda x: module[2](module[0](x) + module[1](torch.arange(8)))
+        module[0][0].weight.register_hook(lambda _: overlaps.append(len(in_flight)))
+        model = hooked(
+            module, CompressState(node=str(dist.get_rank() // 2), overlap=overlap), bucket_cap_mb=0.01
+        )
+        return [x.to_dense() for step in range(3) for x in backward(model, draw(step, 8, 64))]
+
+    torch.Tensor.is_cpu = False
+    for name in "reduce", "broadcast", "all_reduce", "all_to_all_single":
+        setattr(dist, name, watch(getattr(dist, name)))
+    found = train(overlap=True)
+    if dist.get_rank() % 2 == 0:
+        assert len(groups) == 3 and max(overlaps) == 2
+    assert_equal(found, train(overlap=False))
+
+
 def recipe_trains(section):
     assert_replicated(train_by_recipe(section))
 
