@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels import _compat
+from pallas_kernels import _compat, _ptxas
 from pallas_kernels._pallas import as_varying_as
 from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
@@ -120,7 +120,8 @@ def call(
       constants: the kernel's `tl.constexpr` arguments by name, and None for each of the last output pointers that this
         call has no output for.
       into: output number -> an array that it replaces, of at least as many entries. It is written in place if XLA need not
-        keep the old one, and entries that no program writes stay. The kernel gets no pointer to the old array.
+        keep the old one, and entries that no program writes stay. The kernel gets no pointer to the old array. These
+        outputs must be the first ones.
       keep_shapes: as in `_pallas.call`, but the outputs come back flat.
       after: arrays that must be computed before; the kernel gets no pointer to them.
       num_warps: of each program.
@@ -132,6 +133,8 @@ def call(
       The outputs, flat; those in `into` as long as the array that they replace.
     """
     into = dict(sorted((into or {}).items()))
+    if list(into) != list(range(len(into))):
+        raise ValueError(f"{name}: outputs that are written in place must come first, got {list(into)}.")
     flat = [np.zeros(1, np.int32) if x is None else jnp.ravel(x) for x in operands]
     old = {i: x if keep_shapes else jnp.ravel(x) for i, x in into.items()}
     shapes = [
@@ -185,19 +188,23 @@ def _call_with_jax_triton(
             **arguments,
         )
     names = [p.name for p in kernel.params if not p.is_constexpr][len(operands) :]
+    # jaxlib's launcher hands out the operands and then all results in order, but jax-triton declares no pointer for an
+    # aliased result. So those come last, or they would take the pointers of the others.
+    fresh = len(shapes) - len(old)
     with warnings.catch_warnings():
         # Its successor, jax.new_ref, does not exist in the older line.
         warnings.filterwarnings("ignore", "input_output_aliases is deprecated", DeprecationWarning)
-        return jax_triton.triton_call(
+        results = jax_triton.triton_call(
             *operands,
             kernel=kernel,
-            out_type=list(shapes),
-            input_output_aliases={len(operands) + j: i for j, i in enumerate(old)},
+            out_type=[*shapes[len(old) :], *shapes[: len(old)]],
+            input_output_aliases={len(operands) + i: fresh + i for i in old},
             compute_capability=_compat.assumed_capability(jax_triton.triton_lib),
             backend_options={**_OPTIONS, "maxnreg": registers},
             **{names[i]: x for i, x in old.items()},
             **arguments,
         )
+    return [*results[fresh:], *results[:fresh]]
 
 
 @functools.cache
@@ -208,4 +215,5 @@ def _import_patched_jax_triton() -> Any:
         _compat.patch_lowering(library, _OPTIONS)
     else:
         _compat.patch_dce_rule(library)
+    _ptxas.select()
     return jax_triton

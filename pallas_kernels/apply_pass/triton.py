@@ -45,10 +45,10 @@ def apply_pass(
     total_ptr,
     theta_ptr,
     table_ptr,
+    age_ptr,
     h_ptr,
     last_ptr,
     out_ptr,
-    age_ptr,
     bias_correction: tl.constexpr,
     clip_all: tl.constexpr,
     finite: tl.constexpr,
@@ -161,11 +161,8 @@ def update(
         "block": rows.block,
         "part": part,
     }
-    outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), (rows.size, dtype)]
-    into = {0: h, 1: last} if settings.update else {0: h, 1: last, 2: theta}
-    if ages:
-        outputs, into = [*outputs, (rows.size, jnp.uint8)], into | {3: ages[0]}
-    new_h, new_last, out, *new_age = _triton.call(
+    state = [*ages[:1], h, last]
+    *new_age, new_h, new_last, out = _triton.call(
         apply_pass,
         "apply_pass",
         rows.count * (rows.block // part),
@@ -175,11 +172,11 @@ def update(
             words,
             total,
             theta if settings.update and theta.size else None,
-            ages[1] if ages else None,
+            *(ages[1:] or (None, None)),  # without ages, neither table_ptr nor age_ptr is used
         ],
-        outputs,
-        constants=constants if ages else constants | {"age_ptr": None},
-        into=into,
+        [*((x.size, x.dtype) for x in state), (rows.size, dtype)],
+        constants=constants,
+        into=dict(enumerate(state if settings.update else [*state, theta])),
         after=waits,
         num_warps=num_warps,
         registers=255 if settings.select else 96,
