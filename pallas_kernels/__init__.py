@@ -25,6 +25,9 @@ its place, in Pallas for Mosaic GPU, or else `triton.py`, in Triton itself and c
 Operations with a kernel take `implementation`. None runs the first of these in a program that is lowered for CUDA, if it
 supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises
 NotImplementedError. Under `jax.shard_map` kernels see a worker's local arrays; XLA cannot partition one by itself.
+
+Before its first use on a card, `_verify.py` compares a kernel with its reference on a call from `_samples.py`. If that
+fails, None takes the reference in all processes (`_admission.py`), and a named kernel raises RuntimeError.
 """
 
 from _scape_common.legacy import legacy_getattr

@@ -41,6 +41,15 @@ def may_ask_devices() -> bool:
     return backends_are_initialized()
 
 
+def key_value_store() -> Any:
+    """Returns the client of the coordinator that `jax.distributed.initialize` has joined, or None if JAX hides it."""
+    try:
+        from jax._src.distributed import global_state
+    except ImportError:
+        return None
+    return getattr(global_state, "client", None)
+
+
 def patch_dce_rule(library: Any) -> None:
     """Replaces jax-triton 0.4.1's dead code elimination rule, which takes two arguments where JAX 0.12 passes three."""
     primitive = _require_attributes("jax-triton", library, "triton_kernel_call_p")

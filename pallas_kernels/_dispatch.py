@@ -1,7 +1,7 @@
 """Dispatches an operation to its plain-JAX reference or to a GPU kernel when the program is lowered.
 
 Lowering knows the target platform, even if that device is absent: a compilation without a GPU and `jax.export` for CUDA get
-the kernel, a run on CPU gets the reference, all from the same trace.
+the kernel, a run on CPU gets the reference, all from the same trace. A process with a GPU first verifies the kernel.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from _scape_common.typing import PyTree
-from pallas_kernels import _compat, _pallas, _triton
+from pallas_kernels import _admission, _compat, _pallas, _samples, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
 MIN_CAPABILITY = 8.0  # for which XLA compiles Triton, and products of bfloat16
@@ -41,12 +41,20 @@ def interpret_mode() -> Iterator[None]:
 
 
 def bind_implementations(
-    reference: Callable[..., Any], pallas: Callable[..., Any], op: str, **options: Any
+    reference: Callable[..., Any],
+    pallas: Callable[..., Any],
+    op: str,
+    sample: Callable[..., Any],
+    **options: Any,
 ) -> dict[str, Any]:
-    """Binds options to an operation's reference, Pallas kernel and equally named Triton kernel, as arguments of `run`."""
+    """Binds options to an operation's reference, Pallas kernel, equally named Triton kernel and sample, for `run`."""
     kernels = {"pallas": pallas, "triton": _triton.lazy_kernel(op, pallas.__name__)}
     bound = {name: functools.partial(kernel, **options) for name, kernel in kernels.items()}
-    return {"reference": functools.partial(reference, **options), "kernels": bound}
+    return {
+        "reference": functools.partial(reference, **options),
+        "kernels": bound,
+        "sample": functools.partial(sample, **options),
+    }
 
 
 def run(
@@ -55,6 +63,7 @@ def run(
     reference: Callable[..., Any],
     kernels: Mapping[str, Callable[..., Any]],
     mosaic: Callable[..., Any] | None = None,
+    sample: Callable[..., _samples.Sample] = _samples.any_values,
     implementation: str | None = None,
     unsupported: str | None = None,
     interpret: bool = False,
@@ -68,9 +77,10 @@ def run(
       reference: the plain-JAX version.
       kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
       mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
+      sample: takes the arrays, and returns the small call on which the kernel is verified.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
-        reference elsewhere and for GPUs that are too old; "xla" always takes the reference; "pallas" or "triton" that kernel
-        or raises an error.
+        reference elsewhere, for GPUs that are too old and if the kernel fails its verification; "xla" always takes the
+        reference; "pallas" or "triton" that kernel or raises an error.
       unsupported: why no kernel supports this call, None if one does. If no kernel was named, the reference runs instead,
         and a warning is logged once for each operation and reason, when the program is lowered for CUDA.
       interpret: run the named kernel by its language's interpreter, on CPU. Slow; for tests.
@@ -81,6 +91,7 @@ def run(
       ValueError: `implementation` is none of the above, or `interpret` comes without a named kernel.
       NotImplementedError: the named kernel does not exist, does not support this call, or its language is not installed; or,
         when the program is lowered, the platform is not CUDA.
+      RuntimeError: the named kernel fails its verification, or the processes cannot use the same implementation.
     """
     if implementation is not None and implementation not in IMPLEMENTATIONS:
         raise ValueError(f"implementation must be None or one of {IMPLEMENTATIONS}, got {implementation!r}.")
@@ -91,26 +102,35 @@ def run(
     interpret, why_not = interpret or (implementation is not None and _interpreted.get()), unavailable_reason
     if mosaic and implementation != "xla" and not _pallas.has_backend():
         kernels, why_not = {"pallas": mosaic}, lambda language: None if interpret else _no_mosaic_reason()
+
+    def candidate(language: str, unavailable: str | None = None) -> _admission.Candidate:
+        return _admission.Candidate(op, language, kernels[language], reference, sample(*args), unavailable)
+
+    def guarded(language: str, before: str, x: jax.Array, *rest: Any) -> PyTree:
+        # A trace must not start JAX's devices. Until they exist, the lowering has to verify the kernel.
+        unverified = None if _compat.may_ask_devices() else candidate(language)
+        reason = f"the {language!r} kernel runs on CUDA devices only"
+        return kernels[language](_check_at_lowering(x, op, reason, before, unverified), *rest)
+
     if implementation is None:
-        unsupported = unsupported or divided_by_xla() or old_gpu_reason()
-        best = next((kernel for name, kernel in kernels.items() if why_not(name) is None), None)
-        if unsupported is None and best is not None:
-
-            def by_kernel(x: jax.Array, *rest: Any) -> PyTree:
-                return best(_check_at_lowering(x, op=op, reason="", before="open kernel"), *rest)
-
-            if plain_if_divided:
-                by_kernel = lambda *args: lax.cond(_partitioned_p.bind(), reference, best, *args)  # noqa: E731
-            return lax.platform_dependent(*args, cuda=by_kernel, default=reference)
-        unsupported = unsupported or "; ".join(filter(None, map(why_not, kernels)))
-        return reference(
-            _check_at_lowering(args[0], op=op, reason=unsupported, before="reference"), *args[1:]
+        best = next((name for name in kernels if why_not(name) is None), next(iter(kernels)))
+        unavailable = old_gpu_reason() or (why_not(best) and "; ".join(filter(None, map(why_not, kernels))))
+        unsupported = unsupported or divided_by_xla()
+        needs_admission = not unsupported and _has_card()
+        is_refused = needs_admission and not _admission.this_process.admits(candidate(best, unavailable))
+        if reason := unsupported or unavailable:
+            return reference(_check_at_lowering(args[0], op, reason, "reference"), *args[1:])
+        if is_refused:
+            return reference(*args)
+        chosen = functools.partial(
+            guarded, best, "kernel or reference" if plain_if_divided else "open kernel"
         )
+        either = lambda *args: lax.cond(_partitioned_p.bind(), reference, chosen, *args)  # noqa: E731
+        return lax.platform_dependent(*args, cuda=either if plain_if_divided else chosen, default=reference)
     if implementation == "xla":
         return reference(*args)
     if implementation not in kernels:
         raise NotImplementedError(f"{op} has no {implementation!r} kernel, only {', '.join(kernels)}.")
-    kernel = kernels[implementation]
     unsupported = unsupported or (None if interpret else old_gpu_reason())
     if implementation == "pallas":  # the other's own message names what to install
         unsupported = unsupported or why_not(implementation)
@@ -119,9 +139,15 @@ def run(
             f"{op}: no {implementation!r} kernel for this call: {unsupported}. implementation=None takes what can run."
         )
     if interpret:
-        return kernel(*args, interpret=True)
-    reason = f"the {implementation!r} kernel runs on CUDA devices only"
-    return kernel(_check_at_lowering(args[0], op=op, reason=reason, before="named kernel"), *args[1:])
+        return kernels[implementation](*args, interpret=True)
+    if _has_card() and why_not(implementation) is None:
+        _admission.this_process.require(candidate(implementation))
+    return guarded(implementation, "named kernel", *args)
+
+
+def _has_card() -> bool:
+    """Returns whether this process has started NVIDIA GPUs, and the current trace may be for them."""
+    return capability() is not None and jax.default_backend() == "gpu" and on_gpu()
 
 
 def on_gpu() -> bool:
@@ -171,8 +197,10 @@ _note_p.def_abstract_eval(lambda x, **_: x)
 _note_p.def_impl(lambda x, **params: jax.jit(functools.partial(_note_p.bind, **params))(x))
 
 
-def _check_at_lowering(x: jax.Array, **params: Any) -> jax.Array:
-    return _note_p.bind(x, **params)
+def _check_at_lowering(
+    x: jax.Array, op: str, reason: str, before: str, unverified: _admission.Candidate | None = None
+) -> jax.Array:
+    return _note_p.bind(x, op=op, reason=reason, before=before, unverified=unverified)
 
 
 def divided_by_xla() -> str | None:
@@ -199,7 +227,7 @@ _partitioned_p.def_impl(lambda: True)  # without jit no lowering knows the devic
 mlir.register_lowering(_partitioned_p, lambda ctx: mlir.lower_fun(lambda: [_is_auto_partitioned(ctx)])(ctx))
 
 
-def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
+def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str, unverified: Any) -> list[Any]:
     if before == "named kernel":
         platforms = ctx.platforms or ctx.module_context.platforms
         raise NotImplementedError(
@@ -209,10 +237,12 @@ def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) 
     return [x]
 
 
-def _lower_on_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str) -> list[Any]:
+def _lower_on_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str, unverified: Any) -> list[Any]:
+    if unverified and _has_card():
+        _admission.this_process.require(unverified)
     if before == "reference":
-        _log_fallback(op, reason)
-    elif _is_auto_partitioned(ctx):
+        _log_fallback(op.split()[0], reason)  # once for all passes of compress
+    elif before != "kernel or reference" and _is_auto_partitioned(ctx):
         raise NotImplementedError(
             f"{op}: XLA cannot divide a kernel over devices by itself: every device would gather the whole arrays. Call it "
             "inside jax.shard_map over all axes of the mesh, or use implementation='xla'."

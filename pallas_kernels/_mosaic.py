@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from pallas_kernels import _ptxas
 from pallas_kernels._pallas import LazyModule, as_varying_as, equally_varying
 
 WARPS = 4
@@ -32,6 +33,7 @@ def call(
 
     The interpreter raises an error at a race.
     """
+    _ptxas.prefer_wheel()
     arrays = equally_varying([jnp.ravel(x) for x in (*operands, *(() if into is None else (into,)))])
     run = functools.partial(
         plgpu.kernel,

@@ -174,8 +174,12 @@ def _cache_path(source: Path, extra_flags: tuple[str, ...]) -> Path:
     key = hashlib.sha256(
         repr((texts, _compiler_flags(extra_flags), platform.machine(), platform.libc_ver())).encode()
     )
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
-    return cache / f"{source.parent.name}-{key.hexdigest()[:16]}.so"
+    return cache_folder() / f"{source.parent.name}-{key.hexdigest()[:16]}.so"
+
+
+def cache_folder() -> Path:
+    """Returns the project's folder in the user's cache."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "scape-gasloc"
 
 
 @functools.cache

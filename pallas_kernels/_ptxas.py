@@ -1,6 +1,6 @@
-"""Selects the ptxas with which jaxlib assembles Triton kernels.
+"""Selects the ptxas with which jaxlib assembles the kernels in Triton and Mosaic GPU.
 
-Unlike XLA, its launcher takes the first ptxas on PATH, then that of a system's CUDA toolkit, and only then the wheel's.
+Unlike XLA, their launchers take the first ptxas on PATH, then that of a system's CUDA toolkit, and only then the wheel's.
 """
 
 import os
@@ -29,17 +29,17 @@ def version() -> tuple[int, ...] | None:
     return tuple(map(int, found.groups())) if found else None
 
 
-def select() -> None:
-    """Makes the wheel's ptxas the first on PATH.
-
-    Raises:
-      NotImplementedError: there is no such wheel, and the ptxas on PATH is too old.
-    """
+def check_version() -> None:
+    """Raises NotImplementedError if that ptxas is too old for the Triton kernels."""
     path, found = find(), version()
     if found and found < MIN_VERSION:
         raise NotImplementedError(
             f"the Triton kernels need the ptxas of CUDA {MIN_VERSION[0]}, and {path} is from CUDA {found[0]}.{found[1]}. "
             'To use them, install "jax[cuda13]".'
         )
-    if path and path != shutil.which("ptxas"):
+
+
+def prefer_wheel() -> None:
+    """Makes the wheel's ptxas the first on PATH, if there is one."""
+    if (path := find()) and path != shutil.which("ptxas"):
         os.environ["PATH"] = os.pathsep.join([os.path.dirname(path), *os.get_exec_path()])

@@ -215,5 +215,6 @@ def _import_patched_jax_triton() -> Any:
         _compat.patch_lowering(library, _OPTIONS)
     else:
         _compat.patch_dce_rule(library)
-    _ptxas.select()
+    _ptxas.check_version()
+    _ptxas.prefer_wheel()
     return jax_triton

@@ -8,7 +8,7 @@ from typing import Any
 
 import jax
 
-from pallas_kernels import _dispatch, _triton
+from pallas_kernels import _dispatch, _samples, _triton
 from pallas_kernels._compress import reference
 
 
@@ -16,7 +16,7 @@ def _dispatch_pass(
     name: str, *arrays: jax.Array, implementation: str | None, interpret: bool = False, **static: Any
 ) -> Any:
     def kernel(*arrays: jax.Array, **options: Any) -> Any:
-        launch = functools.partial(_triton.lazy_kernel("_compress", name), **static, **options)
+        launch = functools.partial(_triton.lazy_kernel("_compress", name), **static | options)
         # jax-triton has no rule for vmap.
         return jax.custom_batching.sequential_vmap(lambda *x: launch(*x))(*arrays)
 
@@ -26,6 +26,7 @@ def _dispatch_pass(
         *arrays,
         reference=plain,
         kernels={"triton": kernel},
+        sample=functools.partial(_samples.compress, name, **static),
         implementation=implementation,
         interpret=interpret,
     )

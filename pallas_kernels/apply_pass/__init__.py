@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, no_kernel
 from pallas_kernels.apply_pass import pallas, reference
 from pallas_kernels.apply_pass.reference import MAX_AGE, Scalars
@@ -171,7 +171,9 @@ def apply_pass(
         "apply_pass",
         *arrays,
         *after,
-        **_dispatch.bind_implementations(reference.update, pallas.update, "apply_pass", **options),
+        **_dispatch.bind_implementations(
+            reference.update, pallas.update, "apply_pass", _samples.apply_pass, **options
+        ),
         implementation=implementation,
         unsupported=no_kernel(rows, theta.dtype, g.dtype, total.dtype, dtype, allowed=DTYPES)
         or (None if rows.kept else "no entries are kept"),

@@ -9,7 +9,7 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
 from pallas_kernels.bits import mosaic, pallas
 from pallas_kernels.bits.reference import bit_at, num_words, ones_mask, pack, popcount, unpack
@@ -80,6 +80,7 @@ def unpack_rows(
         reference=functools.partial(unpack, size=size),
         kernels={"pallas": functools.partial(pallas.unpack, size=size, block=block)},
         mosaic=functools.partial(mosaic.unpack, size=size),
+        sample=_samples.unpack,
         implementation=implementation,
         unsupported=no_kernel(Rows(entries, block), allowed=()),
         interpret=interpret,

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_words, no_kernel
 from pallas_kernels.compact import mosaic, pallas, reference
 
@@ -21,7 +21,8 @@ def _bind_implementations(name: str, rows: Rows) -> dict[str, Any]:
     plain, kernel, newer = (
         functools.partial(getattr(x, name), rows=rows) for x in (reference, pallas, mosaic)
     )
-    return {"reference": plain, "kernels": {"pallas": kernel}, "mosaic": newer}
+    sample = functools.partial(_samples.compaction, name, rows=rows)
+    return {"reference": plain, "kernels": {"pallas": kernel}, "mosaic": newer, "sample": sample}
 
 
 def compact_rows(

@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from pallas_kernels import _dispatch, _triton
+from pallas_kernels import _dispatch, _samples, _triton
 from pallas_kernels.low_rank import reference
 from pallas_kernels.low_rank.reference import Coded
 
@@ -38,9 +38,12 @@ def _dispatch_pass(
     name: str, arrays: tuple[Any, ...], static: dict[str, int], **choice: Any
 ) -> tuple[jax.Array, ...]:
     def kernel(*arrays: Any, **options: Any) -> Any:
-        twin = functools.partial(_triton.lazy_kernel("low_rank", name), **static, **options)
+        twin = functools.partial(_triton.lazy_kernel("low_rank", name), **static | options)
         # jax-triton has no rule for vmap.
         return jax.custom_batching.sequential_vmap(lambda *x: twin(*x))(*arrays)
 
     plain = functools.partial(getattr(reference, name), **static)
-    return _dispatch.run(f"{name}_tiles", *arrays, reference=plain, kernels={"triton": kernel}, **choice)
+    sample = functools.partial(_samples.low_rank, **static)
+    return _dispatch.run(
+        f"{name}_tiles", *arrays, reference=plain, kernels={"triton": kernel}, sample=sample, **choice
+    )

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, no_kernel
 from pallas_kernels.moment_pass import pallas, reference
 from pallas_kernels.moment_pass.reference import semi_updated
@@ -103,7 +103,9 @@ def moment_pass(
     out = _dispatch.run(
         "moment_pass",
         *arrays,
-        **_dispatch.bind_implementations(reference.payload, pallas.payload, "moment_pass", **options),
+        **_dispatch.bind_implementations(
+            reference.payload, pallas.payload, "moment_pass", _samples.moment_pass, **options
+        ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if rows.kept else "no entries are kept"),
         interpret=interpret,
@@ -167,7 +169,9 @@ def select_moment(
         rates,
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
-        **_dispatch.bind_implementations(reference.select, pallas.select, "moment_pass", **options),
+        **_dispatch.bind_implementations(
+            reference.select, pallas.select, "moment_pass", _samples.select_moment, **options
+        ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if num_rows else "there are no rows"),
         interpret=interpret,

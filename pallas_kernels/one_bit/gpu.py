@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
-from _scape_common.mesh.shared_map import on_own_device
+from _scape_common.mesh.shared_map import is_batched, on_own_device
 from _scape_common.typing import Scalar
-from pallas_kernels import _dispatch, _pallas, _triton, touched
+from pallas_kernels import _dispatch, _pallas, _samples, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
 from pallas_kernels.one_bit import pallas, reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
@@ -30,14 +30,14 @@ def no_kernel(row: int, size: int = 1, k: int = 32) -> str | None:
 
 def survey(g: jax.Array, *, finite: bool = False, **choice: Any) -> tuple[jax.Array, jax.Array]:
     """Returns the norm of `g` and the flags of its nonzero rows and columns, reading it once."""
-    _, rows, columns = shape = touched.as_matrices(g.shape)
 
-    def plain(g):
+    def plain(g, finite):
         x = g.astype(jnp.float32)
         return jnp.sqrt(jnp.sum(x * x)), touched.flags_of(_zero_nonfinite(x, finite))
 
     def by_kernel(kernel, g):
-        squares, row_flags, column_flags = kernel(g.reshape(shape), finite=finite)
+        _, rows, columns = shape = touched.as_matrices(g.shape)
+        squares, row_flags, column_flags = kernel(g.reshape(shape))
         norm, grid = jnp.sqrt(jnp.sum(squares)), tiles_of(*shape)[:3]
         if rows == 1:
             return norm, row_flags.any()[None]
@@ -46,7 +46,7 @@ def survey(g: jax.Array, *, finite: bool = False, **choice: Any) -> tuple[jax.Ar
         return norm, jnp.concatenate([row_flags.reshape(-1), column_flags.reshape(-1)])
 
     return _dispatch_pass(
-        "survey", plain, by_kernel, [_as_kernel_dtype(g)], no_kernel(MIN_ROW, g.size), choice
+        "survey", plain, by_kernel, [_as_kernel_dtype(g)], no_kernel(MIN_ROW, g.size), choice, finite=finite
     )
 
 
@@ -67,16 +67,15 @@ def encode(
     if rows != -(-g.size // row):
         raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
 
-    def plain(residual, g, rates, step):
+    def plain(residual, g, rates, step, k, finite):
         x = _zero_nonfinite(g.astype(jnp.float32), finite)
         return reference.encode(residual, x, rates[0], rates[1], step[0], step[1] != 0, k=k, with_first=True)
 
-    def by_kernel(kernel, *args):
-        return tuple(x.reshape(rows, -1) for x in kernel(*args, k=k, finite=finite))
-
     arrays = [jnp.asarray(residual, jnp.float32), _as_kernel_dtype(g).reshape(-1)]
     arrays += [_pack_pair(factor, decay, jnp.float32), _step_scalars(count, ok, row // k)]
-    return _dispatch_pass("encode", plain, by_kernel, arrays, no_kernel(row, residual.size, k), choice)
+    return _dispatch_pass(
+        "encode", plain, _by_rows, arrays, no_kernel(row, residual.size, k), choice, k=k, finite=finite
+    )
 
 
 def combine(
@@ -96,13 +95,10 @@ def combine(
     def plain(m, messages, rates, step):
         return reference.combine(m, messages, rates[0], rates[1], step[0], step[1] != 0, with_first=True)
 
-    def by_kernel(kernel, *args):
-        return tuple(x.reshape(rows, -1) for x in kernel(*args))
-
     arrays = [jnp.asarray(m, jnp.float32), jnp.asarray(messages, jnp.uint32)]
     arrays += [_pack_pair(decay, momentum, jnp.float32), _step_scalars(count, ok, row // k)]
     return _dispatch_pass(
-        "combine", plain, by_kernel, arrays, no_kernel(row, max(m.size, messages.size), k), choice
+        "combine", plain, _by_rows, arrays, no_kernel(row, max(m.size, messages.size), k), choice
     )
 
 
@@ -110,16 +106,20 @@ def decode(message: jax.Array, count: Scalar, *, row: int, **choice: Any) -> jax
     """Decodes a message to update signs. The kernel writes two bits per entry, which XLA unpacks in their consumer."""
     rows, k = len(message), 32 * (message.shape[1] - 1)
 
-    def plain(message, step):
+    def plain(message, step, row):
         return reference.decode(message, step[0], row=row, with_first=True)
 
     def by_kernel(kernel, *args):
-        (words,) = kernel(*args, row=row)
+        (words,) = kernel(*args)
         to_top = 30 - 2 * jnp.arange(SIGNS_A_WORD, dtype=jnp.int32)
-        return (words[:, None] << to_top[None, :] >> 30).astype(jnp.int8).reshape(rows, row)
+        return (words[:, None] << to_top[None, :] >> 30).astype(jnp.int8).reshape(-1, row)
 
     arrays = [jnp.asarray(message, jnp.uint32), _step_scalars(count, True, row // k)]
-    return _dispatch_pass("decode", plain, by_kernel, arrays, no_kernel(row, rows * row, k), choice)
+    return _dispatch_pass("decode", plain, by_kernel, arrays, no_kernel(row, rows * row, k), choice, row=row)
+
+
+def _by_rows(kernel: Callable[..., Any], buffer: jax.Array, *others: jax.Array) -> tuple[jax.Array, ...]:
+    return tuple(x.reshape(len(buffer), -1) for x in kernel(buffer, *others))
 
 
 def _as_kernel_dtype(g: jax.Array) -> jax.Array:
@@ -145,11 +145,13 @@ def _dispatch_pass(
     arrays: list[jax.Array],
     unsupported: str | None,
     choice: dict[str, Any],
+    **static: Any,
 ) -> Any:
     """Runs the Pallas or Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives."""
+    plain, batched = functools.partial(plain, **static), is_batched()
 
     def wrap(kernel: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *args, **options: by_kernel(functools.partial(kernel, **options), *args)
+        return lambda *args, **options: by_kernel(functools.partial(kernel, **static | options), *args)
 
     @jax.custom_jvp
     def dispatch(*args: jax.Array) -> Any:
@@ -161,6 +163,7 @@ def _dispatch_pass(
                 "pallas": wrap(getattr(pallas, name)),
                 "triton": wrap(_triton.lazy_kernel("one_bit", name)),
             },
+            sample=lambda *x: _samples.one_bit(name, *x, **static)._replace(is_batched=batched),
             unsupported=unsupported,
             plain_if_divided=True,
             **choice,

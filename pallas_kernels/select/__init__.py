@@ -8,7 +8,7 @@ import numbers
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import _dispatch
+from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
 from pallas_kernels.select import pallas
 from pallas_kernels.select.reference import select, select_words
@@ -80,7 +80,9 @@ def select_rows(
         "select_rows",
         x.reshape(-1),
         *window,
-        **_dispatch.bind_implementations(select_words, pallas.select, "select", **options),
+        **_dispatch.bind_implementations(
+            select_words, pallas.select, "select", _samples.select_rows, **options
+        ),
         implementation=implementation,
         unsupported=unsupported,
         interpret=interpret,

@@ -1,0 +1,137 @@
+"""Compares a kernel with its reference on this process's GPUs, and caches the verdict on disk."""
+
+import concurrent.futures
+import contextlib
+import functools
+import hashlib
+import importlib.metadata
+import json
+import os
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from pallas_kernels import _ptxas
+from pallas_kernels._native import cache_folder
+from pallas_kernels._samples import Sample
+
+Function = Callable[..., Any]
+
+# Relative to an entry's size plus the mean size. In float32 it admits any order of summation, but no product in plain TF32.
+_TOLERANCE = 1e-4
+_PACKAGES = ("jax", "jaxlib", "jax-cuda13-pjrt", "jax-cuda12-pjrt", "jax-triton", "triton")
+
+
+def find_fault(name: str, kernel: Function, reference: Function, sample: Sample) -> str | None:
+    """Returns what is wrong with a kernel on some model of GPU in this process, or None if it is right on all.
+
+    Raises:
+      RuntimeError: the kernel has left the GPU unusable for this process.
+    """
+    cards = {device.device_kind: device for device in reversed(jax.local_devices())}
+    # A new thread is outside the caller's trace, mesh and other contexts.
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:
+        faults = thread.map(lambda card: _cached_fault(name, kernel, reference, sample, card), cards.values())
+        return next(filter(None, faults), None)
+
+
+def _cached_fault(name: str, kernel: Function, reference: Function, sample: Sample, card: Any) -> str | None:
+    subject = f"{name} on the {card.device_kind}"
+    key = repr((subject, str(sample), jax.config.values["jax_enable_x64"], _versions()))
+    file = cache_folder() / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
+    try:
+        fault = json.loads(file.read_text())["fault"]
+    except (OSError, ValueError, LookupError, TypeError):  # no verdict yet, or a damaged one
+        try:
+            fault = _mismatch(_run(kernel, sample, card), _run(reference, sample, _host_or(card)))
+        except Exception as error:
+            fault = f"failed with {type(error).__name__}: {' '.join(str(error).split())[:400].rstrip('.')}"
+            if _still_works(card):
+                return (
+                    f"{subject} {fault}"  # not cached, since its cause may be a full disk or a missing file
+                )
+            advice = (
+                "Start again, and the default will be" if _store(file, fault) else "implementation='xla' is"
+            )
+            raise RuntimeError(
+                f"{subject} {fault}. This process can no longer use the GPU. {advice} plain JAX."
+            ) from error
+        if not _store(file, fault):
+            return fault and f"{subject} {fault}"
+    return fault and f"{subject} {fault} (delete {file} to check it again)"
+
+
+def _store(file: Path, fault: str | None) -> bool:
+    """Writes a verdict atomically, and returns False if the cache is not writable."""
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        partial = file.with_suffix(f".{uuid.uuid4().hex}")
+        partial.write_text(json.dumps({"fault": fault}))
+        partial.replace(file)
+    except OSError:
+        return False
+    return True
+
+
+@functools.cache
+def _versions() -> str:
+    """Hashes the sources of the kernels and the versions of all that compiles and launches them."""
+    found: list[Any] = [file.read_bytes() for file in sorted(Path(__file__).parent.rglob("*.py"))]
+    for package in _PACKAGES:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found.append((package, importlib.metadata.version(package)))
+    with contextlib.suppress(OSError):
+        found.append(Path("/proc/driver/nvidia/version").read_bytes())
+    return hashlib.sha256(repr((found, _ptxas.version(), os.environ.get("XLA_FLAGS"))).encode()).hexdigest()
+
+
+def _host_or(card: Any) -> Any:
+    """Prefers the CPU for the reference, since it shares neither compiler nor driver with the kernel."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:  # as with JAX_PLATFORMS=cuda
+        return card
+
+
+def _run(function: Function, sample: Sample, device: Any) -> dict[str, np.ndarray]:
+    """Calls a function as a training step does, in `jit` and `shard_map`. Returns its outputs, and its inputs after it."""
+    mesh = jax.sharding.Mesh(np.array([device]), ("worker",))
+    bound: Function = functools.partial(function, **sample.options)
+    values = list(sample.arrays)
+    if sample.is_batched:  # two workers, whose data have their rows in another order
+        bound, values = jax.vmap(bound), [np.stack([x, x[::-1] if x.size > 2 else x]) for x in values]
+    mapped = jax.shard_map(bound, mesh=mesh, in_specs=jax.P(), out_specs=jax.P(), check_vma=False)
+    with jax.debug_nans(False), jax.debug_infs(False), jax.disable_jit(False), jax.transfer_guard("allow"):
+        inputs = jax.device_put(values, jax.NamedSharding(mesh, jax.P()))
+        arrays = {"output": jax.tree.leaves(jax.jit(mapped)(*inputs)), "input": inputs}
+        return {f"{kind} {i}": np.asarray(x) for kind in arrays for i, x in enumerate(arrays[kind])}
+
+
+def _mismatch(results: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -> str | None:
+    for (name, got), want in zip(results.items(), expected.values(), strict=True):
+        if (got.shape, got.dtype) != (want.shape, want.dtype):
+            return f"gives {got.dtype} {got.shape} as {name}, and plain JAX {want.dtype} {want.shape}"
+        if jnp.issubdtype(want.dtype, jnp.floating):
+            tolerance = max(_TOLERANCE, float(jnp.finfo(want.dtype).eps))
+            got, want = got.astype(np.float32), want.astype(np.float32)
+            mean = np.abs(want[np.isfinite(want)]).sum() / max(want.size, 1)
+            is_right = np.isclose(got, want, tolerance, tolerance * mean, equal_nan=True)
+        else:
+            is_right = got == want
+        if not is_right.all():
+            return f"differs from plain JAX in {np.sum(~is_right)} of {want.size} entries of {name}"
+    return None
+
+
+def _still_works(card: Any) -> bool:
+    """Returns whether the GPU still computes, which it does not after an illegal memory access."""
+    try:
+        _run(jnp.negative, Sample([np.ones(1, np.float32)], {}), card)
+    except Exception as error:
+        return "RESOURCE_EXHAUSTED" in str(error)
+    return True
