@@ -4,12 +4,15 @@ import functools
 import json
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from pallas_kernels import _compat, _compress
 from pallas_kernels._arg_specs import Call, Leaf
+from pallas_kernels._compress import arg_specs as strip_specs
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MIN_BLOCK
 from pallas_kernels.apply_pass import arg_specs as apply_specs
 from pallas_kernels.one_bit import arg_specs as bits_specs
@@ -33,12 +36,23 @@ def calls(block: int) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
             yield gpu.combine, bits_specs._combine_call(leaf), (0,)
 
 
-def main(language: str) -> None:
+def calls_of_compress() -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
+    for name in strip_specs.PROJECT:
+        yield _compress.project, strip_specs.PROJECT[name], (1,)
+        yield _compress.subtract_sent, strip_specs.SUBTRACT_SENT[name], (0,)
+
+
+def main(language: str, capability: str = "") -> None:
+    """With a capability, such as 89, it takes the kernels of compress, whose layouts follow the tensor cores."""
     deviceless.record_jax_triton()
     mesh = Mesh(np.array(deviceless.devices(1)), ("one",))
     whole = NamedSharding(mesh, PartitionSpec())
-    for block in BLOCKS:
-        for function, call, donated in calls(block):
+    groups = {block: calls(block) for block in BLOCKS}
+    if capability:
+        groups = {None: calls_of_compress()}
+        mock.patch.object(_compat, "assumed_capability", return_value=int(capability)).start()
+    for block, group in groups.items():
+        for function, call, donated in group:
             bound = functools.partial(function, **call.static, implementation=language)
             arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=whole) for a in call.arrays]
             deviceless.compile_on(mesh, jax.jit(bound, donate_argnums=donated), *arrays, spills=True)

@@ -42,7 +42,9 @@ __all__ = [
 # Fails the compilation of a kernel that does not fit into its registers.
 NO_SPILLS = {"xla_gpu_fail_ptx_compilation_on_register_spilling": True}
 # The project's kernels that get a buffer to write into. XLA's own fusions are not looked at for races.
-_IN_PLACE = re.compile(r"apply_pass|moment_pass|select_moment|\w+_rows|encode_bits|combine_bits")
+_IN_PLACE = re.compile(
+    r"apply_pass|moment_pass|select_moment|\w+_rows|encode_bits|combine_bits|project_strips|decode_strips"
+)
 _PTXAS_LINES = {
     "registers": r"Used (\d+) registers",
     "spill_stores": r"(\d+) bytes spill stores",

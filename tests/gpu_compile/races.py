@@ -1,8 +1,8 @@
 """Finds data races in the PTX of a kernel that writes in place, which no interpreter shows: it runs a program as one thread.
 
 The kernel's integer arithmetic is carried out for all threads of its first programs, with 0 for what is read from memory.
-Each instruction counts once, whatever the branches. A byte that one warp reads and another writes is a race, unless both
-belong to one program and a barrier lies between.
+Each instruction counts once, whatever the branches, so a loop has only its first iteration. A byte that one warp reads and
+another writes is a race, unless both belong to one program and a barrier lies between.
 """
 
 import operator
@@ -23,6 +23,37 @@ _OPERATIONS = {
 }  # fmt: skip
 _COMPARISONS = {name: getattr(operator, name) for name in ("eq", "ne", "lt", "le", "gt", "ge")}
 _INSTRUCTION = re.compile(r"(?:^|(?<=;))\s*(?:@(!?%p\d+)\s+)?([a-z][\w.:]*)([^;\n]*);", re.MULTILINE)
+
+
+def _high_half(kind: str, a: np.ndarray, b: np.ndarray, addend=0) -> np.ndarray:
+    """mul.hi and mad.hi, by which a compiler divides by a constant."""
+    bits = int(kind[1:])
+    lowest = -(1 << bits - 1) if kind[0] == "s" else 0
+    a, b = ((x.astype(object) - lowest) % (1 << bits) + lowest for x in (a, b))
+    return (a * b >> bits).astype(np.int64) + addend
+
+
+def _in_order_of_execution(ptx: str) -> list[tuple[str, str, str]]:
+    """The instructions, with their blocks in reverse postorder. In the text, a rotated loop's end precedes its start."""
+    parts = re.split(r"^(\$L__BB\w+):", ptx, flags=re.MULTILINE)
+    labels, blocks = ["entry", *parts[1::2]], [_INSTRUCTION.findall(x) for x in parts[::2]]
+    seen, ordered = set(), []
+
+    def visit(i: int) -> None:
+        if i in seen or i == len(blocks):
+            return
+        seen.add(i)
+        for _, instruction, target in blocks[i]:
+            if instruction.startswith("bra"):
+                visit(labels.index(target.strip()))
+        if not any(
+            not guard and instruction.startswith(("bra", "ret")) for guard, instruction, _ in blocks[i]
+        ):
+            visit(i + 1)
+        ordered[:0] = blocks[i]
+
+    visit(0)
+    return ordered
 
 
 class _Threads:
@@ -53,9 +84,9 @@ class _Threads:
         elif words[0] == "setp" and is_integer and is_known:
             holds = _COMPARISONS[words[1]](*values[:2]).astype(int)
             self.known[result] = _OPERATIONS[words[2]](holds, values[2]) if values[2:] else holds
-        elif words[0] in _OPERATIONS and is_integer and "hi" not in words:
+        elif words[0] in _OPERATIONS and is_integer:
             if is_known or "pred" not in words or words[0] not in ("xor", "not"):
-                value = _OPERATIONS[words[0]](*values)
+                value = _high_half(words[-1], *values) if "hi" in words else _OPERATIONS[words[0]](*values)
                 (self.known if is_known else self.guessed)[result] = value & 1 if "pred" in words else value
 
 
@@ -63,7 +94,7 @@ def races(ptx: str) -> int:
     """The number of bytes that are raced for."""
     threads = _Threads(int(re.search(r"\.(?:req|max)ntid (\d+)", ptx)[1]))
     barriers, accesses = 0, {"ld": defaultdict(set), "st": defaultdict(set)}
-    for guard, instruction, operands in _INSTRUCTION.findall(ptx):
+    for guard, instruction, operands in _in_order_of_execution(ptx):
         words = re.sub(r"::\w+", "", instruction).split(".")
         if words[0] in ("bar", "barrier") and "warp" not in words:
             barriers += 1

@@ -6,6 +6,7 @@
 import pytest
 
 from tests.gpu_compile import compile_kernels, deviceless
+from tests.gpu_compile.races import PROGRAMS, races
 from tests.helpers import long
 
 pytestmark = long
@@ -51,6 +52,26 @@ def test_no_warp_overwrites_what_another_has_yet_to_read(language):
         "combine_bits",
     }
     assert not [x for x in reports if x["races"]]
+
+
+@pytest.mark.parametrize("capability", ["89", "90", "100"])
+def test_compress_overwrites_its_residual_without_a_race(capability):
+    reports = deviceless.run("tests.gpu_compile.compile_in_place", "triton", capability)
+    assert [(x["kernel"], x["races"]) for x in reports] == [("project_strips", 0), ("decode_strips", 0)] * 4
+
+
+def test_a_race_is_found_in_a_rotated_loop():
+    """Thread t reads entry t / 3 and writes entry t."""
+    ptx = """.reqntid 64
+        ld.param.b64 %rd1, [kernel_param_0]; mov.u32 %r1, %ctaid.x; mad.wide.u32 %rd2, %r1, 256, %rd1; bra.uni $L__BB0_2;
+$L__BB0_1:
+        mad.wide.u32 %rd4, %r2, 4, %rd2; st.global.b32 [%rd4], %r5; @%p1 bra $L__BB0_2; ret;
+$L__BB0_2:
+        mov.u32 %r2, %tid.x; mul.hi.u32 %r3, %r2, -1431655765; shr.u32 %r4, %r3, 1;
+        mad.wide.u32 %rd3, %r4, 4, %rd2; ld.global.b32 %r5, [%rd3]; bar.sync 0; bra.uni $L__BB0_1;
+    """
+    assert races(ptx) == 0
+    assert races(ptx.replace("bar.sync 0;", "")) == PROGRAMS * 4 * len(range(32 // 3, 63 // 3 + 1))
 
 
 @pytest.mark.parametrize("op", compile_kernels.SHARDED)
