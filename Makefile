@@ -32,7 +32,7 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 	{ command -v "$$p"; break; }; done)
 # What its API could break: the optimizers' contract, types under shard_map, the kernels, the code of the README, and
 # the private names that hosts and the checks of a user's step need.
-NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py \
+NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py tests/pallas_kernels/test_verify.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
 	tests/scape_jax/test_shared_devices.py::test_sharing_options_match_separate_devices \
 	tests/scape_jax/test_gradient_audit.py::test_reading_gradients_warns_even_after_the_update \
@@ -46,13 +46,14 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo test test-all test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
 	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (five minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
+	@echo "make test-gpu-stub  run the README's script and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
@@ -85,11 +86,16 @@ test: $(VENV)/.installed-test
 
 test-all: ecosystem gpu-compile s3-server tunix sphinx
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
-	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-oldest test-newest test-libraries CHOICE=)
+	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-gpu-stub test-oldest test-newest test-libraries CHOICE=)
 
 test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
 	$(if $(NEXT_PYTHON),$(MAKE) test VENV=.venv-next PYTHON="$(NEXT_PYTHON)" TESTS="$(NEXT_TESTS)")
+
+# On JAX 0.12 wherever there is a Python for it. With CHOICE= it runs all tests on the stub, as test-all does on the first line.
+STUB_TESTS = $(if $(CHOICE),tests/gpu_stub/test_first_run.py,tests/gpu_stub)
+test-gpu-stub:
+	$(MAKE) gpu-compile test $(if $(NEXT_PYTHON),VENV=.venv-next PYTHON="$(NEXT_PYTHON)") TESTS="$(STUB_TESTS)" CHOICE=
 
 # What a user gets today: the newest versions that pyproject.toml admits, not the pinned ones. It runs in the environment's
 # folder, so that the installed package is imported.
@@ -123,7 +129,7 @@ test-oldest:
 
 # The libraries beside a user's JAX: pip must leave all that is there as it is, and add three packages at most. The tests run
 # from a copy, so that they import what was installed; those that need Flax or the trainer are skipped. Last, the newest
-# GPU compiler gets the kernels.
+# GPU compiler gets the kernels, and the stub driver launches them.
 JAX ?= jax
 LIBRARY_PIP = .venv-libraries/bin/python -m pip --disable-pip-version-check --no-input
 LIBRARY_TESTS ?= -m "not long" tests/scape_jax tests/gasloc_jax
@@ -141,7 +147,7 @@ test-libraries:
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/pallas_kernels/test_mosaic.py
 	export GPU_COMPILE_DIR=.venv-libraries/gpu && \
 		$(MAKE) gpu-compile -o .venv-libraries/.installed-test VENV=.venv-libraries PIP_INSTALL="$(LIBRARY_PIP) install --quiet" && \
-		$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/gpu_compile/test_cards.py
+		$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/gpu_compile/test_cards.py tests/gpu_stub/test_kernels.py
 	rm -rf .venv-libraries
 
 # The hook needs only torch, which would slow down mypy and every test process in the main environment. See `ecosystem` for

@@ -36,6 +36,8 @@ TOLERANCES = {
     "params": Tolerance(1e-5, 1e-6),
     # losses and gradients of a whole model in float32: thousands of operations in another order
     "model": Tolerance(1e-4, 1e-5),
+    # the losses of a few steps on a GPU, whose products are in TF32 (10 bits of mantissa), against those on a CPU
+    "loss on a GPU": Tolerance(0.0, 2e-3),
     # values rounded to bfloat16 (8 bits of mantissa) on the way, once
     "bf16": Tolerance(8e-3, 1e-4),
     # optimizer steps whose payload is rounded to bfloat16 in every exchange

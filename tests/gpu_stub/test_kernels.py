@@ -1,0 +1,59 @@
+"""Every compiled kernel gets the buffers of its signature, stays inside them, and computes what plain JAX does."""
+
+import pytest
+
+from pallas_kernels import _pallas
+from scripts.gpu._calls import OPS
+from tests.gpu_compile import deviceless
+from tests.gpu_compile.test_cards import IN_MOSAIC
+from tests.gpu_stub.log import pointer_fault
+from tests.helpers import long
+
+
+@long
+@pytest.mark.parametrize("capability", [90, 89])  # the two kinds of tensor core instructions
+def test_every_kernel_equals_its_reference(machine, capability):
+    if not _pallas.has_backend():
+        pytest.skip("this JAX has other kernels")
+    machine.capability = capability
+    output = machine.run("-m", "tests.gpu_stub.kernels_process", "pallas,triton")
+    assert {line.split()[0] for line in output.splitlines() if line.endswith(" equal")} == set(OPS)
+    assert machine.log().kernels_in_training() == {x["kernel"] for x in machine.log().of("signature")}
+
+
+@long
+def test_the_kernels_of_the_newest_jax(machine):
+    if _pallas.has_backend():
+        pytest.skip("Mosaic GPU needs JAX 0.12.2: make test-libraries")
+    machine.run("-m", "tests.gpu_stub.kernels_process", "pallas", *IN_MOSAIC)
+    assert machine.log().kernels_in_training() == set(IN_MOSAIC)
+    if not deviceless.has_own_plugin():
+        pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")
+    machine.run("-m", "tests.gpu_stub.kernels_process", "triton")
+
+
+@long
+def test_triton_writes_ages_in_place_beside_a_new_update(machine):
+    if not deviceless.has_own_plugin():
+        pytest.skip("the kernels in Triton need the GPU compiler of this very JAX")
+    machine.devices = 2
+    machine.run("-m", "tests.gpu_stub.chain_process", "triton")
+    assert "apply_pass" in machine.log().kernels_in_training()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fault"),
+    [
+        ([(100, 8, 0), (200, 16, 16), (300, 0, 4), (0, 0, 0)], None),
+        ([(100, 8, 0), (200, 0, 0), (200, 16, 16), (300, 0, 4)], None),
+        ([(100, 8, 0), (400, 0, 0), (200, 16, 16), (300, 0, 4)], "not in the place"),
+        ([(100, 8, 0), (200, 16, 16), (200, 0, 4)], "output 0 overlaps output 1"),
+        ([(100, 8, 0), (200, 16, 16), (300, 0, 8)], "output 1 has 4 bytes"),
+        ([(100, 8, 4), (200, 16, 16), (300, 0, 4)], "operand 0 is written"),
+        ([(100, 8, 0), (200, 16, 16)], "2 pointers"),
+    ],
+)
+def test_the_check_of_pointers_sees_each_fault(arguments, fault):
+    signature = {"language": "triton", "programs": 3, "operands": [8], "outputs": [16, 4], "in_place": [0]}
+    found = pointer_fault(signature, {"blocks": 3, "arguments": arguments})
+    assert fault in found if fault else found is None

@@ -1,0 +1,105 @@
+"""The trainer's layouts and methods on stub GPUs reach the losses of a CPU, and send the bytes that `traffic` counts."""
+
+import json
+import re
+
+import pytest
+
+from gasloc_jax.swarm._access import free_address
+from tests.gpu_stub.stub import COMPRESS, ONEBIT, ROOT, SCAPE
+from tests.helpers import assert_close, long
+
+pytestmark = long
+TINY = (
+    "train --config tiny --model.n_layers 1 --model.dtype float32 --model.attention xla --run.steps 4 --log.every 1 "
+    "--eval.final_batches 1 --data.length 16 --mesh.data 2"
+)
+TWO_BITS = "--optimizer.name adamw --optimizer.bits 2"
+GASLOC = "--outer.name gasloc --outer.local_steps 2 --run.steps 6"
+# Name -> devices, flags, and the kernels that must run.
+RUNS = {
+    "FSDP": (
+        4,
+        "--mesh.fsdp 2 --optimizer.block_size 1024 --optimizer.codec index",
+        SCAPE | {"index_rows", "mask_rows"},
+    ),
+    "tensor parallelism": (4, f"--mesh.tensor 2 {TWO_BITS}", COMPRESS),
+    "overlap": (2, f"{TWO_BITS} --optimizer.overlap True", COMPRESS),
+    "onebit": (2, "--optimizer.name onebit --optimizer.density 1", ONEBIT),
+    "onebit on one device": (
+        1,
+        "--optimizer.name onebit --mesh.workers_per_device 2 --optimizer.density 0.25",
+        ONEBIT,
+    ),
+    "sharded SCAPE": (2, "--optimizer.sharded True", set()),
+    "SCAPE with offload": (2, "--optimizer.offload on --optimizer.implementation triton", SCAPE),
+    "GASLoC with delay and offload": (
+        4,
+        f"{GASLOC} --mesh.worker 4 --mesh.data 1 --optimizer.name adamw --outer.delay 1 --optimizer.offload on "
+        "--outer.payload_dtype int8",
+        set(),
+    ),
+}
+
+
+def metric(folder, name):
+    lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    return [line[name] for line in lines if name in line]
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_equals_that_on_a_cpu(machine, name):
+    machine.devices, flags, kernels = RUNS[name]
+    flags = f"{TINY} {flags}"
+    output = machine.run(
+        "-m", "tests.gpu_stub.trainer_process", *f"{flags} --mesh.platform gpu --run.folder gpu".split()
+    )
+    assert machine.log().kernels_in_training() == kernels
+    given, counted = map(int, re.findall(r"NCCL (\d+), traffic (\d+)", output)[-1])
+    assert given == counted and (given > 0) == (machine.devices > 1)
+    plain = re.sub(r"--optimizer\.(offload|implementation) \w+", "", flags)
+    machine.run_on_cpu("-m", "scape_gasloc", *f"{plain} --run.folder cpu".split())
+    for loss in ("loss", "validation_loss"):
+        assert_close(*(metric(machine.folder / run, loss) for run in ("gpu", "cpu")), "loss on a GPU")
+
+
+def test_two_hosts_train_and_resume_with_caches_on_separate_disks(machine):
+    for start in (
+        f"{TINY} --optimizer.name onebit --mesh.platform gpu --run.folder run",
+        "train --resume run --run.steps 5",
+    ):
+        flags = f"{start} --coordinator {str(free_address()).removeprefix('tcp/')} --processes 2 --process"
+        main = "import os; os.environ['JAX_COMPILATION_CACHE_DIR'] = 'disk%d'; import scape_gasloc.__main__ as m; m.main()"
+        for code, output in machine.run_all(
+            *(["-c", main % rank, *flags.split(), rank] for rank in range(2))
+        ):
+            assert code == 0, output
+    assert not machine.log().faults() and machine.log().kernels_in_training() == ONEBIT
+    assert len(losses := metric(machine.folder / "run", "loss")) == 5 and losses[-1] < losses[0]
+
+
+def test_two_members_of_a_swarm_exchange(machine):
+    flags = (
+        f"-m scape_gasloc {TINY} {GASLOC} --mesh.platform gpu --mesh.data 1 --optimizer.name adamw "
+        f"--outer.payload_dtype int8 --swarm.join {free_address()} --swarm.wait_for 2 --swarm.wait_secs 100 --swarm.adapt False"
+    )
+    for code, output in machine.run_all(*([*flags.split(), "--run.folder", name] for name in "ab")):
+        assert code == 0, output
+    assert not machine.log().faults()
+    for name in "ab":
+        first, *_, last = metric(machine.folder / name, "loss")
+        assert last < first and metric(machine.folder / name, "bytes_sent_total")[-1] > 0
+
+
+def test_llama500m_reaches_its_sparse_steps(machine):
+    """At full size the stub computes only the counters, and the last block of each kernel."""
+    machine.devices, machine.max_work = 4, 1 << 20
+    flags = (
+        "--config llama500m --mesh.data 4 --data.source stdlib --data.global_batch 8 --data.accumulate 1 --run.steps 6 "
+        "--optimizer.density_warmup_fraction 0.5 --log.every 1 --eval.final_batches 1 --run.folder run"
+    )
+    assert "513,590,784 parameters" in machine.run(ROOT / "scripts/pretrain.py", *flags.split())
+    log, (dense, *_, sparse) = machine.log(), metric(machine.folder / "run", "wire_bytes")
+    assert log.kernels_in_training() == SCAPE
+    last = {x["kind"]: x["bytes"] for x in log.of("nccl") if x["bytes"] > machine.max_work}
+    assert 1.5 * last["all-reduce"] + 3 * last["all-gather"] == sparse < dense / 8
