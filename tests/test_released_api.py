@@ -1,4 +1,4 @@
-"""The names, settings, scripts and flags of commits c301b51, 5ab42f5, 95c9835 and ea194f9 are still there."""
+"""The names, settings, scripts and flags of commits c301b51, 5ab42f5, 95c9835, ea194f9 and 0f28764 are still there."""
 
 import importlib
 import json
@@ -81,6 +81,8 @@ def test_released_settings_presets_and_commands_exist(kind: str):
         "gasloc_jax._round.worker_round.RoundState _round.local_step.InnerState _with_gossip.carried.GossipState",
         "gasloc_jax._gossip.graphs.Graph _gossip.topology.Topology _round.adapt.AdaptiveLocalSteps",
         "scape_jax._compress.transformation.CompressState _core.elastic.resize_workers _entry.make_method.make_method",
+        "scape_jax._core.overlap.OverlapState",
+        "gasloc_jax._with_gossip.state_args.GossipState",
         "scape_jax._step.train_step.TrainStep _step.on_parts.on_parts _step.value_and_grad.value_and_grad",
     ],
 )

@@ -51,6 +51,7 @@ LATER = {
     "5ab42f5": ("scape", "onebit", "lion", "spice", "member"),
     "95c9835": ("whitened-onebit", "whitened-scape", "muon-gossip", "chat"),
     "ea194f9": ("compress-adamw", "compress-muon", "picked-diloco"),
+    "0f28764": ("compress-overlap", "signs-diloco", "delayed-gossip"),
 }
 
 
@@ -71,7 +72,7 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     assert ended.returncode == 0, ended.stderr
     expected = json.loads((tmp_path / "expected.json").read_text())[name]
     summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
-    changed_rule = 0.02 if name.startswith("compress") else None
+    changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
     assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
 
 
