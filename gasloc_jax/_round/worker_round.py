@@ -17,9 +17,10 @@ from _scape_common.adapters.partition import Rest
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, named_leaves
 from _scape_common.typing import Batch, OptState, Params, PyTree, Scalar
 from gasloc_jax._checks import path_name
-from gasloc_jax._outer.base import OuterOptimizer, any_nonfinite, materialize_on_cpu
+from gasloc_jax._outer.base import OuterOptimizer, materialize_on_cpu
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.local_step import InnerState, LocalStep
+from gasloc_jax._round.recovery import reset_if_nonfinite, select_backups
 
 
 class RoundState(NamedTuple):
@@ -135,7 +136,7 @@ class WorkerRound:
             anchor, params = lax.optimization_barrier((anchor, params))
             anchor = jax.device_put(anchor, jax.memory.Space.Device)
 
-        params, inner, bad = reset_if_nonfinite(params, inner, anchor)
+        params, inner, bad = reset_if_nonfinite(params, inner, anchor, select_backups(state.inner))
 
         if self.drift_weight == "steps":
             weight = steps.astype(jnp.float32) / self.reference_steps
@@ -264,21 +265,9 @@ class WorkerRound:
         return jax.tree.map(lambda x, n: lax.dynamic_update_index_in_dim(x, n, index, 0), outer, new)
 
 
-def reset_if_nonfinite(params: Params, inner: OptState, anchor: Params) -> tuple[Any, Any, jax.Array]:
-    """Resets non-finite parameters to the anchor, and returns (parameters, inner state, 1 if they were reset)."""
-    bad = any_nonfinite(params)
-    # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise.
-    drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
-    return *lax.fori_loop(0, bad, drop, (params, inner)), bad
-
-
 def _target_weighted_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
     """Selects the metrics that are averaged by target weight, which are the loss and the auxiliary values."""
     return {name: x for name, x in metrics.items() if name in ("loss", "aux")}
-
-
-def _zero_where_nonfinite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0) if jnp.issubdtype(x.dtype, jnp.floating) else x
 
 
 def check_same_types(kind: str, before: PyTree, after: PyTree) -> None:

@@ -16,7 +16,7 @@ from _scape_common.adapters.model_state import per_worker_key, synchronize_state
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
-from gasloc_jax._round.worker_round import reset_if_nonfinite
+from gasloc_jax._round.recovery import reset_if_nonfinite
 from gasloc_jax._with_gossip.batch_args import array_spec
 
 
@@ -127,7 +127,7 @@ class WorkerAxisOps:
     def _make_reset(self, param_shardings: tuple[Any, ...], rest_shardings: tuple[Any, ...]) -> Any:
         def drop(*args: Any) -> Any:
             params, rest, anchor, skipped = drop_leading_axis(args)
-            params, rest, bad = reset_if_nonfinite(params, rest, anchor)
+            params, rest, bad = reset_if_nonfinite(params, rest, anchor, [None] * len(rest))
             return add_leading_axis((params, rest, skipped + bad))
 
         # Over the other axes it sees global arrays, so that all devices of a worker decide alike.

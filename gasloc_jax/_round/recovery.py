@@ -1,0 +1,60 @@
+"""Drops the round of a worker whose parameters are not finite.
+
+Its parameters return to the anchor, and EMA weights, statistics and other state to their values at the start of the round.
+An optimizer's moments restart from zero where they are not finite, which saves a copy of them.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from _scape_common.typing import Params, PyTree
+from gasloc_jax._outer.base import any_nonfinite
+
+_WEIGHT_FIELDS = ("ema", "z", "fast", "slow")  # of optax's EMA, schedule-free optimizers and lookahead
+
+
+def moment_flags(tree: PyTree, is_moment: bool = False) -> list[bool]:
+    """Returns for each leaf whether it is a moment, or similar state of an optimizer of optax or scape_jax."""
+    flags = []
+    for node in jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, tuple) and hasattr(x, "_fields")):
+        if not isinstance(node, tuple):
+            flags.append(is_moment)
+            continue
+        is_known = type(node).__module__.startswith(("optax.", "scape_jax."))
+        for field, child in node._asdict().items():  # type: ignore[attr-defined]
+            flags += moment_flags(child, is_known and field not in _WEIGHT_FIELDS)
+    return flags
+
+
+def select_backups(state: PyTree) -> list[Any]:
+    """Returns the leaves that a dropped round restores, with None in place of moments, counters and keys."""
+    pairs = zip(jax.tree.leaves(state), moment_flags(state), strict=True)
+    return [x if _is_floating(x) and not is_moment else None for x, is_moment in pairs]
+
+
+def reset_if_nonfinite(
+    params: Params, state: PyTree, anchor: Params, backups: list[Any]
+) -> tuple[Any, Any, jax.Array]:
+    """Returns (parameters, other state, 1 if they were reset), given that state's backups from the start of the round."""
+    bad, (leaves, treedef) = any_nonfinite(params), jax.tree.flatten(state)
+    moments = [x if old is None else None for x, old in zip(leaves, backups, strict=True)]
+    # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise.
+    drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
+    params, moments = lax.fori_loop(0, bad, drop, (params, moments))
+    # Outside that loop, XLA sees that frozen weights need no copy.
+    leaves = [
+        moment if old is None else jnp.where(bad > 0, old, x)
+        for x, old, moment in zip(leaves, backups, moments, strict=True)
+    ]
+    return params, treedef.unflatten(leaves), bad
+
+
+def _is_floating(x: jax.Array) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.floating)
+
+
+def _zero_where_nonfinite(x: jax.Array) -> jax.Array:
+    return jnp.where(jnp.isfinite(x), x, 0) if _is_floating(x) else x
