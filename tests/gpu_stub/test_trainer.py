@@ -15,7 +15,8 @@ TINY = (
     "--eval.final_batches 1 --data.length 16 --mesh.data 2"
 )
 TWO_BITS = "--optimizer.name adamw --optimizer.bits 2"
-GASLOC = "--outer.name gasloc --outer.local_steps 2 --run.steps 6"
+GASLOC = "--outer.name gasloc --outer.local_steps 2 --outer.payload_dtype int8 --run.steps 6 --mesh.data 1"
+GASLOC += " --optimizer.name adamw"
 # Name -> devices, flags, and the kernels that must run.
 RUNS = {
     "FSDP": (
@@ -33,12 +34,8 @@ RUNS = {
     ),
     "sharded SCAPE": (2, "--optimizer.sharded True", set()),
     "SCAPE with offload": (2, "--optimizer.offload on --optimizer.implementation triton", SCAPE),
-    "GASLoC with delay and offload": (
-        4,
-        f"{GASLOC} --mesh.worker 4 --mesh.data 1 --optimizer.name adamw --outer.delay 1 --optimizer.offload on "
-        "--outer.payload_dtype int8",
-        set(),
-    ),
+    "GASLoC with delay": (4, f"{GASLOC} --mesh.worker 4 --outer.delay 1", set()),
+    "GASLoC with offload": (2, f"{GASLOC} --mesh.worker 2 --optimizer.offload on", set()),
 }
 
 
@@ -80,8 +77,8 @@ def test_two_hosts_train_and_resume_with_caches_on_separate_disks(machine):
 
 def test_two_members_of_a_swarm_exchange(machine):
     flags = (
-        f"-m scape_gasloc {TINY} {GASLOC} --mesh.platform gpu --mesh.data 1 --optimizer.name adamw "
-        f"--outer.payload_dtype int8 --swarm.join {free_address()} --swarm.wait_for 2 --swarm.wait_secs 100 --swarm.adapt False"
+        f"-m scape_gasloc {TINY} {GASLOC} --mesh.platform gpu --swarm.join {free_address()} "
+        "--swarm.wait_for 2 --swarm.wait_secs 100 --swarm.adapt False"
     )
     for code, output in machine.run_all(*([*flags.split(), "--run.folder", name] for name in "ab")):
         assert code == 0, output
