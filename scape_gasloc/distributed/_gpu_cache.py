@@ -1,7 +1,7 @@
 """Disables JAX's compilation cache on GPUs unless every process finds what rank 0 stores in it.
 
 Only rank 0 writes the cache, and XLA shards autotuning over all ranks. So a rank that misses a program waits forever for
-the autotuning results of one that loaded it. Without sharded autotuning, replicas could pick algorithms that round differently.
+the autotuning results of one that loaded it. Without sharded autotuning, replicas could round differently.
 """
 
 import pathlib
