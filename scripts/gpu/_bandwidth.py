@@ -17,8 +17,10 @@ import numpy as np
 
 from pallas_kernels._arg_specs import Call
 from scripts.gpu._calls import OPS, Op
+from scripts.gpu._prng import make_key
 from scripts.gpu._run import (
     KERNELS,
+    OUT_OF_TIME,
     REFERENCE,
     Limits,
     Row,
@@ -26,7 +28,7 @@ from scripts.gpu._run import (
     brief,
     compiled,
     form,
-    key_like,
+    memory_limit,
     quick_shape,
 )
 
@@ -78,15 +80,16 @@ def several(op: Op, call: Call, arrays: tuple[Any, ...], times: int) -> tuple[An
 class Repeated:
     """A program of several calls, which can run repeatedly on the same arrays."""
 
-    def __init__(self, op: Op, call: Call, implementation: str, quick: bool):
+    def __init__(self, op: Op, call: Call, implementation: str, quick: bool, draw: Callable[..., Any]):
         self.bytes = op.moved(call)
-        self.times = 2 if quick else max(4, min(32, math.ceil(PROGRAM_BYTES / self.bytes)))
+        # Calls that are not in place keep what they move, and the reference needs temporary memory besides.
+        fitting = max(1, memory_limit() / 5 / self.bytes)
+        self.times = 2 if quick else int(min(32, fitting, max(4, math.ceil(PROGRAM_BYTES / self.bytes))))
         self.follows = tuple(op.follows(call))
         run = form(op, call, implementation, quick and implementation != REFERENCE)
         shapes = several(op, call, call.arrays, self.times)
         self.program = compiled(in_a_row(op, call, run, self.times), *shapes, donate=self.follows)
-        make = compiled(functools.partial(op.inputs, call), key_like())
-        self.arrays = list(several(op, call, make(jax.random.key(1)), self.times))
+        self.arrays = list(several(op, call, draw(make_key(1)), self.times))
         self.secs()
 
     def secs(self) -> float:
@@ -127,13 +130,14 @@ def bandwidth(name: str, limits: Limits) -> Iterator[Row]:
     for spec, call in op.calls.items():
         if spec != quick_shape(op) if limits.quick else call.arrays[0].size < LARGE:
             continue
+        draw = jax.jit(functools.partial(op.inputs, call))
         for implementation in (REFERENCE,) if limits.quick else (*KERNELS, REFERENCE):
             row = {"op": name, "spec": spec, "implementation": implementation, "bytes": op.moved(call)}
             if limits.over:
-                yield row | {"status": "not run", "detail": "out of time"}
+                yield row | OUT_OF_TIME
                 continue
             try:
-                yield row | _timed(Repeated(op, call, implementation, limits.quick), copy, limits)
+                yield row | _timed(Repeated(op, call, implementation, limits.quick, draw), copy, limits)
             except NotImplementedError as error:
                 yield from absent(row, error)
             except Exception as error:

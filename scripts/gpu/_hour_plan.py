@@ -41,6 +41,7 @@ SIZES = {
     "gpu": (Size(10, 512, 64, 256, 1200, 6e-4), Size(14, 768, 64, 256, 1200, 4e-4)),
     "cpu": (Size(2, 64, 16, 64, 400, 4e-3), Size(2, 128, 16, 64, 400, 2e-3)),
 }
+SMALL_GPU_SIZE = Size(8, 448, 64, 256, 1200, 6e-4)  # 20 M parameters, for a card of 8 GB
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,11 +17,24 @@ def anything_checked(result: Row) -> bool:
     return any(row["status"] in ("equal", "wrong") for row in result["checks"])
 
 
+def unchecked(result: Row) -> list[str]:
+    """Lists the requested operations of which no kernel was compared, except those that have none for this device."""
+
+    def is_settled(op: str) -> bool:
+        rows = [row for row in result["checks"] if row["op"] == op]
+        statuses = {row["status"] for row in rows}
+        if statuses == {"not here"}:  # a missing Triton is no excuse on a GPU, where it can be installed
+            return result["settings"]["quick"] or all(row["implementation"] != "triton" for row in rows)
+        return bool(statuses & {"equal", "wrong"})
+
+    return [op for op in result["settings"]["ops"] if not is_settled(op)]
+
+
 def failed(result: Row) -> bool:
-    """Whether something was wrong or failed, or no kernel was compared at all."""
+    """Whether something was wrong or failed, or an operation stayed unchecked."""
     rows = [result["device"] or {}, *result["checks"], *result["update"], *result["bandwidth"]]
     broken = any(row.get("status") in ("wrong", "error") for row in rows)
-    return bool(result["errors"]) or broken or not anything_checked(result)
+    return bool(result["errors"] or unchecked(result)) or broken or not anything_checked(result)
 
 
 def lowest_share(rows: Sequence[Row], op: str, kernel: str) -> tuple[float | None, bool]:

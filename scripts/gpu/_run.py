@@ -11,12 +11,15 @@ import jax
 
 from pallas_kernels import _pallas
 from pallas_kernels._arg_specs import Call
+from pallas_kernels._dispatch import unavailable_reason
 from scripts.gpu._calls import Op
+from scripts.gpu._prng import make_key
 
 KERNELS = ("pallas", "triton")
 REFERENCE = "xla"
 
 Row = dict[str, Any]
+OUT_OF_TIME = {"status": "not run", "detail": "out of time"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +48,11 @@ def quick_shape(op: Op) -> str:
     return "tiny" if "tiny" in op.calls and not _pallas.has_backend() else "odd_tail"
 
 
+def memory_limit() -> float:
+    """Returns the bytes that JAX may allocate on the device, or infinity if it does not say."""
+    return (jax.devices()[0].memory_stats() or {}).get("bytes_limit") or math.inf
+
+
 def brief(error: BaseException) -> str:
     """Describes an error in one line."""
     return f"{type(error).__name__}: {' '.join(str(error).split())}"[:600]
@@ -63,9 +71,14 @@ def form(op: Op, call: Call, implementation: str, quick: bool) -> Callable[..., 
 
 def absent(row: Row, error: NotImplementedError) -> Iterator[Row]:
     """Yields a row that says why a kernel cannot run here, unless there is no such kernel."""
-    if f"has no {row['implementation']!r} kernel" not in str(error):
-        yield row | {"status": "not here", "detail": str(error)}
+    kernel = row["implementation"]
+    if f"has no {kernel!r} kernel" in str(error):
+        return
+    # Compilers raise this type too, and then the kernel has failed.
+    is_missing = kernel == "triton" and unavailable_reason(kernel)
+    is_refused = f"no {kernel!r} kernel for this call" in str(error)
+    yield row | {"status": "not here" if is_missing or is_refused else "error", "detail": str(error)}
 
 
 def key_like() -> Any:
-    return jax.eval_shape(lambda: jax.random.key(0))
+    return jax.eval_shape(lambda: make_key(0))

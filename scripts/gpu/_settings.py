@@ -13,6 +13,13 @@ QUICK_PARAMETERS = 400_000
 QUICK_REPEATS = 2
 
 
+def _priority(op: str) -> int:
+    """Puts `compress` first and the helpers on rows last, in case the time does not suffice for all."""
+    if op.endswith(("_strips", "_cholesky")):
+        return 0
+    return 2 if op.endswith(("_rows", "_window")) else 1
+
+
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """Options of the check, described in `parse`."""
@@ -22,8 +29,7 @@ class Settings:
     repeats: int = 15
     quick: bool = False
     out: Path = Path("gpu_check.json")
-    # The helpers on rows come last, in case the time does not suffice for all.
-    ops: tuple[str, ...] = tuple(sorted(OPS, key=lambda op: op.endswith(("_rows", "_window"))))
+    ops: tuple[str, ...] = tuple(sorted(OPS, key=_priority))
 
 
 def whole(text: str) -> int:
@@ -72,7 +78,11 @@ def parse(arguments: Sequence[str] | None, description: str | None = None) -> Se
         default=default.seconds,
         help="time limit; repeats and shapes that exceed it are left out (%(default)g)",
     )
-    add("--parameters", type=whole, help=f"maximum number of parameters in the timed updates ({PARAMETERS})")
+    add(
+        "--parameters",
+        type=whole,
+        help=f"maximum number of parameters in the timed updates ({PARAMETERS}, or as many as fit)",
+    )
     add("--repeats", type=whole, help=f"timed runs of each ({default.repeats}; quick: {QUICK_REPEATS})")
     add("--quick", action="store_true", help="run on a CPU, with small shapes and interpreted kernels")
     add("--out", type=Path, default=default.out, help="JSON file for the results (%(default)s)")

@@ -2,7 +2,7 @@
 
 import functools
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -12,8 +12,10 @@ import numpy as np
 
 from scripts.gpu._bandwidth import bandwidth
 from scripts.gpu._calls import OPS
+from scripts.gpu._prng import make_key
 from scripts.gpu._run import (
     KERNELS,
+    OUT_OF_TIME,
     REFERENCE,
     Limits,
     Row,
@@ -85,10 +87,11 @@ def judge(got: Any, want: Any, inexact: tuple[int, ...]) -> Row:
     return {"status": "wrong" if errors else "equal", "detail": "; ".join(errors), "max_error": largest}
 
 
-def check(name: str, limits: Limits) -> Iterator[Row]:
-    """Compares each kernel of an operation with its reference on this device, on every named shape."""
+def check(name: str, limits: Limits, rest: bool = False) -> Iterator[Row]:
+    """Compares each kernel of an operation with its reference on one small shape, or on the `rest` of its shapes."""
     op = OPS[name]
-    chosen = {spec: call for spec, call in op.calls.items() if not limits.quick or spec == quick_shape(op)}
+    first = quick_shape(op) if limits.quick else "odd_tail"
+    chosen = {spec: call for spec, call in op.calls.items() if (spec != first) == rest}
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
         programs: dict[tuple[str, str], Future[Any]] = {}
         for spec, call in chosen.items():
@@ -97,44 +100,56 @@ def check(name: str, limits: Limits) -> Iterator[Row]:
                 run = form(op, call, implementation, limits.quick)
                 programs[spec, implementation] = pool.submit(compiled, run, *call.arrays)
         for spec in chosen:
-            base = {"op": name, "spec": spec}
-            try:
-                inputs = programs[spec, "inputs"].result()(jax.random.key(len(spec)))
-                want = jax.block_until_ready(programs[spec, REFERENCE].result()(*inputs))
-            except Exception as error:  # the other shapes run anyway
-                yield base | {"implementation": REFERENCE, "status": "error", "detail": brief(error)}
-                continue
-            for kernel in KERNELS:
-                row = base | {"implementation": kernel}
-                if limits.over:
-                    for program in programs.values():
-                        program.cancel()
-                    yield row | {"status": "not run", "detail": "out of time"}
-                    continue
-                try:
-                    got = jax.block_until_ready(programs[spec, kernel].result()(*inputs))
-                    yield row | judge(got, want, op.inexact)
-                except NotImplementedError as error:
-                    yield from absent(row, error)
-                except Exception as error:
-                    yield row | {"status": "error", "detail": brief(error)}
+            if limits.over:
+                pool.shutdown(wait=False, cancel_futures=True)
+                yield {"op": name, "spec": spec, "implementation": "all"} | OUT_OF_TIME
+            else:
+                yield from _check_shape(name, spec, programs)
+
+
+def _check_shape(name: str, spec: str, programs: Mapping[tuple[str, str], Future[Any]]) -> Iterator[Row]:
+    """Holds the inputs and at most two results, so that the largest shape fits a card of 8 GB."""
+    base = {"op": name, "spec": spec}
+    try:
+        inputs = programs[spec, "inputs"].result()(make_key(len(spec)))
+        want = jax.block_until_ready(programs[spec, REFERENCE].result()(*inputs))
+    except Exception as error:  # the other shapes run anyway
+        yield base | {"implementation": REFERENCE, "status": "error", "detail": brief(error)}
+        return
+    for kernel in KERNELS:
+        row = base | {"implementation": kernel}
+        try:
+            yield row | judge(programs[spec, kernel].result()(*inputs), want, OPS[name].inexact)
+        except NotImplementedError as error:
+            yield from absent(row, error)
+        except Exception as error:
+            yield row | {"status": "error", "detail": brief(error)}
 
 
 # The process -------------------------------------------------------------------------------------------------------
 
 
 def rows_of_task(task: str, limits: Limits) -> Iterator[Row]:
-    """Runs a task, which is "device", "check OP", "bandwidth OP" or "update IMPLEMENTATION"."""
+    """Runs a task, which is "device", "check OP", "check OP rest", "bandwidth OP" or "update IMPLEMENTATION"."""
     kind, _, name = task.partition(" ")
+    name, _, rest = name.partition(" ")
     if kind == "device":
         yield describe_device()
     elif limits.over:
-        what = {"method": name} if kind == "update" else {"op": name, "spec": "all", "implementation": "all"}
-        yield what | {"status": "not run", "detail": "out of time"}
+        yield not_run(task)
     elif kind == "update":
         yield from time_updates(name, limits.parameters, limits.repeats, lambda: limits.over, limits.quick)
+    elif kind == "check":
+        yield from check(name, limits, bool(rest))
     else:
-        yield from {"check": check, "bandwidth": bandwidth}[kind](name, limits)
+        yield from bandwidth(name, limits)
+
+
+def not_run(task: str) -> Row:
+    """Returns the row of a task for which the time did not suffice."""
+    kind, name, *_ = task.split()
+    what = {"method": name} if kind == "update" else {"op": name, "spec": "all", "implementation": "all"}
+    return what | OUT_OF_TIME
 
 
 def work(tasks: list[tuple[str, Limits]], connection: Any) -> None:
@@ -151,8 +166,9 @@ def work(tasks: list[tuple[str, Limits]], connection: Any) -> None:
 
 
 def still_works() -> bool:
-    """Whether the device can still compute."""
+    """Whether the device still takes work. After a fault, CUDA fails every later call of the process."""
     try:
-        return bool(jax.block_until_ready(jnp.zeros((8,)) + 1.0)[0] == 1)
+        np.asarray(jnp.zeros((8,)) + 1.0)
     except Exception:
         return False
+    return True

@@ -13,7 +13,8 @@ from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from scripts.gpu._run import Row
+from scripts.gpu._prng import make_key
+from scripts.gpu._run import OUT_OF_TIME, Row, brief, memory_limit
 
 BASE = "optax.adamw"
 DENSITIES = (0.1, 0.01)
@@ -25,6 +26,8 @@ IN_A_ROW = 5
 # reads and writes r, m, p.
 FLOOR_BYTES = {BASE: 28, "optax.clip + adamw": 32, "onebit": 32}
 SCAPE_FLOOR_BYTES = 20
+# Parameters and two gradients take 12 bytes, and two optimizers up to 12 each. The rest is for temporary buffers.
+_BYTES_PER_PARAMETER = 64
 
 
 def llama500m(parameters: int, few: bool = False) -> dict[str, tuple[int, ...]]:
@@ -67,7 +70,7 @@ def normal(shapes: dict[str, tuple[int, ...]], seed: int, std: float) -> dict[st
         keys = jax.random.split(key, len(shapes))
         return {n: std * jax.random.normal(k, s) for k, (n, s) in zip(keys, shapes.items(), strict=True)}
 
-    return make(jax.random.key(seed))
+    return make(make_key(seed))
 
 
 class Updater:
@@ -87,6 +90,8 @@ class Updater:
             self.take(2)
             return
         mesh = Mesh(np.array(jax.devices()[:1]), ("data",), axis_types=(AxisType.Auto,))
+        # As the step returns them, or its second call would compile it again.
+        self.params = jax.device_put(self.params, jax.NamedSharding(mesh, P()))
 
         def over(function, into, out, donate=()):
             mapped = jax.shard_map(function, mesh=mesh, in_specs=into, out_specs=out, check_vma=False)
@@ -134,45 +139,57 @@ def methods(implementation: str, few: bool = False) -> dict[str, Callable[[], An
 def time_updates(
     implementation: str, parameters: int, repeats: int, over: Callable[[], bool], few: bool = False
 ) -> Iterator[Row]:
-    """Times the optimizers in turns; each ratio compares neighbouring runs.
+    """Times one optimizer at a time in turns with the baseline; each ratio compares neighbouring runs.
 
     Args:
       implementation: that of SCAPE and onebit, or "default".
-      parameters: approximate size of the model.
+      parameters: maximum size of the model, which also shrinks to fit the device.
       repeats: timed turns of each method, each with IN_A_ROW updates.
-      over: returns whether the time is over, after which no further turn starts; at least three are run.
+      over: returns whether the time is over, after which no further method starts, and no turn beyond the third.
       few: use few leaves and methods.
     """
-    shapes = llama500m(parameters, few)
+    shapes = llama500m(int(min(parameters, memory_limit() / _BYTES_PER_PARAMETER)), few)
     size = sum(int(np.prod(shape)) for shape in shapes.values())
     params, grads = normal(shapes, 0, 0.02), [normal(shapes, seed, 1e-3) for seed in (1, 2)]
     updaters: dict[str, Updater] = {}
     for name, make in methods(implementation, few).items():
         row, start = {"method": name, "params": size}, time.perf_counter()
+        if over():
+            yield row | OUT_OF_TIME
+            continue
         try:
             updaters[name] = Updater(make(), params, grads)
             yield row | {"status": "compiled", "secs": round(time.perf_counter() - start, 1)}
+            yield row | _summarize(name, size, _take_turns(updaters, repeats, over))
         except Exception as error:  # the others are timed anyway
-            yield row | {"status": "error", "detail": f"{type(error).__name__}: {error}"[:600]}
-    del params
+            yield row | {"status": "error", "detail": brief(error)}
+        if name != BASE:
+            updaters.pop(name, None)
+
+
+def _take_turns(
+    updaters: dict[str, Updater], repeats: int, over: Callable[[], bool]
+) -> dict[str, list[float]]:
     secs: dict[str, list[float]] = {name: [] for name in updaters}
     for i in range(repeats):
         if i >= 3 and over():
             break
         for name, updater in updaters.items():
             secs[name].append(updater.take(IN_A_ROW))
-    for name, times in secs.items():
-        ratio = np.array(times) / np.array(secs.get(BASE, times))
-        floor = FLOOR_BYTES.get(name.partition(",")[0], SCAPE_FLOOR_BYTES)
-        yield {
-            "method": name,
-            "params": size,
-            "status": "timed",
-            "median_ms": float(np.median(times) * 1e3),
-            "ratio_median": float(np.median(ratio)) if BASE in secs else None,
-            "ratio_min": float(ratio.min()) if BASE in secs else None,
-            "ratio_max": float(ratio.max()) if BASE in secs else None,
-            "floor_bytes_per_param": floor,
-            "floor_gb_per_sec": floor * size / float(np.median(times)) / 1e9,
-            "repeats": len(times),
-        }
+    return secs
+
+
+def _summarize(name: str, size: int, secs: dict[str, list[float]]) -> Row:
+    times = secs[name]
+    ratio = np.array(times) / np.array(secs.get(BASE, times))
+    floor = FLOOR_BYTES.get(name.partition(",")[0], SCAPE_FLOOR_BYTES)
+    return {
+        "status": "timed",
+        "median_ms": float(np.median(times) * 1e3),
+        "ratio_median": float(np.median(ratio)) if BASE in secs else None,
+        "ratio_min": float(ratio.min()) if BASE in secs else None,
+        "ratio_max": float(ratio.max()) if BASE in secs else None,
+        "floor_bytes_per_param": floor,
+        "floor_gb_per_sec": floor * size / float(np.median(times)) / 1e9,
+        "repeats": len(times),
+    }

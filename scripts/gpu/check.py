@@ -4,20 +4,20 @@
     python scripts/gpu/check.py --seconds 120 --parameters 100e6 --out runs/gpu_check.json
     python scripts/gpu/check.py --quick
 
-Needs a CUDA GPU, JAX with optax, and this folder, which need not be installed. With Triton and jax-triton, the Triton
-kernels are checked too. Every kernel is compared with its plain-JAX reference on the same device, bit for bit if the
-operation is exact. Its bandwidth is compared with that of a copy, and updates of 513.6 M parameters by SCAPE and onebit with
-one of optax.adamw, all jitted and with donated arguments. Goals: each pass by Pallas reaches 80 % of the copy's bandwidth,
-and SCAPE's update takes no longer than adamw's.
+Needs a CUDA GPU of 8 GB or more, JAX with optax, Triton and jax-triton, and this folder, which need not be installed. Every
+kernel is compared with its plain-JAX reference on the same device, bit for bit if the operation is exact: first on one shape
+of every operation, starting with those of `compress`, and then on the other shapes as far as the time reaches. Its bandwidth
+is compared with that of a copy, and updates of 513.6 M parameters, or as many as fit, by SCAPE and onebit with one of
+optax.adamw, all jitted and with donated arguments. Goals: each pass by Pallas reaches 80 % of the copy's bandwidth, and
+SCAPE's update takes no longer than adamw's.
 
 `--quick` runs all of it on a CPU in a minute or two, with small shapes and interpreted kernels. Its times mean nothing.
 
 The work runs in a separate process. If a kernel ends or blocks it, a new process continues with the next operation. The JSON
 is written after each operation. Exit codes:
-  0    everything that ran was right. Rows may say "not run", if the time was over, or "not here", without Triton. Missed
-  goals
-       change nothing,
-  1    a kernel was wrong, a check, an update or a bandwidth failed, nothing was checked at all, or the JSON could not be
+  0    every operation with a kernel for this card was checked, and everything that ran was right. Further shapes and timings
+       may say "not run", if the time was over. Missed goals change nothing,
+  1    a kernel was wrong, a check, an update or a bandwidth failed, an operation stayed unchecked, or the JSON could not be
        written at the end,
   2    there is no GPU, or an argument is wrong; nothing ran,
   130  after Ctrl-C; the results until then are printed and written.
@@ -52,24 +52,27 @@ PACKAGES = (
     "jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "jax-triton", "triton", "optax", "numpy",
 )  # fmt: skip
 # Kind of task -> the share of the total time at which it must end. Time that one kind leaves is available to the next.
+# The first shape of every operation may take all of it.
 SHARES = {"device": 0.2, "check": 0.4, "update": 0.7, "bandwidth": 1.0}
 # A task without any message for this time hangs; compiling takes longest.
-SILENT_SECS, QUICK_SILENT_SECS = 90.0, 300.0
+SILENT_SECS, QUICK_SILENT_SECS = 180.0, 300.0
 # The last task may exceed its time by this much before its process is ended.
 GRACE_SECS = 15.0
 
 
 def tasks_of(settings: Settings) -> list[tuple[str, Limits]]:
-    """All tasks, the most important ones first: correctness, the whole update, single kernels."""
-    names = [f"check {op}" for op in settings.ops]
+    """All tasks by importance: one shape of every operation, the others, the whole update, single kernels."""
+    names = [] if settings.quick else [f"check {op} rest" for op in settings.ops]
     names += ["update default"] + ([] if settings.quick else ["update xla"])
     # The passes of a step come first, because they have a goal.
     names += [f"bandwidth {op}" for op in sorted(settings.ops, key=lambda op: not OPS[op].is_pass)]
+    shares = {"device": SHARES["device"]} | {f"check {op}": 1.0 for op in settings.ops}
+    shares |= {name: SHARES[name.split()[0]] for name in names}
     began = time.time()
     limits = Limits(settings.quick, settings.parameters, settings.repeats)
     return [
-        (name, dataclasses.replace(limits, until=began + settings.seconds * SHARES[name.split()[0]]))
-        for name in ["device", *names]
+        (name, dataclasses.replace(limits, until=began + settings.seconds * share))
+        for name, share in shares.items()
     ]
 
 
@@ -112,7 +115,8 @@ def in_another_process(
             # A process that finds its device unusable ends between two tasks, so no task is lost.
             if process.exitcode != _tasks.UNUSABLE:
                 task, tasks = tasks[0][0], tasks[1:]
-                took(task, {"status": "error", "detail": problem})
+                is_late = isinstance(error, TimeoutError) and patience < silent and task != "device"
+                took(task, _tasks.not_run(task) if is_late else {"status": "error", "detail": problem})
                 took(task, None)
         finally:
             process.kill()
@@ -178,6 +182,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
     def write() -> OSError | None:
         result["secs"] = round(time.time() - began, 1)
         result["goals"] = _report.goals(result)
+        result["unchecked"] = _report.unchecked(result)
         try:
             settings.out.parent.mkdir(parents=True, exist_ok=True)
             settings.out.write_text(_json.dumps(result, indent=2) + "\n")
@@ -233,6 +238,10 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         print("Quick: kernels were interpreted on a CPU. None of these times and goals mean anything.")
     if not _report.anything_checked(result):
         print("No kernel was checked.")
+    if names := " ".join(result["unchecked"]):
+        print(
+            f"FAILED to check every operation. Fix what is named above or give more --seconds, with --ops {names}"
+        )
     if unwritten is None:
         print(f"{settings.out} written after {result['secs']:.0f} s")
     else:

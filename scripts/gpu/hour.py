@@ -6,7 +6,8 @@
 First the kernels are checked and timed, in a fifth of the time. Then 8 workers that share the card train a byte-level Llama
 of 32 M parameters, and later one of 101 M, on the sources of Python's library: by AdamW, onebit, DiLoCo, GASLoC and SCAPE,
 each with several learning rates and three seeds, as far as the minutes reach. Without a GPU the models are small, and two
-kernels are interpreted. Nothing has to be prepared or downloaded.
+kernels are interpreted. A size that does not fit the card is left out, and one of 8 GB trains 20 M parameters. Nothing has
+to be prepared or downloaded.
 
 The same command goes on where it was, also within a run. It leaves gpu_hour.json and gpu_hour.png in --out, and under work/
 the logs and the checkpoint of an unfinished run, which takes some seconds beyond the minutes.
@@ -33,14 +34,17 @@ from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import _json
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _cli
+from scape_gasloc.config import preset, update
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.report import read_run
 from scape_gasloc.report.progress import duration
+from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.mesh import idle_gpus, left_out
 from scripts.bench._lib.common import save
+from scripts.gpu import _hour_plan
 from scripts.gpu import _hour_report as report
-from scripts.gpu._hour_plan import METHODS, SIZES, WORKERS, Trial, trials
+from scripts.gpu._hour_plan import METHODS, SIZES, WORKERS, Size, Trial, trials
 from scripts.gpu._settings import PARAMETERS
 from scripts.gpu.check import ROOT, surroundings
 
@@ -112,9 +116,7 @@ def check_kernels(device: dict[str, Any], work: Path, secs: float, until: float)
     if device["platform"] == "cpu":
         flags = ["--quick", "--ops", "select_rows", "apply_pass"]
     elif has_bfloat16(device):
-        # The timed updates hold parameters, gradients and the states of several optimizers at once.
-        fitting = int(device["jax_memory_limit_gib"] * 2**30 / 64) or PARAMETERS
-        flags = ["--seconds", str(secs), "--parameters", str(min(PARAMETERS, fitting))]
+        flags = ["--seconds", str(secs), "--parameters", str(PARAMETERS)]
     else:
         return {"verdict": f"none runs here: they need compute capability {MIN_CAPABILITY}"}
     out, log = work / "gpu_check.json", work / "gpu_check.log"
@@ -125,6 +127,8 @@ def check_kernels(device: dict[str, Any], work: Path, secs: float, until: float)
     found = _json.loads(out.read_text()) if out.exists() else {"checks": []}
     statuses = [row["status"] for row in found["checks"]]
     counts = ", ".join(f"{statuses.count(status)} {status}" for status in dict.fromkeys(statuses))
+    if unchecked := found.get("unchecked"):
+        counts += f"; still to run: python scripts/gpu/check.py --ops {' '.join(unchecked)}"
     # The times of interpreted kernels mean nothing.
     kept = ("errors",) if device["platform"] == "cpu" else ("errors", "goals", "update", "bandwidth")
     return {
@@ -187,6 +191,17 @@ def earlier(path: Path, task: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
+def _fitting_sizes(device: dict[str, Any], methods: tuple[str, ...], common: dict[str, Any]) -> list[Size]:
+    """Returns the sizes at which all methods fit the card, with a tenth to spare, or else a smaller one."""
+    limit = 0.9 * 2**30 * device["jax_memory_limit_gib"] or math.inf
+
+    def fits(size: Size) -> bool:
+        configs = (update(preset("demo"), Trial(size, method).settings() | common) for method in methods)
+        return all(estimate_memory(config, on_gpu=True).total_bytes <= limit for config in configs)
+
+    return [size for size in SIZES["gpu"] if fits(size)] or [_hour_plan.SMALL_GPU_SIZE]
+
+
 def spend(settings: Settings, device: dict[str, Any], result: dict[str, Any], until: float) -> bool:
     """Does what `result` lacks, and saves it after each part. Returns whether all is done."""
     work, path = settings.out / "work", settings.out / "gpu_hour.json"
@@ -204,7 +219,8 @@ def spend(settings: Settings, device: dict[str, Any], result: dict[str, Any], un
         "model.dtype": "bfloat16" if has_bfloat16(device) else "float32",
         "link.bandwidth": settings.bandwidth,
     }
-    for trial in trials(SIZES["cpu" if on_cpu else "gpu"], settings.methods, result["runs"]):
+    sizes = SIZES["cpu"] if on_cpu else _fitting_sizes(device, settings.methods, common)
+    for trial in trials(sizes, settings.methods, result["runs"]):
         if not is_due(result["runs"].get(trial.name)):
             continue
         if time.monotonic() >= until:

@@ -9,6 +9,7 @@ import json
 import re
 import subprocess
 import sys
+import weakref
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +20,10 @@ from scape_gasloc import models
 from scripts.gpu import _bandwidth as _gpu_bandwidth
 from scripts.gpu import _settings as _gpu_settings
 from scripts.gpu import _tasks as _gpu_tasks
+from scripts.gpu import _update
 from scripts.gpu import check as gpu_check
 from scripts.gpu._calls import OPS
+from scripts.gpu._prng import make_key
 from scripts.gpu._run import Limits, form
 from scripts.gpu._update import llama500m
 from tests.helpers import long
@@ -96,7 +99,8 @@ def run(tmp_path, tasks, monkeypatch, process=gpu_check.in_this_process):
     """(exit code, result) of these tasks."""
     limits = Limits(quick=True, parameters=1, repeats=2)
     monkeypatch.setattr(gpu_check, "tasks_of", lambda _: [(task, limits) for task in ("device", *tasks)])
-    settings = _gpu_settings.Settings(quick=True, out=tmp_path / "out.json")
+    ops = tuple(task.split()[1] for task in tasks)
+    settings = _gpu_settings.Settings(quick=True, ops=ops, out=tmp_path / "out.json")
     code, result = gpu_check.main(settings, process)
     assert json.loads(settings.out.read_text()) == json.loads(json.dumps(result))
     return code, result
@@ -137,6 +141,57 @@ def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, m
     assert f"compact_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("error", [RuntimeError, NotImplementedError])
+def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(error, tmp_path, monkeypatch):
+    def fail(_):
+        raise error("planted")
+
+    monkeypatch.setitem(OPS, "pack_rows", planted(OPS["pack_rows"], fail))
+    code, result = run(tmp_path, ["check pack_rows"], monkeypatch)
+    assert code == 1 and [row["status"] for row in result["checks"]] == ["error", "equal"]
+
+
+def test_both_passes_together_check_every_shape_once(monkeypatch):
+    monkeypatch.setattr(_gpu_tasks, "compiled", lambda *_: lambda *_: ())
+    for name, op in OPS.items():
+        rows = (_gpu_tasks.rows_of_task(f"check {name}{x}", Limits(False, 1, 1)) for x in ("", " rest"))
+        first, rest = ([row["spec"] for row in x if row["implementation"] == "pallas"] for x in rows)
+        assert len(first) == 1 and sorted(first + rest) == sorted(op.calls)
+
+
+def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
+    alive, counts = weakref.WeakSet(), []
+
+    class Counted:
+        def __init__(self, *_):
+            alive.add(self)
+            counts.append(len(alive))
+
+        def take(self, times):
+            return 1.0
+
+    monkeypatch.setattr(_update, "Updater", Counted)
+    monkeypatch.setattr(_update, "normal", lambda *_: None)
+    monkeypatch.setattr(_update, "memory_limit", lambda: 6e9)
+    *_, last = _update.time_updates("default", _gpu_settings.PARAMETERS, 1, lambda: False)
+    assert counts == [1] + [2] * 6 and 50e6 < last["params"] < 100e6 and last["ratio_median"] == 1
+
+
+def test_cheap_keys_draw_uncorrelated_numbers():
+    key = make_key(0)
+    keys = key, make_key(1), *jax.random.split(key), jax.random.fold_in(key, 7)
+    draws = np.stack([jax.random.normal(x, (10_000,)) for x in keys])
+    assert np.abs(np.cov(draws) - np.eye(len(keys))).max() < 0.05
+
+
+def test_a_task_cut_off_by_the_time_limit_is_no_error(monkeypatch):
+    monkeypatch.setattr(_gpu_tasks, "work", dying_process.work)
+    monkeypatch.setattr(gpu_check, "GRACE_SECS", 0.0)
+    rows = []
+    gpu_check.in_another_process([("bandwidth pack_rows", None)], lambda _, row: rows.append(row), 60.0, 0.0)
+    assert rows[0]["status"] == "not run"
+
+
 def test_zeros_of_either_sign_differ_where_bits_count():
     one, other = jnp.zeros((4,)), -jnp.zeros((4,))
     assert _gpu_tasks.judge(one, other, ())["status"] == "wrong"
@@ -166,7 +221,7 @@ def test_process_that_ends_or_hangs_costs_its_task_only(monkeypatch):
 def test_every_named_shape_fits(name):
     """Inputs are what arg_specs says, and calls follow on each other; traced only, so the large shapes too."""
     op = OPS[name]
-    key = jax.eval_shape(lambda: jax.random.key(0))
+    key = jax.eval_shape(lambda: make_key(0))
     for spec, call in op.calls.items():
         like = lambda tree: [(x.shape, x.dtype) for x in jax.tree.leaves(tree)]  # noqa: E731
         assert like(jax.eval_shape(functools.partial(op.inputs, call), key)) == like(call.arrays), spec

@@ -27,7 +27,7 @@ def test_wrong_settings_are_refused(arguments, message, capsys):
     assert message in capsys.readouterr().err
 
 
-EQUAL = ("check a", {"op": "a", "spec": "s", "implementation": "pallas", "status": "equal"})
+EQUAL = ("check a", {"op": "pack_rows", "spec": "s", "implementation": "pallas", "status": "equal"})
 DEVICE = ("device", {"platform": "cpu", "device": "cpu"})
 
 
@@ -56,9 +56,34 @@ def telling(*told, then=lambda: None):
     ],
 )
 def test_exit_code_follows_the_results(told, code, tmp_path, capsys):
-    settings = _gpu_settings.Settings(quick=True, out=tmp_path / "out.json")
+    settings = _gpu_settings.Settings(quick=True, ops=("pack_rows",), out=tmp_path / "out.json")
     assert gpu_check.main(settings, telling(DEVICE, *told))[0] == code
     assert ("No kernel was checked." in capsys.readouterr().out) == (EQUAL not in told)
+
+
+@pytest.mark.parametrize(
+    ("rows", "code"),
+    [
+        ([], 1),
+        ([("all", "not run")], 1),
+        ([("triton", "not here")], 1),
+        ([("pallas", "not here")], 0),
+        ([("triton", "equal"), ("all", "not run")], 0),
+    ],
+)
+def test_an_unchecked_operation_fails_unless_the_card_has_no_kernel_for_it(rows, code, tmp_path, capsys):
+    base = {"op": "mask_rows", "spec": "s", "detail": ""}
+    told = [("check b", base | {"implementation": kernel, "status": status}) for kernel, status in rows]
+    settings = _gpu_settings.Settings(ops=("pack_rows", "mask_rows"), out=tmp_path / "out.json")
+    assert gpu_check.main(settings, telling(("device", {"platform": "gpu"}), EQUAL, *told))[0] == code
+    assert ("with --ops mask_rows\n" in capsys.readouterr().out) == bool(code)
+
+
+def test_one_shape_of_every_operation_comes_first_and_may_take_all_the_time():
+    _, *tasks = gpu_check.tasks_of(_gpu_settings.Settings())
+    first = dict(tasks[: len(gpu_check.OPS)])
+    assert set(first) == {f"check {op}" for op in gpu_check.OPS} and tasks[0][0] == "check project_strips"
+    assert {limits.until for limits in first.values()} == {max(limits.until for _, limits in tasks)}
 
 
 def test_interrupt_exits_with_130(tmp_path, capsys):
@@ -70,5 +95,5 @@ def test_interrupt_exits_with_130(tmp_path, capsys):
     assert capsys.readouterr().out == "" and not settings.out.exists()
     code, result = gpu_check.main(settings, telling(DEVICE, EQUAL, then=interrupt))
     told = capsys.readouterr()
-    assert code == 130 and "a, pallas  1 equal" in told.out and told.err == "Interrupted after 0 s.\n"
+    assert code == 130 and "pack_rows, pallas  1 equal" in told.out and told.err == "Interrupted after 0 s.\n"
     assert json.loads(settings.out.read_text()) == json.loads(json.dumps(result)) and result["interrupted"]

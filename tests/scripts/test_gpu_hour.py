@@ -23,6 +23,15 @@ def test_all_trials_are_valid_and_a_gpu_trains_30_million_parameters_or_more():
             assert (models.num_params(configs[0].model.build()) > 30e6) == (platform == "gpu")
 
 
+@pytest.mark.parametrize(("card_gib", "widths"), [(7.8, [448]), (24, [512]), (40, [512, 768])])
+def test_only_sizes_that_fit_the_card_are_trained(card_gib, widths, tmp_path, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(hour, "trials", lambda fitting, *_: sizes.extend(fitting) or [])
+    device = {"platform": "gpu", "compute_capability": "8.6", "jax_memory_limit_gib": 0.9 * card_gib}
+    hour.spend(hour.Settings(out=tmp_path, kernels=False), device, {"runs": {}}, math.inf)
+    assert [size.width for size in sizes] == widths
+
+
 def test_rates_follow_the_loss_and_seeds_the_best_rate():
     runs, best = {}, {"adamw": 1.0, "onebit": 4.0}
     for trial in trials([Size(1, 64, 8, 8, 400, 1.0)], list(best), runs):
