@@ -35,7 +35,11 @@ RUNS = {
     "sharded SCAPE": (2, "--optimizer.sharded True", set()),
     "SCAPE with offload": (2, "--optimizer.offload on --optimizer.implementation triton", SCAPE),
     "GASLoC with delay": (4, f"{GASLOC} --mesh.worker 4 --outer.delay 1", set()),
-    "GASLoC with offload": (2, f"{GASLOC} --mesh.worker 2 --optimizer.offload on", set()),
+    "GASLoC with offload": (
+        2,
+        f"{GASLOC} --mesh.worker 2 --optimizer.offload on --outer.measure False",
+        set(),
+    ),
 }
 
 
@@ -62,7 +66,7 @@ def test_a_run_equals_that_on_a_cpu(machine, name):
 
 def test_two_hosts_train_and_resume_with_caches_on_separate_disks(machine):
     for start in (
-        f"{TINY} --optimizer.name onebit --mesh.platform gpu --run.folder run",
+        f"{TINY} --optimizer.name onebit --optimizer.density 1 --mesh.platform gpu --run.folder run",
         "train --resume run --run.steps 5",
     ):
         flags = f"{start} --coordinator {str(free_address()).removeprefix('tcp/')} --processes 2 --process"
