@@ -10,28 +10,40 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.adapters.flatten import is_nnx_variable, nnx
+from _scape_common.arrays.trees import path_name
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._outer.base import any_nonfinite
 
-_WEIGHT_FIELDS = ("ema", "z", "fast", "slow")  # of optax's EMA, schedule-free optimizers and lookahead
+_WEIGHT_FIELDS = {"ema", "z", "fast", "slow"}  # of optax's EMA, schedule-free optimizers and lookahead
 
 
-def moment_flags(tree: PyTree, is_moment: bool = False) -> list[bool]:
+def _moment_flags(tree: PyTree, is_moment: bool = False) -> list[bool]:
     """Returns for each leaf whether it is a moment, or similar state of an optimizer of optax or scape_jax."""
     flags = []
-    for node in jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, tuple) and hasattr(x, "_fields")):
-        if not isinstance(node, tuple):
+    for path, node in jax.tree.leaves_with_path(tree, lambda x: _is_named_tuple(x) or _is_nnx_opt_state(x)):
+        if _is_named_tuple(node):
+            is_known = type(node).__module__.startswith(("optax.", "scape_jax."))
+            for field, child in node._asdict().items():
+                flags += _moment_flags(child, is_known and field not in _WEIGHT_FIELDS)
+        elif _is_nnx_opt_state(node):
+            flags += [_WEIGHT_FIELDS.isdisjoint(path_name(path).split("/"))] * len(jax.tree.leaves(node))
+        else:
             flags.append(is_moment)
-            continue
-        is_known = type(node).__module__.startswith(("optax.", "scape_jax."))
-        for field, child in node._asdict().items():  # type: ignore[attr-defined]
-            flags += moment_flags(child, is_known and field not in _WEIGHT_FIELDS)
     return flags
+
+
+def _is_named_tuple(x: Any) -> bool:
+    return isinstance(x, tuple) and hasattr(x, "_fields")
+
+
+def _is_nnx_opt_state(x: Any) -> bool:
+    return is_nnx_variable(x) and isinstance(x, nnx().OptState)
 
 
 def select_backups(state: PyTree) -> list[Any]:
     """Returns the leaves that a dropped round restores, with None in place of moments, counters and keys."""
-    pairs = zip(jax.tree.leaves(state), moment_flags(state), strict=True)
+    pairs = zip(jax.tree.leaves(state), _moment_flags(state), strict=True)
     return [x if _is_floating(x) and not is_moment else None for x, is_moment in pairs]
 
 

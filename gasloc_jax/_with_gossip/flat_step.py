@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from _scape_common.adapters.flatten import Structure, is_array, is_nnx_object
+from _scape_common.adapters.flatten import Structure, find_nodes, is_array, is_nnx_object
 from _scape_common.adapters.model_state import is_key
 from _scape_common.typing import PyTree
 from gasloc_jax._round.worker_round import check_same_types
@@ -26,11 +26,12 @@ class StatePlaceholder:
 
 @dataclasses.dataclass(frozen=True)
 class FlatStep:
-    """Wraps a user's step for one structure of its arguments."""
+    """Wraps a user's step for one structure of its arguments. `holder` is the position of the one with the gossip state."""
 
     step: Callable[..., Any]
     structure: Structure
     batch_structure: Structure
+    holder: int
 
     def __call__(self, leaves: Sequence[Any], values: Sequence[Any]) -> tuple[list[Any], Any]:
         """Traces the step, and returns the new state arrays and its result with placeholders for the state.
@@ -39,7 +40,16 @@ class FlatStep:
           TypeError: the step does not return its state, or changes its shapes.
         """
         state, (args, kwargs) = self.structure.join(leaves), self.batch_structure.join(values)
-        state, result = _extract_state(state, self.step(*state, *args, **kwargs))
+        try:
+            result = self.step(*state, *args, **kwargs)
+        except ValueError as error:
+            if "Non-hashable static arguments" not in str(error):
+                raise
+            raise ValueError(
+                "the step's jit takes numbers as static arguments, but with_gossip traces all numbers. Bind those arguments "
+                "first, as in with_gossip(functools.partial(step, config=config), ...) or by a lambda."
+            ) from error
+        state, result = _extract_state(state, result, self.holder)
         structure, found = split(state)
         # Variables that the call has added to a module, such as intermediate values, are dropped.
         before = dict(zip(self.structure.names(), leaves, strict=True))
@@ -73,6 +83,13 @@ class FlatStep:
         return dataclasses.replace(self, step=getattr(self.step, "__wrapped__", self.step))
 
 
+def unreturned_arrays(structure: Structure, result: PyTree) -> set[int]:
+    """Returns the indices of the arrays in those pytree arguments that a step only reads, such as a frozen base model."""
+    returned = {x.position for x in find_nodes(result, lambda x: isinstance(x, StatePlaceholder))}
+    trees = [x for i, x in enumerate(structure.index_trees()) if i not in (*returned, *structure.objects)]
+    return set(jax.tree.leaves(trees))
+
+
 def assemble_result(parts: tuple[Any, Any], state: Sequence[Any]) -> Any:
     """Rebuilds the user's result from its scalar and non-scalar parts and the new state."""
 
@@ -84,12 +101,19 @@ def assemble_result(parts: tuple[Any, Any], state: Sequence[Any]) -> Any:
     return jax.tree.map(merge, *parts, is_leaf=lambda x: x is None or isinstance(x, StatePlaceholder))
 
 
-def _extract_state(state: list[Any], result: PyTree) -> tuple[list[Any], Any]:
+def _extract_state(state: list[Any], result: PyTree, holder: int) -> tuple[list[Any], Any]:
     """Splits a step's result into the new state and the rest, matching each state argument by its structure."""
     is_state_itself = any(_has_same_structure(result, x) for x in state)
     found, treedef = flatten_one_level([result] if is_state_itself else result)
+    if not all(is_nnx_object(old) or any(_has_same_structure(x, old) for _, x in found) for old in state):
+        # As in `return (params, opt_state), loss`.
+        is_part = lambda x: type(x) not in (tuple, list) or any(_has_same_structure(x, old) for old in state)  # noqa: E731
+        found, treedef = (found, treedef) if is_part(result) else jax.tree.flatten_with_path(result, is_part)
     parts, new = [x for _, x in found], list(state)
-    for position, old in enumerate(state):
+    # Exact matches go first, since adapters may have the structure of a frozen model that is not returned.
+    exact = [any(_has_same_types(x, old) for x in parts) for old in state]
+    for position in sorted(range(len(state)), key=lambda i: not exact[i]):
+        old = state[position]
         like = [i for i, x in enumerate(parts) if _has_same_structure(x, old)]
         # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
         like.sort(key=lambda i: not is_nnx_object(old) and _leaf_types(parts[i]) != _leaf_types(old))
@@ -97,7 +121,7 @@ def _extract_state(state: list[Any], result: PyTree) -> tuple[list[Any], Any]:
             _check_unambiguous(old, position, [parts[i] for i in like], state[position:])
         if like:
             new[position], parts[like[0]] = parts[like[0]], StatePlaceholder(position)
-        elif not is_nnx_object(old):
+        elif not is_nnx_object(old) and (position == holder or exact[position] or _may_contain(parts, old)):
             raise TypeError(
                 f"the step must return each argument that was given to step.init, but no part of its result has the "
                 f"structure of argument {position}, a {type(old).__name__}. Return it, as in `return state, loss`."
@@ -109,13 +133,23 @@ def _check_unambiguous(old: PyTree, position: int, like: list[Any], unmatched: l
     """Raises TypeError if more results match a state argument than there are such unmatched arguments."""
 
     def count(trees: Sequence[PyTree]) -> int:
-        return sum(_has_same_structure(x, old) and _leaf_types(x) == _leaf_types(old) for x in trees)
+        return sum(_has_same_types(x, old) for x in trees)
 
     if count(like) > count(unmatched):
         raise TypeError(
             f"the step's result must show which part is its argument {position}, but several have its structure and shapes. "
             'Put those that are not state into a dict, as in `return state, {"loss": loss}`.'
         )
+
+
+def _may_contain(result: PyTree, old: PyTree) -> bool:
+    """Returns whether a result has arrays of all the shapes of a state argument, which is then not simply frozen."""
+    found, wanted = ({jnp.shape(x) for x in jax.tree.leaves(tree)} for tree in (result, old))
+    return wanted <= found
+
+
+def _has_same_types(x: Any, old: PyTree) -> bool:
+    return _has_same_structure(x, old) and (is_nnx_object(old) or _leaf_types(x) == _leaf_types(old))
 
 
 def _has_same_structure(x: Any, old: PyTree) -> bool:

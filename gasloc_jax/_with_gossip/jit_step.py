@@ -3,7 +3,8 @@
 The mesh's other axes keep their types, so that XLA partitions the step over them as before.
 """
 
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
@@ -32,13 +33,17 @@ def jit_local_step(
     axis_name: str,
     state_specs: Sequence[PartitionSpec],
     value_specs: Sequence[PartitionSpec],
+    on_trace: Callable[[Jaxpr, int], None],
+    constant: Collection[int] = (),
 ) -> Any:
-    """Builds the jitted (state, step count, values) -> (state, step count, (scalars, other results)) of all workers.
+    """Builds the jitted (state, step count, constant state, values) -> (state, step count, (scalars, other results)).
 
-    Communicates one all-reduce of the scalar results.
+    Both parts of the state are dicts of arrays by their index. It communicates one all-reduce of the scalar results.
 
     Args:
       state_specs, value_specs: the shardings of the state's arrays (W, ...) and of the step's other values.
+      on_trace: gets a worker's jaxpr, and the position among its arguments at which the state begins.
+      constant: the indices of the arrays that are neither donated nor returned.
     """
     step, per_worker, axes = step.without_jit(), PartitionSpec(axis_name), (axis_name,)
 
@@ -50,7 +55,18 @@ def jit_local_step(
             values = [
                 x if spec else per_worker_key(x, worker) for x, spec in zip(values, value_specs, strict=True)
             ]
-            _check_no_worker_collectives(traced_once.trace(consts, leaves, values).jaxpr, axis_name)
+            try:
+                closed = traced_once.trace(consts, leaves, values).jaxpr
+            except NameError as error:
+                if not (found := re.search(r"unbound axis name: (\w+)", str(error))):
+                    raise
+                raise _CommunicationError(
+                    f"the step communicates over the axis {found[1]!r}, as under pmap, but workers train alone between "
+                    "their exchanges. Give that axis the size 1 by passing "
+                    f"jax.vmap(step, None, None, axis_name={found[1]!r}, axis_size=1) to with_gossip."
+                ) from error
+            _check_no_worker_collectives(closed, axis_name)
+            on_trace(closed.jaxpr, len(consts))
             leaves, result = traced_once(consts, leaves, values)
             is_scalar = lambda x: not x.shape or is_raw_key(x)  # noqa: E731
             scalars = jax.tree.map(lambda x: _to_averageable(x) if is_scalar(x) else None, result)
@@ -62,7 +78,9 @@ def jit_local_step(
             on_worker, axes, in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker))
         )(consts, *args)
 
-    def step_with_gossip(leaves: Any, steps: jax.Array, values: Any) -> Any:
+    def step_with_gossip(donated: Any, steps: jax.Array, kept: Any, values: Any) -> Any:
+        leaves = jax.tree.leaves(donated | kept)
+
         def abstract_arguments() -> tuple[Any, ...]:
             state = [
                 _struct_like(x, x.shape[1:], spec[1:]) for x, spec in zip(leaves, state_specs, strict=True)
@@ -72,15 +90,17 @@ def jit_local_step(
             ]
 
         with on_mesh(mesh.abstract_mesh):
-            return map_with_retrace(
+            new, *others = map_with_retrace(
                 lambda take, consts: run_on_workers(take, consts, leaves, steps, values),
                 step,
                 axes,
                 abstract_arguments,
                 (_CommunicationError,),
             )
+        return {i: new[i] for i in donated}, *others
 
-    results = ([NamedSharding(mesh, spec) for spec in state_specs], NamedSharding(mesh, per_worker), None)
+    shardings = {i: NamedSharding(mesh, spec) for i, spec in enumerate(state_specs) if i not in constant}
+    results = (shardings, NamedSharding(mesh, per_worker), None)
     return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
 
 
@@ -113,5 +133,5 @@ def _check_no_worker_collectives(jaxpr: Jaxpr, axis_name: str) -> None:
         raise _CommunicationError(
             f"a step with gossip must not communicate over the workers' axis {axis_name!r}, got one that does: workers "
             "would not train alone between their exchanges. Remove its pmean or shard_map over that axis, and take "
-            "gradients by jax.grad for an optimizer without that axis_name."
+            "gradients by jax.grad for an optimizer without that axis_name. A BatchNorm must not have it either."
         )

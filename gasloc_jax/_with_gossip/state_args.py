@@ -7,11 +7,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 
 from _scape_common.adapters import flatten
 from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object, is_nnx_variable, nnx
-from _scape_common.arrays.trees import path_name
 from _scape_common.typing import Filter, PyTree
 
 _ATTRIBUTE = "gossip"
@@ -45,8 +43,22 @@ class GossipState(NamedTuple):
 def holds_optimizer(x: object) -> bool:
     """Returns whether `x` contains the state of an optax transformation."""
     if is_nnx_object(x):
-        return hasattr(x, "opt_state")
-    return bool(find_nodes(x, lambda node: type(node).__module__.startswith("optax.")))
+        return hasattr(x, "opt_state") and not isinstance(x, nnx().Rngs)  # which has every attribute
+    return bool(find_nodes(x, is_optax_state))
+
+
+def find_holder(args: Sequence[Any], wrt: Filter) -> int:
+    """Returns the position of the argument that carries the gossip state, which is the first with an optimizer."""
+    # Version 0.3 took an nnx.Rngs for one. Where that did not fail, its stored states have this layout.
+    accepts_rngs = wrt is not None or not is_nnx_object(args[0])
+    holds = [
+        holds_optimizer(x) or (accepts_rngs and is_nnx_object(x) and hasattr(x, "opt_state")) for x in args
+    ]
+    return holds.index(True) if any(holds) else 0
+
+
+def is_optax_state(node: object) -> bool:
+    return type(node).__module__.startswith("optax.")
 
 
 def flatten_one_level(node: PyTree) -> tuple[list[tuple[Any, Any]], Any]:
@@ -92,58 +104,3 @@ def attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
 
 def _has_gossip_state(x: Any) -> bool:
     return is_nnx_object(x) and isinstance(getattr(x, _ATTRIBUTE, None), GossipState)
-
-
-def find_exchanged_params(
-    args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Filter
-) -> Any:
-    """Returns the pytree of the parameters that gossip exchanges, with their indices in `leaves` as its leaves.
-
-    Raises:
-      ValueError: `wrt` selects nothing, or the optimizer's state as well.
-    """
-    first = structure.index_trees()[0]
-    if is_nnx_object(args[0]):
-        optimizer_filters = (
-            x.wrt for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")
-        )
-        wrt = next(optimizer_filters, nnx().Param) if wrt is None else wrt
-        subtree = nnx().to_pure_dict(nnx().filter_state(first, wrt))
-    else:
-        entries = {path_name(path): child for path, child in flatten_one_level(first)[0]}
-        kept = None
-        if find_nodes(first, is_nnx_variable):  # an nnx.State, in which an optimizer's may be
-            kept, wrt = (nnx().Param, wrt) if isinstance(wrt, str | int | None) else (wrt, None)
-        if wrt is not None and str(wrt) not in entries:
-            raise ValueError(
-                f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
-                f"{list(entries)}. Use one of these."
-            )
-        subtree = entries.get("params", first) if wrt is None else entries[str(wrt)]
-        if holds_optimizer(subtree):
-            raise ValueError(
-                "gossip must exchange parameters alone, but the step's first argument holds an optimizer's state too. Name "
-                f"the part with the parameters by wrt=, one of {list(entries)}, or make them the first argument."
-            )
-        if kept is not None:
-            selects = nnx().filterlib.to_predicate(kept)
-            names = lambda path: tuple(getattr(key, "key", key) for key in path)  # noqa: E731
-            subtree = jax.tree.map_with_path(
-                lambda path, x: x if not is_nnx_variable(x) or selects(names(path), x) else None,
-                subtree,
-                is_leaf=is_nnx_variable,
-            )
-    found = jax.tree.leaves_with_path(subtree, is_leaf=lambda x: x is None)
-    floats = {
-        path_name(path): i
-        for path, i in found
-        if i is not None and jnp.issubdtype(leaves[i].dtype, jnp.floating)
-    }
-    if not floats:
-        raise ValueError(
-            f"the step's first argument must hold floating-point parameters, got a {type(args[0]).__name__} without any"
-            f"{'' if wrt is None else f' in wrt={wrt!r}'}. Make the model the first argument, and select them by wrt=. "
-            "Bind a graphdef by functools.partial."
-        )
-    # Outer optimizers take floats alone. Where nothing is left out they get the user's own tree, which a mask may follow.
-    return subtree if len(floats) == len(found) else floats

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.extend.core import Jaxpr
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object
@@ -15,22 +16,25 @@ from _scape_common.adapters.initial_params import copy_aliased_buffers, place_pa
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.mesh.replica import make_replica
 from _scape_common.typing import Filter, Params, PyTree
-from gasloc_jax._checks import check_hyperparams
+from gasloc_jax._checks import check_hyperparams, warn_if_low_precision
 from gasloc_jax._gossip.diagnostics import UnboundAxis, is_outer_state
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.inputs import needs_synchronous_dispatch
 from gasloc_jax._round.local_step import LocalStep
 from gasloc_jax._round.round import Round
-from gasloc_jax._round.worker_round import RoundState, WorkerRound
+from gasloc_jax._round.worker_round import WorkerRound
 from gasloc_jax._with_gossip import state_args
 from gasloc_jax._with_gossip.batch_args import array_spec
+from gasloc_jax._with_gossip.dataflow import Roles, find_roles
+from gasloc_jax._with_gossip.exchange import Exchange, copy
+from gasloc_jax._with_gossip.selection import Selection, ask, select
+from gasloc_jax._with_gossip.slots import Slots
 from gasloc_jax._with_gossip.state_args import GossipState
 from gasloc_jax._with_gossip.worker_axis import WorkerAxisOps, as_array, infer_mesh, inner_spec
 
 # The user's step takes the local steps, and keeps their state.
 _NO_STEP = LocalStep(lambda params: (), lambda params, state, batch: (params, state, {}))
-_copy = jax.jit(lambda tree: jax.tree.map(jnp.copy, tree))
 
 
 class StateManager:
@@ -38,6 +42,7 @@ class StateManager:
 
     Attributes:
       count: the number of these arguments.
+      holder: the position of the one that carries the gossip state.
       structure, like: their structure, and the ShapeDtypeStructs of one worker's arrays.
       shardings: of the arrays of all workers.
       axes: the workers' axis, and the outer optimizer's `island_axis` if it has one.
@@ -50,13 +55,10 @@ class StateManager:
         leaves = list(map(as_array, self._names, leaves))
         _check_inner_optimizer(state)
         check_hyperparams(self.structure.trees(leaves))
-        self._holder = next((i for i, x in enumerate(state) if state_args.holds_optimizer(x)), 0)
-        self._positions = state_args.find_exchanged_params(state, self.structure, leaves, wrt)
-        self._param_indices = jax.tree.leaves(self._positions)
-        self._rest_indices = sorted(set(range(len(leaves))) - set(self._param_indices))
-
-        params = self._select_params([jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves])
-        self.axes = _infer_axes(outer, params)
+        self.holder = state_args.find_holder(state, wrt)
+        structs = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
+        self._slots, self._is_explicit = Slots(state, self.structure, structs, wrt), wrt is not None
+        self.axes = _infer_axes(outer, jax.tree.map(structs.__getitem__, self._slots.tree))
         mesh = infer_mesh(leaves, self.axes[0])
         if missing := [a for a in self.axes if a not in mesh.axis_names]:
             raise ValueError(
@@ -73,24 +75,63 @@ class StateManager:
             jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, spec))
             for x, spec in zip(leaves, self._specs, strict=True)
         ]
-        replica = None
-        if len(mesh.axis_names) > len(self.axes):
-            replica = make_replica(params, self._select_params(self._specs), mesh, self.axes)
         extra = optax.with_extra_args_support(outer)
-        worker = WorkerRound(_NO_STEP, extra, Fragments(1), 0, "uniform", None, self.axes[1:])
-        self._round = Round(worker, mesh, self.axes[0], replica)
+        self._worker = WorkerRound(_NO_STEP, extra, Fragments(1), 0, "uniform", None, self.axes[1:])
+        self._programs: list[Roles] = []
+        self._selection = Selection({}, {}, set())
+        self._backups: dict[int, jax.Array] = {}  # of changing local arrays, from the start of the round
         self._last: list[weakref.ref] = []
         self._steps = 0
 
     def start(self, state: Sequence[Any]) -> tuple[list[Any], GossipState]:
         """Broadcasts the initial state, and returns the arrays of all workers and the gossip state."""
-        leaves = list(map(as_array, self._names, state_args.split(state)[1]))
-        first = self._round.init(self._select_params(leaves))
-        rest = self.ops.broadcast(*([xs[i] for i in self._rest_indices] for xs in (leaves, self._specs)))
-        leaves, gossip = self._unpack_round_state(first, rest)
+        leaves, dtypes = list(map(as_array, self._names, state_args.split(state)[1])), self._slots.dtypes()
+        params = jax.tree.map(lambda i: leaves[i].astype(dtypes[i]), self._slots.tree)
+        first = self._make_round(self._slots.tree).init(params)
+        gossip = GossipState(None, first.params, first.outer, first.round, first.steps, first.skipped)
         describe = lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)  # noqa: E731
         self._gossip = jax.tree.map(describe, gossip)
-        return leaves, gossip
+        return self.ops.broadcast(leaves, self._specs), gossip
+
+    def add_program(self, jaxpr: Jaxpr, first: int, has_flags: bool) -> None:
+        """Selects what to exchange, given a trace of the step whose state begins at its argument `first`.
+
+        Raises:
+          ValueError: the step needs a `wrt`.
+        """
+        slots, programs = (
+            self._slots,
+            [*self._programs, find_roles(jaxpr, first, self.like, self._slots.floats)],
+        )
+        selection = select(slots, programs, self._is_explicit, has_flags)
+        if selection.exchanged != self._selection.exchanged:
+            positions = jax.tree.map(selection.exchanged.get, slots.tree)
+            dtypes = slots.dtypes()  # `start` has warned of the others
+            warn_if_low_precision(
+                {
+                    self._names[j]: self.like[j]
+                    for i, j in selection.exchanged.items()
+                    if self.like[i].dtype != dtypes[i]
+                }
+            )
+            try:
+                self._exchange = Exchange(positions, self._make_round, self.like, self._gossip)
+            except LookupError:
+                ask(
+                    slots,
+                    "this outer optimizer cannot leave out untrained arrays by itself",
+                    selection.exchanged.values(),
+                )
+        self._programs, self._selection = programs, selection
+
+    def describe(self) -> list[str]:
+        """Returns a line for each array, which says whether it is exchanged."""
+        exchanged, copies, _ = self._selection
+        fates = dict.fromkeys(exchanged.values(), "exchanged") | dict.fromkeys(copies, "cast")
+        return [
+            f"{fates.get(i, 'local'):<9}  {name}  {x.dtype}{list(x.shape)}"
+            for i, (name, x) in enumerate(zip(self._names, self.like, strict=True))
+        ]
 
     def read(
         self, state: Sequence[Any], values: Sequence[Any]
@@ -100,7 +141,7 @@ class StateManager:
         Raises:
           ValueError: they are not what `init` or a call has returned.
         """
-        gossip = state_args.get_gossip_state(state[self._holder]) if len(state) == self.count else None
+        gossip = state_args.get_gossip_state(state[self.holder]) if len(state) == self.count else None
         if gossip is None:
             raise ValueError(
                 f"the step's first {self.count} argument(s) must be what step.init or the last call returned, got others. "
@@ -116,10 +157,7 @@ class StateManager:
             self._raise_mismatch(
                 describe_mismatch(structure.trees(leaves), self.structure.trees(self._global_structs()))
             )
-        arrays = [*leaves, *jax.tree.leaves(gossip)]
-        if len(arrays) == len(self._last) and all(
-            x is last() for x, last in zip(arrays, self._last, strict=True)
-        ):
+        if all(self._is_last(i, x) for i, x in enumerate([*leaves, *jax.tree.leaves(gossip)])):
             return structure, leaves, gossip, self._steps
         if differs := describe_mismatch(gossip, self._gossip):
             self._raise_mismatch(differs)
@@ -137,22 +175,44 @@ class StateManager:
     ) -> list[Any]:
         """Writes the arrays and the gossip state back into the step's arguments."""
         args = structure.write(state, leaves)
-        args[self._holder] = state_args.attach_gossip_state(args[self._holder], gossip)
+        args[self.holder] = state_args.attach_gossip_state(args[self.holder], gossip)
         return args
+
+    def before_step(
+        self, leaves: list[Any], gossip: GossipState, steps: int, starts_round: bool
+    ) -> GossipState:
+        """Backs up the local state for a dropped round, and makes weights that the user has replaced the anchor."""
+        self.wait(gossip.steps)
+        if starts_round or steps != self._steps:
+            self._backups = {}
+        if missing := self._selection.changing & self._slots.restorable - self._backups.keys():
+            # A checkpoint from the middle of a round has no backups, and a worker in it may have diverged already.
+            self._backups |= (copy if starts_round else _repair_from_peers)({i: leaves[i] for i in missing})
+            self.wait(self._backups)
+        if starts_round and not all(self._is_last(i, leaves[i]) for i in self._exchange.indices):
+            gossip = self._exchange.rebase(leaves, gossip)
+            self.wait(gossip)
+        return gossip
 
     def exchange(self, leaves: list[Any], gossip: GossipState) -> tuple[list[Any], GossipState]:
         """Ends a round with the outer step, donating the arrays and the gossip state."""
         self.wait(gossip.steps)
-        params, rest = (
-            [leaves[i] for i in positions] for positions in (self._param_indices, self._rest_indices)
-        )
+        trained, local = self._exchange.indices, sorted(self._selection.changing)
         params, rest, skipped = self.ops.reset_nonfinite(
-            params, rest, jax.tree.leaves(gossip.anchor), gossip.skipped
+            [leaves[i] for i in trained],
+            [leaves[i] for i in local],
+            jax.tree.leaves(self._exchange.read(leaves, gossip).anchor),
+            gossip.skipped,
+            [self._backups.pop(i, None) for i in local],
         )
         self.wait(skipped)
-        params = jax.tree.structure(self._positions).unflatten(params)
-        state = RoundState(params, gossip.anchor, (), gossip.outer, None, gossip.round, gossip.steps, skipped)
-        return self._unpack_round_state(self._round.exchange(state), rest)
+        new = dict(zip([*trained, *local], [*params, *rest], strict=True))
+        leaves, gossip = self._exchange(
+            [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(skipped=skipped)
+        )
+        for i, master in self._selection.copies.items():
+            leaves[i] = place_param(leaves[master].astype(self.like[i].dtype, copy=True), self.shardings[i])
+        return leaves, gossip
 
     def check_specs(self, jit_specs: Sequence[PartitionSpec | None]) -> None:
         """Raises ValueError if the step's own `jit` declares another sharding for a state array than it has."""
@@ -169,20 +229,16 @@ class StateManager:
         if self._one_at_a_time:
             jax.block_until_ready(arrays)
 
-    def _select_params(self, leaves: Sequence[Any]) -> Any:
-        return jax.tree.map(lambda i: leaves[i], self._positions)
+    def _is_last(self, i: int, x: Any) -> bool:
+        return i < len(self._last) and self._last[i]() is x
 
-    def _unpack_round_state(self, state: RoundState, rest: list[Any]) -> tuple[list[Any], GossipState]:
-        """Converts a `RoundState` to (flat state arrays, gossip state) for the start of the next round."""
-        found = dict(
-            zip(
-                (*self._param_indices, *self._rest_indices),
-                (*jax.tree.leaves(state.params), *rest),
-                strict=True,
-            )
+    def _make_round(self, positions: PyTree) -> Round:
+        params, specs = (jax.tree.map(x.__getitem__, positions) for x in (self.like, self._specs))
+        mesh = self.ops.mesh
+        replica = (
+            make_replica(params, specs, mesh, self.axes) if len(mesh.axis_names) > len(self.axes) else None
         )
-        gossip = GossipState(None, _copy(state.params), state.outer, state.round, state.steps, state.skipped)
-        return [found[i] for i in range(len(found))], gossip
+        return Round(self._worker, mesh, self.axes[0], replica)
 
     def _global_structs(self) -> list[jax.ShapeDtypeStruct]:
         return [jax.ShapeDtypeStruct((self.ops.num_workers, *x.shape), x.dtype) for x in self.like]
@@ -192,7 +248,7 @@ class StateManager:
         shape, expected = np.shape(x), self.like[i].shape
         if shape == (self.ops.num_workers, *expected):
             return place_param(x, self.shardings[i])
-        if shape != expected or i in self._param_indices:
+        if shape != expected or i in self._slots.indices:
             self._raise_mismatch(
                 f"{self._names[i]!r} has shape {shape} and not {(self.ops.num_workers, *expected)}"
             )
@@ -203,7 +259,25 @@ class StateManager:
             f"a state must be of the model, the optimizers and the {self.ops.num_workers} workers that step.init began "
             f"with, got another one: {differs}. Go on with what the last call returned. For other workers, save step.mean "
             "of each argument, and give these to the new step's init."
+            + (
+                ""
+                if self._slots.is_first_model
+                else " For a state from version 0.3 or earlier, see the changelog of 0.4."
+            )
         )
+
+
+@jax.jit
+def _repair_from_peers(tree: PyTree) -> Any:
+    """Replaces the non-finite entries of arrays (W, ...) by the mean of the other workers, in one all-reduce."""
+
+    def repair(x: jax.Array) -> jax.Array:
+        is_finite = jnp.isfinite(x)
+        count = is_finite.sum(0, keepdims=True)
+        mean = jnp.where(is_finite, x, 0).sum(0, keepdims=True) / count
+        return jnp.where(is_finite | (count == 0), x, mean)
+
+    return jax.tree.map(repair, tree)
 
 
 def _infer_axes(outer: Any, params: Params) -> tuple[str, ...]:

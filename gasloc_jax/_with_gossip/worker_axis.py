@@ -103,11 +103,11 @@ class WorkerAxisOps:
         return self._mean(specs)(leaves)
 
     def reset_nonfinite(
-        self, params: list[Any], rest: list[Any], anchor: list[Any], skipped: jax.Array
+        self, params: list[Any], rest: list[Any], anchor: list[Any], skipped: jax.Array, backups: list[Any]
     ) -> Any:
         """Resets workers with non-finite parameters to their anchor, and returns (params, rest, skipped)."""
         shardings = tuple(tuple(x.sharding for x in part) for part in (params, rest))
-        return self._reset(*shardings)(params, rest, anchor, skipped)
+        return self._reset(*shardings)(params, rest, anchor, skipped, backups)
 
     def _make_broadcast(self, specs: tuple[PartitionSpec, ...]) -> Any:
         def per_worker(leaves: list[jax.Array]) -> list[jax.Array]:
@@ -126,8 +126,8 @@ class WorkerAxisOps:
 
     def _make_reset(self, param_shardings: tuple[Any, ...], rest_shardings: tuple[Any, ...]) -> Any:
         def drop(*args: Any) -> Any:
-            params, rest, anchor, skipped = drop_leading_axis(args)
-            params, rest, bad = reset_if_nonfinite(params, rest, anchor, [None] * len(rest))
+            params, rest, anchor, skipped, backups = drop_leading_axis(args)
+            params, rest, bad = reset_if_nonfinite(params, rest, anchor, backups)
             return add_leading_axis((params, rest, skipped + bad))
 
         # Over the other axes it sees global arrays, so that all devices of a worker decide alike.

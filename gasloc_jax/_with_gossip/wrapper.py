@@ -1,7 +1,8 @@
 """Defines `with_gossip`, which uses a user's step as GASLoC's local step and a `Round` for the exchange."""
 
+import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -19,7 +20,7 @@ from gasloc_jax._with_gossip.batch_args import (
     flatten_batch_args,
     place_value,
 )
-from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result
+from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result, unreturned_arrays
 from gasloc_jax._with_gossip.jit_step import jit_local_step
 from gasloc_jax._with_gossip.state_manager import StateManager
 
@@ -37,16 +38,16 @@ def with_gossip(
 
     Args:
       step: (*state, batch, ...) -> anything, jitted or not. It returns the trees of its state, and changes objects of
-        flax.nnx in place. The first argument holds the parameters.
+        flax.nnx in place. It need not return a frozen model.
       outer: gasloc, nesterov_gossip or a baseline, with an axis_name; optax may wrap it.
       local_steps: H, the calls from one exchange to the next.
-      wrt: what is exchanged of the first argument. For a module a filter of flax.nnx; None takes that of the nnx.Optimizer,
-        else nnx.Param. For a tree the name or index of a part; None takes "params" if there is one, else the whole tree.
-        Of an nnx.State only the nnx.Params count, or what a filter in this place selects.
+      wrt: what is exchanged. None takes the arrays that the step differentiates and updates from their gradients, or their
+        master weights. Otherwise it is a list of paths that begin with an argument's position, such as ["0/params", "1"];
+        the name or index of a part of the first argument; or a filter of flax.nnx.
 
     Returns:
       A step with the arguments and results of `step`. `init(*state)` gives every worker the state before the first call, and
-      `mean(model)` returns the model to evaluate.
+      `mean(model)` returns the model to evaluate. After the first call, `print(step)` lists what is exchanged.
 
     Raises:
       ValueError: `local_steps` is below 1, or not the number that `outer` is defined for.
@@ -75,13 +76,35 @@ def with_gossip(
     return GossipStep(step, outer, int(local_steps), wrt)
 
 
+class _Program(NamedTuple):
+    """Holds a jitted local step, the shardings of its batch, and the indices of the state's arrays that it only reads."""
+
+    jitted: Any
+    shardings: list[NamedSharding]
+    constant: set[int]
+
+    def arguments(self, leaves: list[Any], steps: jax.Array, values: list[Any]) -> tuple[Any, ...]:
+        donated = {i: x for i, x in enumerate(leaves) if i not in self.constant}
+        return (
+            donated,
+            steps,
+            {i: leaves[i] for i in self.constant},
+            list(map(place_value, values, self.shardings)),
+        )
+
+
 class GossipStep:
     """Runs a user's step on all workers, with periodic gossip. `with_gossip` creates it."""
 
     def __init__(self, step: Callable[..., Any], outer: Any, local_steps: int, wrt: Filter):
         self._step, self._outer, self._local_steps, self._wrt = step, outer, local_steps, wrt
         self._manager: StateManager | None = None
-        self._programs: dict[Any, tuple[Any, list[NamedSharding]]] = {}
+        self._programs: dict[Any, _Program] = {}
+
+    def __str__(self) -> str:
+        if self._manager is None or not self._programs:
+            return "A step with gossip. Its first call, or step.lower, determines which arrays are exchanged."
+        return "\n".join(self._manager.describe())
 
     def init(self, *state: Any) -> Any:
         """Gives each worker a copy of the step's state arguments, so that every array gets a leading axis W.
@@ -126,13 +149,13 @@ class GossipStep:
 
         Raises:
           ValueError, TypeError: the state is another one, the batch does not divide, or the step communicates between
-            workers or does not return its state. All before anything is compiled.
+            workers, does not return its state or needs a `wrt`. All before anything is compiled.
         """
         manager = self._require_manager()
         program, values, (structure, leaves, gossip, count) = self._prepare_call(args, kwargs)
-        manager.wait(gossip.steps)
-        leaves, steps, results = program(leaves, gossip.steps, values)
-        gossip = gossip._replace(steps=steps)
+        gossip = manager.before_step(leaves, gossip, count, starts_round=count % self._local_steps == 0)
+        new, steps, results = program.jitted(*program.arguments(leaves, gossip.steps, values))
+        leaves, gossip = [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(steps=steps)
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
@@ -161,7 +184,7 @@ class GossipStep:
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Lowers the program of one call, without its exchange and without running it."""
         program, values, (_, leaves, gossip, _) = self._prepare_call(args, kwargs)
-        return program.lower(leaves, gossip.steps, values)
+        return program.jitted.lower(*program.arguments(leaves, gossip.steps, values))
 
     def _require_manager(self) -> StateManager:
         if self._manager is None:
@@ -171,21 +194,30 @@ class GossipStep:
             )
         return self._manager
 
-    def _prepare_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, list[Any], Any]:
-        """Returns the jitted program for these arguments, the placed batch values, and the validated state."""
+    def _prepare_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[_Program, list[Any], Any]:
+        """Returns the program for these arguments, the batch's values, and the validated state."""
         manager = self._require_manager()
         given, values = flatten_batch_args(args[manager.count :], kwargs)
-        structure, leaves, *_ = state = manager.read(args[: manager.count], values)
+        structure, leaves, gossip, _ = state = manager.read(args[: manager.count], values)
         key = (structure, given, *[(np.shape(x), array_spec(x)) for x in values])
         if key not in self._programs:
-            step, mesh = FlatStep(self._step, structure, given), manager.ops.mesh
+            step, mesh = FlatStep(self._step, structure, given, manager.holder), manager.ops.mesh
             jit_specs = step.jit_specs(manager.like, values)
             manager.check_specs(jit_specs[: len(leaves)])
             user_specs = [
                 spec or array_spec(x) for spec, x in zip(jit_specs[len(leaves) :], values, strict=True)
             ]
             specs = batch_specs(values, argument_names(given, manager.count), user_specs, mesh, manager.axes)
-            program = jit_local_step(step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs)
-            self._programs[key] = program, [NamedSharding(mesh, spec) for spec in specs]
-        program, shardings = self._programs[key]
-        return program, list(map(place_value, values, shardings)), state
+            build = functools.partial(
+                jit_local_step, step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs
+            )
+            traces: list[tuple[Any, int]] = []
+            program = _Program(
+                build(lambda *x: traces.append(x)), [NamedSharding(mesh, x) for x in specs], set()
+            )
+            results = program.jitted.trace(*program.arguments(leaves, gossip.steps, values)).out_info[2]
+            manager.add_program(*traces[-1], has_flags=bool(given.static))
+            if constant := unreturned_arrays(structure, results):
+                program = _Program(build(lambda *_: None, constant), program.shardings, constant)
+            self._programs[key] = program
+        return self._programs[key], values, state

@@ -107,6 +107,20 @@ def test_a_step_that_averages_by_itself_is_refused(wrap):
         call(wrap(lambda w, x: w + jax.lax.pmean(x.mean(), "data")), X)
 
 
+def test_a_step_for_pmap_or_with_static_numbers_gets_advice():
+    averaging = lambda w, x: w + jax.lax.pmean(x.mean(), "batch")  # noqa: E731
+    with raises(ValueError, "jax.vmap(step, None, None, axis_name='batch', axis_size=1)"):
+        call(averaging, X)
+    static = jax.jit(lambda w, x, n: w + x[:n].mean(), static_argnums=2)
+    with raises(ValueError, "static arguments, .. functools.partial"):
+        call(static, X, 2)
+    for step in (
+        jax.vmap(averaging, None, None, axis_name="batch", axis_size=1),
+        functools.partial(static, n=2),
+    ):
+        assert call(step, X).inner.tolist() == [[1.5, 1.5]] * 2
+
+
 @long
 def test_array_without_batch_axis_works_through_partial():
     weighted = lambda w, x, weights: w + x.mean() * weights.sum()  # noqa: E731
@@ -119,8 +133,8 @@ def test_array_without_batch_axis_works_through_partial():
 def test_a_state_whose_parameters_have_another_name():
     state = {"weights": W, "moments": optax.trace(0.9).init(W)}
     train_step = lambda state, x: state | {"weights": add(state["weights"], x)}  # noqa: E731
-    with raises(ValueError, "must exchange parameters alone, .. by wrt=, one of ['moments', 'weights']"):
-        wrapped(train_step).init(state)
+    with raises(ValueError, "does not call jax.grad, .. as in wrt=['0']"):
+        call(train_step, X, state=state)
     step = wrapped(train_step, wrt="weights")
     assert step(step.init(state), X).inner["weights"].tolist() == [[1.5, 1.5]] * 2
 

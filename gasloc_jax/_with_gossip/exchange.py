@@ -1,0 +1,110 @@
+"""Runs the exchange of a `Round` on those slots of a gossip state that are in use."""
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from _scape_common.adapters.initial_params import place_param
+from _scape_common.typing import PyTree
+from gasloc_jax._round.rebase import rebase
+from gasloc_jax._round.round import Round
+from gasloc_jax._round.worker_round import RoundState
+from gasloc_jax._with_gossip.state_args import GossipState
+
+copy = jax.jit(lambda tree: jax.tree.map(jnp.copy, tree))
+
+
+class Exchange:
+    """Exchanges some of a state's arrays.
+
+    Args:
+      positions: the tree of the slots, with the index of the array that each exchanges, or None.
+      make_round: builds the `Round` for such a tree.
+      like: the ShapeDtypeStructs of one worker's arrays.
+      stored: those of the gossip state.
+
+    Raises:
+      LookupError: the gossip state has no room for a residual.
+    """
+
+    def __init__(
+        self,
+        positions: PyTree,
+        make_round: Callable[[PyTree], Round],
+        like: Sequence[Any],
+        stored: GossipState,
+    ):
+        self.indices, self._positions, self._round = (
+            jax.tree.leaves(positions),
+            positions,
+            make_round(positions),
+        )
+        state = self._round.abstract_state(self._params(like))
+        self._like, self._stored = (state.params, state.outer), (stored.anchor, stored.outer)
+        self._places = _find_places(*(dict(jax.tree.leaves_with_path(x)) for x in (self._like, self._stored)))
+
+    def __call__(self, leaves: Sequence[Any], gossip: GossipState) -> tuple[list[Any], GossipState]:
+        """Takes the outer step, donating the exchanged arrays and the gossip state."""
+        state = self._round.exchange(self.read(leaves, gossip))
+        new = dict(zip(self.indices, jax.tree.leaves(state.params), strict=True))
+        gossip = self._write(gossip, state._replace(anchor=copy(state.params)))
+        return [new.get(i, x) for i, x in enumerate(leaves)], gossip
+
+    def rebase(self, leaves: Sequence[Any], gossip: GossipState) -> GossipState:
+        """Makes the current weights the anchor, at the start of a round."""
+        state = self.read(leaves, gossip)
+        return self._write(gossip, rebase(self._round.worker, state, state.anchor))
+
+    def read(self, leaves: Sequence[Any], gossip: GossipState) -> RoundState:
+        """Returns the round's view of the state."""
+        stored, (like, treedef) = jax.tree.leaves((gossip.anchor, gossip.outer)), jax.tree.flatten(self._like)
+        anchor, outer = treedef.unflatten(_fit(stored[i], x) for i, x in zip(self._places, like, strict=True))
+        return RoundState(
+            self._params(leaves), anchor, (), outer, None, gossip.round, gossip.steps, gossip.skipped
+        )
+
+    def _write(self, gossip: GossipState, state: RoundState) -> GossipState:
+        (stored, treedef), like = (
+            jax.tree.flatten((gossip.anchor, gossip.outer)),
+            jax.tree.leaves(self._stored),
+        )
+        for i, x in zip(self._places, jax.tree.leaves((state.anchor, state.outer)), strict=True):
+            stored[i] = _fit(x, like[i])
+        anchor, outer = treedef.unflatten(stored)
+        return GossipState(None, anchor, outer, state.round, state.steps, state.skipped)
+
+    def _params(self, leaves: Sequence[Any]) -> Any:
+        return jax.tree.map(lambda i: leaves[i], self._positions)
+
+
+def _find_places(used: Mapping[Any, Any], stored: Mapping[Any, Any]) -> list[int]:
+    """Returns the position among the stored arrays of each used one, given both by their paths.
+
+    A payload's residuals go by bucket and not by leaf. With fewer leaves, each takes the start of one that is long enough.
+    """
+    places = {path: path for path, x in used.items() if path in stored and stored[path].shape == x.shape}
+    free = [path for path in stored if path not in places and jax.tree_util.GetAttrKey("residual") in path]
+    for path in sorted((x for x in used if x not in places), key=lambda x: -used[x].size):
+        x = used[path]
+        fitting = [p for p in free if stored[p].shape[:-1] == x.shape[:-1] and stored[p].size >= x.size]
+        places[path] = fitting[0]
+        free.remove(fitting[0])
+    positions = {path: i for i, path in enumerate(stored)}
+    return [positions[places[path]] for path in used]
+
+
+def _fit(x: jax.Array, like: Any) -> jax.Array:
+    if x.shape != like.shape:
+        x = _resize(x, like.shape[-1])
+    return place_param(x if x.dtype == like.dtype else x.astype(like.dtype), like.sharding)
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _resize(residual: jax.Array, size: int) -> jax.Array:
+    """Pads or cuts a residual. One that does not end in zeros is of other leaves, and is dropped."""
+    if size > residual.shape[-1]:
+        return jnp.pad(residual, [(0, 0)] * (residual.ndim - 1) + [(0, size - residual.shape[-1])])
+    return jnp.where(residual[..., size:].any(-1, keepdims=True), 0, residual[..., :size])

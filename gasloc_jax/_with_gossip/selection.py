@@ -1,0 +1,74 @@
+"""Selects the arrays that gossip exchanges, from `wrt` or else from what the step's programs train."""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple, NoReturn
+
+from _scape_common._compat import warn
+from gasloc_jax._with_gossip.dataflow import Roles
+from gasloc_jax._with_gossip.slots import Slots
+
+
+class Selection(NamedTuple):
+    """Says what happens to the state's arrays at the end of a round.
+
+    Attributes:
+      exchanged: slot -> the array that is exchanged in it, which is the slot's own or its master weight.
+      copies: array -> the exchanged master weight from which it is cast again.
+      changing: the local arrays that the step changes.
+    """
+
+    exchanged: dict[int, int]
+    copies: dict[int, int]
+    changing: set[int]
+
+
+def select(slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags: bool) -> Selection:
+    """Selects for all programs so far. With `has_flags`, another value of a static argument may train other arrays.
+
+    Raises:
+      ValueError: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
+    """
+    copies = {i: j for x in programs for i, j in x.copies.items()}
+    changed = set().union(*(x.changed for x in programs))
+    if is_explicit:
+        trained = {copies.get(i, i) for i in slots.indices}
+    else:
+        trained = set().union(*(_trained_by(x, slots) for x in programs))
+        trained |= slots.indices - changed if has_flags else set()
+    borrowed = {j: i for i, j in copies.items() if i in slots.indices}
+    exchanged = {i if i in slots.indices else borrowed.get(i, i): i for i in trained}
+    if missing := set(exchanged) - slots.indices:
+        ask(
+            slots,
+            f"the step trains {slots.paths(missing)}, which step.init could not tell from the state",
+            trained,
+        )
+    if not exchanged:
+        ask(slots, "the step updates no array of its state from the gradient of that array", slots.indices)
+    copies = {i: j for i, j in copies.items() if j in trained}
+    return Selection(exchanged, copies, changed - trained - set(copies))
+
+
+def _trained_by(roles: Roles, slots: Slots) -> set[int]:
+    if not roles.differentiates:
+        why = "the step does not call jax.grad, so it is unknown which arrays are parameters"
+        if not slots.is_first_model:
+            ask(slots, why, slots.indices)
+        if others := roles.changed & slots.candidates - slots.indices:
+            warn(
+                f"{why}. Gossip uses wrt={slots.paths(slots.indices)}, and {slots.paths(others)} stay local. Pass wrt=."
+            )
+        return slots.indices
+    if roles.overwritten:
+        why = f"the step computes {slots.paths(roles.overwritten)} anew from other state, which would undo each exchange"
+        ask(slots, why, roles.changed & slots.candidates)
+    if unclear := {j for i, j in roles.coupled if {i, j} <= slots.indices}:
+        why = f"the step couples its parameters with {slots.paths(unclear)}, which may be weights too, or moments"
+        ask(slots, why, roles.trained - unclear)
+    return roles.trained - {j for _, j in roles.coupled}
+
+
+def ask(slots: Slots, why: str, suggestion: Collection[int]) -> NoReturn:
+    raise ValueError(
+        f"{why}. Tell with_gossip which weights to exchange, as in wrt={slots.paths(suggestion)}."
+    )

@@ -1,0 +1,167 @@
+"""Decides for which arrays of a step's state the gossip state has a slot, that is an anchor and an outer momentum.
+
+`init` has no batch with which to trace the step, and checkpoints are restored into its result. So the slots follow from the
+state alone, and may be more than the step turns out to train.
+"""
+
+import collections
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object, is_nnx_variable, nnx
+from _scape_common.arrays.trees import path_name
+from _scape_common.typing import Filter, PyTree
+from gasloc_jax._round.recovery import select_backups
+from gasloc_jax._with_gossip.state_args import flatten_one_level, holds_optimizer, is_optax_state
+
+
+class Slots:
+    """Holds the slots of the arguments of `GossipStep.init`. Arrays go by their index among the flattened arguments.
+
+    Attributes:
+      tree: the pytree that the outer optimizer sees, with indices as its leaves.
+      floats: all floating-point arrays.
+      restorable: those that a dropped round restores, which are all but an optimizer's moments.
+      candidates: those that are neither state of an optimizer, nor variables that the filters of flax.nnx leave out.
+
+    Raises:
+      ValueError: there are no parameters, or `wrt` names none.
+    """
+
+    def __init__(self, args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Filter):
+        self.names, self._leaves, trees = structure.names(), leaves, structure.index_trees()
+        self.floats = {i for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating)}
+        self.restorable = {i for i, x in enumerate(select_backups(structure.trees(leaves))) if x is not None}
+        paths = wrt if _is_path_list(wrt) else None
+        names_entry = isinstance(wrt, str | int) and not is_nnx_object(args[0])
+        optimizers = [x for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")]
+        filters = [x.wrt for x in optimizers] or [None] if wrt is None or paths or names_entry else [wrt]
+        selected = [_filter_variables(tree, x) for tree in trees for x in filters]
+        self.candidates = self.floats & _indices(selected) - _indices(find_nodes(trees, is_optax_state))
+        self._below = collections.defaultdict(set)
+        for i in self.floats:
+            for prefix in _prefixes(self.names[i]):
+                self._below[prefix].add(i)
+
+        first = self._first_model(args[0], trees[0], None if paths else wrt, filters[0])
+        tracked, wanted = self._tracked_shapes(args), _indices(first)
+        if paths:
+            wanted = set().union(*map(self._select, paths))
+        elif not names_entry and (not wanted or len(optimizers) > 1 or not tracked <= self._shapes(wanted)):
+            wanted = {i for i in self.candidates if leaves[i].shape in (*tracked, ())}
+            wanted = wanted if tracked and len(optimizers) < 2 else self.candidates
+        if not wanted:
+            raise ValueError(
+                f"the step's state must hold floating-point parameters, got a {type(args[0]).__name__} without any"
+                f"{'' if wrt is None else f' in wrt={wrt!r}'}. Pass the model to step.init, or name its parameters by wrt=."
+            )
+        # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
+        self.is_first_model = wanted == _indices(first)
+        self.tree = first if self.is_first_model else {self.names[i]: i for i in wanted}
+        self.indices = wanted
+
+    def dtypes(self) -> dict[int, Any]:
+        """Returns each slot's dtype. It is float32 where a master weight may have to take the slot of its copy."""
+        wide = self._shapes(
+            [i for i in self.restorable - self.indices if self._leaves[i].dtype == jnp.float32]
+        )
+        arrays = {i: self._leaves[i] for i in self.indices}
+        return {
+            i: jnp.promote_types(x.dtype, jnp.float32) if x.shape in wide else x.dtype
+            for i, x in arrays.items()
+        }
+
+    def paths(self, indices: Collection[int]) -> list[str]:
+        """Returns the shortest `wrt` that selects these floating-point arrays."""
+        covered = {x for x in self._below if self._select(x) <= set(indices)}
+
+        def shortest(i: int) -> str:
+            return next(
+                (x for x in _prefixes(self.names[i]) if x in covered and i in self._select(x)), self.names[i]
+            )
+
+        return list(dict.fromkeys(map(shortest, sorted(indices))))
+
+    def _select(self, path: str) -> set[int]:
+        if path not in self._below:
+            raise ValueError(
+                f"wrt names {path!r}, where the step's state has no floating-point array. A path begins with the position "
+                f"of an argument, as in {sorted(x for x in self._below if x.count('/') < 2)}."
+            )
+        return self._below[path] & self.candidates or self._below[path]
+
+    def _shapes(self, indices: Collection[int]) -> collections.Counter:
+        return collections.Counter(self._leaves[i].shape for i in indices)
+
+    def _tracked_shapes(self, args: Sequence[Any]) -> collections.Counter:
+        """Counts the shapes of the parameters for which the optimizers of optax hold moments."""
+        by_kind: dict[Any, collections.Counter] = collections.defaultdict(collections.Counter)
+        states = [getattr(x, "opt_state", None) if is_nnx_object(x) else x for x in args]
+        available = self._shapes(self.candidates)
+        for kind, field in _optax_fields(states):
+            shapes = collections.Counter(filter(None, map(jnp.shape, jax.tree.leaves(field))))
+            if shapes <= available:  # unlike factored moments
+                by_kind[kind] += shapes
+        # Moments of one kind belong to different optimizers, and those of different kinds may belong to one.
+        return collections.Counter(
+            {x: n for x in available if (n := max((c[x] for c in by_kind.values()), default=0))}
+        )
+
+    def _first_model(self, arg: Any, tree: PyTree, wrt: Filter, nnx_filter: Filter) -> PyTree:
+        """Returns the parameters of the first argument, or of its entry `wrt` or "params", or None if it has others."""
+        if is_nnx_object(arg):
+            tree = nnx().to_pure_dict(
+                nnx().filter_state(tree, nnx().Param if nnx_filter is None else nnx_filter)
+            )
+        else:
+            entries = {path_name(path): child for path, child in flatten_one_level(tree)[0]}
+            name = wrt if isinstance(wrt, str | int) or not find_nodes(tree, is_nnx_variable) else None
+            if name is not None and (str(name) not in entries or holds_optimizer(entries[str(name)])):
+                raise ValueError(
+                    f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
+                    f"{list(entries)}. Use one of these, or a list of paths such as {self.paths(self.candidates)}."
+                )
+            tree = entries.get("params", tree) if name is None else entries[str(name)]
+            tree = None if holds_optimizer(tree) else _filter_variables(tree, wrt if name is None else None)
+        found = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is None)
+        floats = {path_name(path): i for path, i in found if i in self.floats}
+        return tree if len(floats) == len(found) else floats  # outer optimizers take floats alone
+
+
+def _indices(tree: PyTree) -> set[int]:
+    return set(jax.tree.leaves(tree))
+
+
+def _is_path_list(wrt: Filter) -> bool:
+    return isinstance(wrt, list | tuple) and all(
+        isinstance(x, str) and x.split("/")[0].isdigit() for x in wrt
+    )
+
+
+def _prefixes(name: str) -> list[str]:
+    return [name.rsplit("/", n)[0] for n in range(name.count("/"), -1, -1)]
+
+
+def _filter_variables(tree: PyTree, wrt: Filter) -> PyTree:
+    """Replaces the variables of flax.nnx that fail a filter, by default nnx.Param, by None."""
+
+    def keep(path: tuple[Any, ...], x: Any) -> Any:
+        if not is_nnx_variable(x):
+            return x
+        passes = nnx().filterlib.to_predicate(nnx().Param if wrt is None else wrt)
+        return x if passes(tuple(getattr(key, "key", key) for key in path), x) else None
+
+    return jax.tree.map_with_path(keep, tree, is_leaf=is_nnx_variable)
+
+
+def _optax_fields(tree: PyTree) -> Iterator[tuple[Any, PyTree]]:
+    """Yields ((type, field), value) for the innermost states of optax that hold arrays."""
+    for state in find_nodes(tree, is_optax_state):
+        for path, field in flatten_one_level(state)[0]:
+            if jax.tree.leaves(find_nodes(field, is_optax_state)) and field is not state:
+                yield from _optax_fields(field)
+            else:
+                yield (type(state), path), field
