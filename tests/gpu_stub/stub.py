@@ -45,6 +45,7 @@ _XLA_FLAGS = (
     "--xla_gpu_enable_cublaslt=true",
     "--xla_gpu_enable_cub_radix_sort=false",
     "--xla_gpu_enable_nccl_comm_splitting=false",
+    "--xla_gpu_unsupported_use_all_reduce_one_shot_kernel=false",  # or small ones would not reach NCCL
     "--xla_gpu_disable_gpuasm_optimizations",
 )
 # Callers pass the input, -o and the output first.
