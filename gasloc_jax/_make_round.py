@@ -82,9 +82,11 @@ def make_round(
         `make_mesh` makes one. Or a number of workers, which share the devices if these are fewer, or a `shared_mesh`,
         which may have islands. State and results are the same, to rounding. Or a `Swarm`, for rounds with other runs.
       axis_name: the workers' axis.
-      fragments: F; each round exchanges one F-th of the model, split by layers, so that it sends an F-th of the bytes.
-        Cyclic graphs change every F rounds, so that every fragment is exchanged over all of them.
-      stacked: path -> whether the leaf's first axis is the layers. Default: below a part "layers" of the path.
+      fragments: F; each round exchanges one F-th of the model, and so sends an F-th of the bytes. Every leaf is split
+        along its first axis, so stacked layers stay whole. Cyclic graphs change every F rounds, so that every fragment is
+        exchanged over all of them.
+      stacked: path -> whether fragments take the leaf's rows in turn, as suits stacked layers, and not in blocks.
+        Default: below a part "layers" of the path.
       delay: D; the exchange of what the last round left is applied after D local steps of the next one, so that it can run
         beside them. 0 applies it at once. XLA on GPU overlaps the two only where the topology has a single graph (`ring`,
         `complete`, `mixing_matrix`): the choice among several is a conditional, beside which it runs nothing.

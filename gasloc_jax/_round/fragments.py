@@ -1,24 +1,30 @@
 """Splits a model into F fragments of nearly equal size, of which each round exchanges one.
 
 Source: streaming DiLoCo (arXiv 2501.18512). All fragments have the same shapes, so that one program serves all. Fragment f
-has layers f, f + F, .. of a leaf whose first axis is the layers, and consecutive rows of any other leaf. Where the rows do
-not divide by F, the last fragments also hold rows of others, which are sent and then dropped.
+has rows f, f + F, .. of a leaf below "layers", which are whole layers if these are stacked, and consecutive rows of any
+other leaf. Where the rows do not divide by F, the last fragments also hold rows of others, which are sent and then dropped.
+Stored outer states and the messages of swarms depend on this order.
 """
 
 import dataclasses
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree, Scalar, Shaped
 from gasloc_jax._checks import check_integer, path_name
 
+_LISTED = re.compile(r"(^|/)layers/\d+(/|$)")  # the path of a leaf in a list of layers
+_MAX_LAYERS = 128  # a longer axis is a width
+
 
 def layers_are_stacked(path: str) -> bool:
-    """Returns whether a leaf is stacked over layers, which is assumed if its path has a component "layers"."""
+    """Returns whether fragments take a leaf's rows in turn, as suits stacked layers: if its path has a part "layers"."""
     return "layers" in path.split("/")
 
 
@@ -35,37 +41,30 @@ class Fragments:
     stacked: Callable[[str], bool] = layers_are_stacked
 
     def check(self, params: Params) -> None:
-        """Raises ValueError unless there is a layer for each fragment."""
+        """Raises ValueError if the model is a stack of fewer layers than there are fragments."""
         check_integer("fragments", self.count, 1, "1 exchanges the whole model in every round.")
-        if self.count == 1:
-            return
-        layers = {
-            path_name(path): jnp.shape(leaf)[0]
-            for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]
-            if self.stacked(path_name(path)) and jnp.ndim(leaf)
-        }
-        if not layers:
-            raise ValueError(
-                f"fragments must have layers to split, got {self.count} fragments and no leaf whose first axis is the "
-                "layers. Name such leaves by stacked=, a function of the path, or use fragments=1."
-            )
-        name = min(layers, key=lambda path: layers[path])
-        if self.count > layers[name]:
-            raise ValueError(
-                f"fragments must be at most the layers, got {self.count} fragments for the {layers[name]} layers of "
-                f"{name!r}. Use fragments <= {layers[name]}."
-            )
+        for name, count in self._stacked_layers(params).items():
+            if self.count > count:
+                raise ValueError(
+                    f"fragments must be at most the layers, got {self.count} fragments for the {count} layers of "
+                    f"{name!r}. Use fragments <= {count}."
+                )
 
     def take(self, tree: PyTree, number: jax.Array) -> Any:
         """Extracts the fragment with the traced index `number` from a pytree like the parameters."""
         if self.count == 1:
             return tree
+        stack = self._stacked_layers(tree)
 
         def take(path, leaf):
-            runs = self._row_ranges(path, leaf, number)
-            return jnp.concatenate(
-                [_slice_rows(_at_least_1d(leaf), start, length) for start, _, length in runs]
+            rows, (grouped, runs) = (
+                _at_least_1d(leaf),
+                self._select_rows(path_name(path), leaf, number, stack),
             )
+            parts = [_slice_rows(rows, start, length) for start, _, length in runs]
+            if grouped:
+                parts.insert(0, lax.dynamic_index_in_dim(self._group(rows), number, 1, keepdims=False))
+            return jnp.concatenate(parts)
 
         return jax.tree_util.tree_map_with_path(take, tree)
 
@@ -73,11 +72,16 @@ class Fragments:
         """Returns `tree` with its fragment `number` replaced."""
         if self.count == 1:
             return fragment
+        stack = self._stacked_layers(tree)
 
         def put(path, leaf, new):
-            rows, at = _at_least_1d(leaf), 0
-            for start, first, length in self._row_ranges(path, leaf, number):
-                part = new[at : at + length].astype(leaf.dtype)
+            rows, new = _at_least_1d(leaf), new.astype(leaf.dtype)
+            at, runs = self._select_rows(path_name(path), leaf, number, stack)
+            if at:
+                groups = lax.dynamic_update_index_in_dim(self._group(rows), new[:at], number, 1)
+                rows = lax.dynamic_update_slice_in_dim(rows, lax.collapse(groups, 0, 2), 0, 0)
+            for start, first, length in runs:
+                part = new[at : at + length]
                 if rows.shape[0] % self.count:
                     belongs = start + jnp.arange(length) >= first
                     belongs = belongs.reshape(-1, *[1] * (rows.ndim - 1))
@@ -87,21 +91,37 @@ class Fragments:
 
         return jax.tree_util.tree_map_with_path(put, tree, fragment)
 
-    def _row_ranges(
-        self, path: Any, leaf: Shaped, number: jax.Array
-    ) -> list[tuple[jax.Array, jax.Array, int]]:
-        """Returns a fragment's ranges of consecutive rows as (start, first row that belongs to it, length).
+    def _stacked_layers(self, tree: PyTree) -> dict[str, int]:
+        """Returns the number of layers of each stacked leaf. Layers in a list, or of unequal first axes, are no stack."""
+        layers = {
+            name: jnp.shape(x)[0]
+            for name, x in named_leaves(tree)
+            if self.stacked(name) and jnp.ndim(x) and not _LISTED.search(name)
+        }
+        counts = set(layers.values())
+        return layers if len(counts) == 1 and 0 < max(counts) <= _MAX_LAYERS else {}
 
-        Slices, since XLA on CPU gathers and scatters entry by entry. A run that would end past the leaf starts earlier, with
-        rows of another fragment.
+    def _group(self, rows: jax.Array) -> jax.Array:
+        """Reshapes rows to (groups, F, ...), without those that are left over."""
+        groups = len(rows) // self.count
+        return rows[: groups * self.count].reshape(groups, self.count, *rows.shape[1:])
+
+    def _select_rows(
+        self, name: str, leaf: Shaped, number: jax.Array, stack: Collection[str]
+    ) -> tuple[int, list[tuple[jax.Array, jax.Array, int]]]:
+        """Returns how many rows a fragment takes from `_group`, and its other rows as runs (start, first own row, length).
+
+        Slices, since XLA on CPU gathers and scatters entry by entry. A stack has one per layer, which is written in place. A
+        run that would end past the leaf starts earlier, with rows of another fragment.
         """
         size = _at_least_1d(leaf).shape[0]
         share = -(-size // self.count)
-        if self.stacked(path_name(path)) and leaf.ndim:
-            firsts, length = [number + self.count * j for j in range(share)], 1
+        if self.stacked(name) and size:
+            grouped = 0 if name in stack else size // self.count
+            firsts, length = [number + self.count * j for j in range(grouped, share)], 1
         else:
-            firsts, length = [number * share], share
-        return [(jnp.minimum(first, size - length), first, length) for first in firsts]
+            grouped, firsts, length = 0, [number * share], share
+        return grouped, [(jnp.minimum(first, size - length), first, length) for first in firsts]
 
 
 def _slice_rows(rows: jax.Array, start: jax.Array, length: int) -> jax.Array:

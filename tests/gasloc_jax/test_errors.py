@@ -156,7 +156,6 @@ def with_one(bad: float) -> dict[str, np.ndarray]:
 @rows({
     "fragments must be at most the layers, got 4 .. 3 layers of 'layers/bias'. Use fragments <= 3":
         lambda: round_of(fragments=4).init(make_params()),
-    "fragments must have layers to split, got 2 .. stacked=": lambda: round_of(fragments=2).init({"w": jnp.ones((8, 8))}),
     "parameters must be finite at the start, got NaN or infinity in 'layers/kernel'. Check":
         lambda: round_of().init(with_one(NAN)),
     "parameters must be finite at the start, got NaN or infinity": lambda: round_of().init(with_one(-INF)),

@@ -188,3 +188,32 @@ def test_non_finite_worker_is_reset_with_fragments_and_delay():
         assert np.asarray(metrics["skipped"]).tolist() == [0, 0, 0, int(t == 2)]
         for path, x in jax.tree_util.tree_flatten_with_path(state)[0]:
             assert np.isfinite(np.asarray(x)).all(), (t, jax.tree_util.keystr(path))
+
+
+@pytest.mark.parametrize(
+    ("size", "rows"),
+    [(6, [[0, 3], [1, 4], [2, 5]]), (7, [[0, 3, 6], [1, 4, 6], [2, 5, 6]]), (1, [[0], [0], [0]])],
+)
+def test_listed_layers_keep_the_rows_of_stored_outer_states(size, rows):
+    fragments, tree = Fragments(3), {"layers": [np.arange(size, dtype=np.float32)]}
+    for f in range(3):
+        taken = jax.jit(fragments.take)(tree, f)
+        assert taken["layers"][0].tolist() == rows[f]
+        put = jax.jit(fragments.put)(tree, jax.tree.map(lambda x: x + 10, taken), f)
+        assert put["layers"][0].tolist() == [i + 10 * (i % 3 == f) for i in range(size)]
+
+
+@pytest.mark.parametrize(
+    "nest",
+    [lambda a, b: {"layers": [a, b]}, lambda a, b: {"layers": {"hidden": a, "out": b}}, lambda a, b: (a, b)],
+    ids=["list", "dict", "no layers"],
+)
+def test_the_program_of_unstacked_layers_does_not_grow_with_their_width(nest):
+    def lines(width):
+        params = nest(np.ones((width, width), np.float32), np.ones(1, np.float32))
+        step = gj.make_local_step(lambda params, x: optax.tree.sum(params) * x, optax.sgd(0.1))
+        round = gj.make_round(step, gj.diloco(axis_name="worker"), 2, fragments=2)
+        batches = round.place(np.ones((2, 2), np.float32))
+        return round.lower(round.abstract_state(params), batches).as_text().count("\n")
+
+    assert lines(8) == lines(64)
