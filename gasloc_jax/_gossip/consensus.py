@@ -8,7 +8,8 @@ s <- C s + M (s - mix(s)). With L = I - W, so that s - mix(s) = L s:
 
 Cyclic graphs (one graph too): the values of all workers change by A_r = C (x) I + M (x) L_r in the round of graph r. The
 largest eigenvalue of the product of all A_r, without what is equal on all workers, is the factor of a cycle of R rounds,
-and its power 2/R the factor of the squared disagreement in a round. It is exact.
+and its power 2/R the factor of the squared disagreement in a round. It is exact. Circulant matrices, as of the ring and the
+exponential graph, are diagonal in the Fourier basis, where the product splits into one n by n matrix per frequency.
 
 Graphs drawn at random: in expectation. Along an eigenvector u of E[L] the second moments S (n, n) change by
 
@@ -18,6 +19,7 @@ and the factor is the largest eigenvalue of this n*n by n*n matrix. It is exact 
 alike, and an estimate for a small pool of rings.
 """
 
+import functools
 import math
 from collections.abc import Iterable, Sequence
 
@@ -30,23 +32,33 @@ def cyclic_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) ->
     """Returns the per-round factor of the squared consensus distance for graphs that are used cyclically."""
     num_workers = len(matrices[0])
     eye = np.eye(num_workers)
-    centred = eye - 1.0 / num_workers  # removes the mean over the workers, which no L changes
-    cycle = np.eye(len(carried) * num_workers)
-    for matrix in matrices:
-        cycle = (np.kron(carried, centred) + np.kron(mixed, eye - matrix)) @ cycle
+    if all(np.array_equal(x, np.roll(x, (1, 1), (0, 1))) for x in matrices):
+        spectra = (np.fft.fft(eye[0] - x[0])[1:] for x in matrices)  # of L; frequency 0 is the mean
+        rounds = (carried + x[:, None, None] * mixed for x in spectra)
+    else:
+        centred = eye - 1.0 / num_workers  # removes the mean over the workers, which no L changes
+        rounds = (np.kron(carried, centred) + np.kron(mixed, eye - x) for x in matrices)
+    cycle = functools.reduce(lambda product, x: x @ product, rounds)
     return float(np.abs(np.linalg.eigvals(cycle)).max() ** (2.0 / len(matrices)))
 
 
-def random_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) -> float:
-    """Returns the expected per-round factor of the squared consensus distance for randomly drawn graphs."""
-    num_workers = len(matrices[0])
-    laplacians = [np.eye(num_workers) - matrix for matrix in matrices]
-    first, second = np.mean(laplacians, axis=0), np.mean([x.T @ x for x in laplacians], axis=0)
+def laplacian_moments(laplacians: Sequence[tuple[np.ndarray, np.ndarray]]) -> np.ndarray:
+    """Returns l1 and l2 as (2, W - 1), from the columns and values (K, W) of the nonzero entries in the rows of each L."""
+    num_workers = laplacians[0][0].shape[1]
+    first, second = np.zeros((2, num_workers, num_workers))
+    for columns, values in laplacians:
+        np.add.at(first, (np.arange(num_workers), columns), values / len(laplacians))
+        np.add.at(second, (columns[:, None], columns), values[:, None] * values / len(laplacians))
     # The mean over the workers has eigenvalue 0 of E[L], all others at most 2. Adding 4 puts it last, to be left out.
     ones = np.full((num_workers, num_workers), 1.0 / num_workers)
     _, modes = np.linalg.eigh(0.5 * (first + first.T) + 4.0 * ones)
     modes = modes[:, :-1]
-    l1, l2 = (np.einsum("im,ij,jm->m", modes, x, modes)[:, None, None] for x in (first, second))
+    return np.array([np.sum(modes * (x @ modes), axis=0) for x in (first, second)])
+
+
+def random_growth(of_laplacian: np.ndarray, carried: np.ndarray, mixed: np.ndarray) -> float:
+    """Returns the expected per-round factor of the squared consensus distance, given the `laplacian_moments`."""
+    l1, l2 = of_laplacian[:, :, None, None]
     once = np.kron(carried, mixed) + np.kron(mixed, carried)
     moments = np.kron(carried, carried) + l1 * once + l2 * np.kron(mixed, mixed)
     return float(np.abs(np.linalg.eigvals(moments)).max())

@@ -21,6 +21,7 @@ from gasloc_jax._gossip.consensus import (
     cyclic_growth,
     cyclic_spectral_gap,
     distances_until_consensus,
+    laplacian_moments,
     random_growth,
     random_spectral_gap,
 )
@@ -231,9 +232,10 @@ class Pool:
         """
         if self.num_workers == 1:
             return 0.0
-        growth = cyclic_growth if self.in_turn else random_growth
-        matrices = [graph.matrix() for graph in self.graphs]
-        return growth(matrices, np.asarray(carried, np.float64), np.asarray(mixed, np.float64))
+        carried, mixed = np.asarray(carried, np.float64), np.asarray(mixed, np.float64)
+        if self.in_turn:
+            return cyclic_growth([graph.matrix() for graph in self.graphs], carried, mixed)
+        return random_growth(self._laplacian_moments, carried, mixed)
 
     def rounds_to_agree(self) -> int | None:
         """Returns the number of rounds after which mixing alone reaches exact consensus, or None if it never does."""
@@ -251,6 +253,12 @@ class Pool:
         if left <= 0.0:
             return 1.0
         return math.inf if left >= 1.0 - 1e-12 else max(1.0, 2.0 * math.log(2.0) / -math.log(left))
+
+    @functools.cached_property
+    def _laplacian_moments(self) -> np.ndarray:
+        columns = [np.vstack([np.arange(self.num_workers), x.sources()]) for x in self.graphs]
+        values = [np.vstack([1 - x.self_weights, -x.receive_weights]) for x in self.graphs]
+        return laplacian_moments(list(zip(columns, values, strict=True)))
 
     @functools.cached_property
     def _spectral_gap(self) -> float:

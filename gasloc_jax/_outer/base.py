@@ -18,6 +18,7 @@ from gasloc_jax._gossip.diagnostics import warn_if_chained
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_int32_indexable
+from gasloc_jax._outer.stability import StabilityCheck
 from pallas_kernels.compact.reference import materialize
 
 # For optax.inject_hyperparams with any factory here: arguments that are not numbers which may change while training.
@@ -41,10 +42,17 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
     local_steps: int | None = None
     recursion: tuple[Any, Any] | None = None
     mixes_proposals: bool = False
+    _stability: StabilityCheck | None = None
 
     @classmethod
     def made(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
-        """Builds an outer optimizer whose `update` rejects the state of another model or worker."""
+        """Builds an outer optimizer whose `init` warns if it is unstable, and whose `update` rejects a foreign state."""
+
+        def init_with_checks(params: Params) -> OptState:
+            state = init(params)
+            if optimizer._stability is not None:
+                optimizer._stability.warn_if_unstable(mixer.pool())
+            return state
 
         def update_with_checks(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
             like = jax.eval_shape(init, updates if params is None else params)
@@ -56,7 +64,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
             warn_if_chained(mixer.axis_name)
             return update(updates, state, params, **extra)
 
-        optimizer = cls(init, update_with_checks)
+        optimizer = cls(init_with_checks, update_with_checks)
         optimizer.mixer = mixer
         for name, value in attributes.items():
             setattr(optimizer, name, value)
@@ -158,6 +166,7 @@ def make_outer(
     mixer: Mixer,
     init_memory: Callable[[Any], Any],
     rule: Callable[[OuterStep, Any, Any, dict[str, Any]], tuple[Any, Any, Any]],
+    stability: StabilityCheck,
     trees_sent: int = 1,
     **attributes: Any,
 ) -> OuterOptimizer:
@@ -167,6 +176,7 @@ def make_outer(
       state_type: (round, memory of the rule, residual, skipped) -> state.
       begin: parameters -> the first memory, such as a momentum of 0.
       rule: (step, memory, parameters, extra arguments) -> (updates, new memory, new residual).
+      stability: the check that `init` runs.
       trees_sent, **attributes: see `OuterOptimizer`.
     """
 
@@ -199,7 +209,12 @@ def make_outer(
         new_updates, memory, residual = rule(step, memory, params, extra_args)
         return new_updates, state_type(optax.safe_increment(count), memory, residual, skipped + bad)
 
-    return OuterOptimizer.made(init, update, mixer, trees_sent=trees_sent, **attributes)
+    return OuterOptimizer.made(init, update, mixer, trees_sent=trees_sent, _stability=stability, **attributes)
+
+
+def stability_of(outer: OuterOptimizer) -> StabilityCheck | None:
+    """Returns the check that an optimizer's `init` runs, or None for a user-defined one."""
+    return outer._stability
 
 
 def any_nonfinite(tree: PyTree) -> jax.Array:

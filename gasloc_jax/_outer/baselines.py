@@ -17,6 +17,7 @@ from gasloc_jax._gossip.mix import make_mixer
 from gasloc_jax._gossip.topology import Topology, complete
 from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
 from gasloc_jax._outer.gasloc import GaslocState, make_gossip_optimizer
+from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
 
 def diloco(
@@ -135,7 +136,8 @@ def local_dadam(
         pull, state = chain.update(step.cast(disagreement), state, step.cast(step.proposal), **extra_args)
         return step.cast(jax.tree.map(jnp.subtract, pull, step.delta)), state, residual
 
-    return make_outer(GaslocState, dataclasses.replace(mixer, averages=False), chain.init, rule)
+    mixer = dataclasses.replace(mixer, averages=False)
+    return make_outer(GaslocState, mixer, chain.init, rule, chain_stability(chain, mixer))
 
 
 def dadam(
@@ -236,6 +238,10 @@ def noloco(
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
-    # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
-    recursion = None if callable(pull) else ([[1.0, momentum], [0.0, momentum]], [[-pull, 0.0], [-pull, 0.0]])
-    return make_outer(NoLoCoState, mixer, init_velocity, rule, trees_sent=2, recursion=recursion)
+    def recursion(mu: float, k: Any) -> Recursion:
+        # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
+        return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
+
+    known = None if callable(pull) else recursion(momentum, pull)
+    stability = StabilityCheck(mixer, lambda: known, lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)))
+    return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=known)

@@ -23,6 +23,7 @@ from gasloc_jax._checks import check_momentum, check_one_of, check_rate, check_t
 from gasloc_jax._gossip.mix import Mixer, make_mixer
 from gasloc_jax._gossip.topology import Topology
 from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
+from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
 
 class GaslocState(NamedTuple):
@@ -92,6 +93,8 @@ def gasloc(
 
     A worker whose pseudo-gradient is not finite proposes theta_t for that round, so that nothing spreads.
 
+    If `outer` is SGD with a rate or momentum that drives this many workers apart, `init` warns and names a stable one.
+
     Args:
       outer: the chain that takes the step. None: optax.sgd(0.7, momentum=0.9, nesterov=True).
       topology: who exchanges with whom in a round. None: random_pairs().
@@ -148,7 +151,9 @@ def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> 
         updates, state = chain.update(step.cast(gradient), state, params, **extra_args)
         return updates, state, residual
 
-    return make_outer(GaslocState, mixer, chain.init, rule, mixes_proposals=True)
+    return make_outer(
+        GaslocState, mixer, chain.init, rule, chain_stability(chain, mixer), mixes_proposals=True
+    )
 
 
 def nesterov_gossip(
@@ -212,9 +217,10 @@ def nesterov_gossip(
         )
         return step.cast(updates), moved, residual
 
-    # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
-    recursion = (
-        [[1.0 + gamma, -gamma], [1.0, 0.0]],
-        [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]],
-    )
-    return make_outer(NesterovGossipState, mixer, init_previous, rule, recursion=recursion)
+    def recursion(gamma: float) -> Recursion:
+        # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
+        mixed = [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]]
+        return [[1.0 + gamma, -gamma], [1.0, 0.0]], mixed
+
+    stability = StabilityCheck(mixer, lambda: recursion(gamma), lambda x: (f"gamma={x}", recursion(x)))
+    return make_outer(NesterovGossipState, mixer, init_previous, rule, stability, recursion=recursion(gamma))

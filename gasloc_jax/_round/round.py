@@ -25,6 +25,7 @@ from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from _scape_common.typing import Batch, Params
 from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_low_precision
 from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._outer.stability import check_wrapped
 from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps
 from gasloc_jax._round.jit_round import RoundBuilder
 from gasloc_jax._round.layout import Layout
@@ -60,7 +61,7 @@ class Round:
     def init(self, params: Params) -> RoundState:
         """Checks the parameters and makes the state of all workers, each worker's on its own devices.
 
-        Communicates 4 bytes per leaf and device.
+        It warns if the outer step is unstable for this many workers. Communicates 4 bytes per leaf and device.
 
         Args:
           params: the model, the same on all processes; its trainable leaves must be floating-point arrays.
@@ -82,6 +83,8 @@ class Round:
             check_initial_params(unwrap_keys(rest), self.mesh, (self.axis_name,))
         state = self._build.init(params, rest)
         check_hyperparams(state)
+        if hasattr(state.outer, "hyperparams"):
+            check_wrapped(self.worker.outer, dict(self.workers.shape))
         warn_if_low_precision(params)
         return state
 

@@ -18,6 +18,9 @@ from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import Run, avals, make_grads, make_params, three_steps
 
+# The defaults of nesterov_gossip are unstable for most numbers of workers.
+pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
+
 # name -> (axis_name -> transformation)
 TABLE = {
     "gasloc": lambda axis: gj.gasloc(axis_name=axis),

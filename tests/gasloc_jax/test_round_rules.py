@@ -13,6 +13,9 @@ from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make
 from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+# The defaults of nesterov_gossip are unstable for most numbers of workers.
+pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
+
 WORKERS, MOST = 4, 3
 
 # Signs, scales and counts ------------------------------------------------------------------------------------

@@ -11,6 +11,9 @@ from tests.gasloc_jax.side_by_side import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.test_toy_problems import initial_params, logistic_minimum, problems
 
+# The defaults of nesterov_gossip are unstable for most numbers of workers.
+pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
+
 ROUNDS, STEPS = 300, 5
 
 OUTERS = {

@@ -1,0 +1,125 @@
+"""Warns about an outer step that drives the workers apart by itself, and finds one that does not.
+
+`_gossip/consensus.py` derives the growth of the consensus distance from a rule's linear recursion.
+"""
+
+import contextlib
+import dataclasses
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from _scape_common._compat import warn
+from gasloc_jax._gossip.graphs import Pool
+from gasloc_jax._gossip.mix import Mixer
+from gasloc_jax._gossip.spice import Sparse
+
+Recursion = tuple[Any, Any]  # the arguments (carried, mixed) of `Pool.growth`
+_MARGIN = 0.1  # of the spectral gap, which an advised step keeps: one that is barely stable amplifies noise
+_IMPULSE = 1e-4  # too small to be clipped
+
+
+@dataclasses.dataclass
+class StabilityCheck:
+    """Checks an outer rule once for each number of workers.
+
+    Attributes:
+      recursion: returns the rule's recursion, or None if it is unknown.
+      alternative: momentum -> the settings of this rule that suit it, in words and as a recursion.
+      checked: the numbers of workers that need no further check.
+    """
+
+    mixer: Mixer
+    recursion: Callable[[], Recursion | None]
+    alternative: Callable[[float], tuple[str, Recursion]]
+    checked: set[int] = dataclasses.field(default_factory=set)
+
+    def warn_if_unstable(self, pool: Pool) -> bool:
+        """Warns if the workers would diverge even without local steps, and returns whether it has warned."""
+        stay_equal = pool.num_workers == 1 or (pool.all_reduce and self.mixer.averages)
+        # SPICE's mixing depends on the data.
+        if stay_equal or pool.num_workers in self.checked or isinstance(self.mixer.payload, Sparse):
+            return False
+        self.checked.add(pool.num_workers)
+        recursion = self.recursion()
+        if recursion is None or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(recursion)):
+            return False
+        if (growth := pool.growth(*recursion)) < 1.0005:
+            return False
+        momentum = np.trace(np.array(recursion[0], float)) - 1  # the eigenvalue besides the parameter's 1
+        warn(
+            f"the outer step is unstable for {pool.num_workers} workers on the {pool.name} graph: their squared "
+            f"consensus distance grows by a factor of {growth:.3f} a round, so they will diverge. "
+            f"Use {self._stable_settings(pool, momentum)}."
+        )
+        return True
+
+    def _stable_settings(self, pool: Pool, momentum: float) -> str:
+        """Describes the stable alternative that keeps the most of this momentum."""
+        gap = 1 - pool.growth([[1]], [[-1]])
+        for tenths in range(min(9, round(10 * momentum)), 0, -1):
+            settings, recursion = self.alternative(tenths / 10)
+            if pool.growth(*recursion) < 1 - _MARGIN * gap:
+                return settings
+        return self.alternative(0.0)[0]
+
+
+def chain_stability(chain: optax.GradientTransformation, mixer: Mixer) -> StabilityCheck:
+    """Returns the check for a rule that gives theta - mix(theta) to an optax chain."""
+
+    def recursion() -> Recursion | None:
+        # Another thread is outside of the caller's trace and mesh. A chain may fail without the model's own tree.
+        with contextlib.suppress(Exception), ThreadPoolExecutor(1) as thread:
+            return thread.submit(_identify_recursion, chain).result()
+        return None
+
+    def alternative(momentum: float) -> tuple[str, Recursion]:
+        rate = round(1 / (1 + momentum), 2)  # with which Nesterov's step does not overshoot the mix
+        return f"optax.sgd({rate}, momentum={momentum}, nesterov=True)", nesterov_recursion(rate, momentum)
+
+    return StabilityCheck(mixer, recursion, alternative)
+
+
+def nesterov_recursion(rate: float, momentum: float) -> Recursion:
+    """Returns the recursion of Nesterov's SGD: t <- g + mu t, and theta <- theta - rate (g + mu t)."""
+    return _momentum_recursion(-rate * (1 + momentum), -rate * momentum**2, momentum)
+
+
+def _momentum_recursion(first: float, second: float, momentum: float) -> Recursion:
+    """Returns the recursion of (theta, t) <- (theta + first g + second t, g + momentum t), for g = theta - mix(theta)."""
+    return [[1.0, second], [0.0, momentum]], [[first, 0.0], [1.0, 0.0]]
+
+
+def _identify_recursion(chain: optax.GradientTransformation) -> Recursion | None:
+    """Identifies SGD with any form of momentum by its impulse response, at the peak of its schedule. Else returns None."""
+    impulses, zeros = np.array([_IMPULSE, -2 * _IMPULSE], np.float32), np.zeros(2, np.float32)
+    initial = chain.init(zeros)
+    has_count = bool(optax.tree.get_all_with_path(initial, "count"))
+
+    def respond(count: int) -> np.ndarray:
+        state, updates = initial, []
+        for gradient in (impulses, zeros, zeros, zeros):
+            state = optax.tree.set(state, count=np.int32(count)) if has_count else state
+            update, state = chain.update(gradient, jax.device_get(state), zeros)
+            updates.append(np.asarray(update, np.float64) / impulses)
+        return np.array(updates)
+
+    counts = [2**power - 1 for power in range(16)] if has_count else [0]
+    response = max(map(respond, counts), key=lambda x: abs(x[0, 0]))
+    first, second, third, _ = response[:, 0]
+    momentum = third / second if second else 0.0
+    is_linear = np.allclose(response[:, 1], [first, second, third, third * momentum], rtol=1e-3)
+    return _momentum_recursion(first, second, momentum) if is_linear else None
+
+
+def check_wrapped(outer: optax.GradientTransformation, axis_sizes: dict[str, int]) -> None:
+    """Runs a wrapped optimizer's `init` eagerly for its check, since jit makes tracers of injected hyperparameters."""
+    init = lambda: outer.init(np.zeros(1, np.float32))  # noqa: E731
+    for name, size in axis_sizes.items():
+        init = jax.vmap(init, axis_name=name, axis_size=size)
+    with contextlib.suppress(TypeError, ValueError, LookupError, AttributeError):  # it needs the model's tree
+        init()
