@@ -90,11 +90,11 @@ class RoundBuilder:
 
         return jit_hiding_latency(fn, device_mesh(layout.mesh), (0,), delayed=worker.delay > 0)
 
-    def first_loss(self, state: RoundState) -> Any:
-        """Returns a jitted function (params, inner state, batches) -> each worker's loss on its first batch."""
+    def map_workers(self, fn: Callable, state: RoundState) -> Any:
+        """Jits one worker's function (params, inner state, batches) -> arrays (1,) for all workers."""
         layout, specs = self._layout, self._layout.state(state)
         arguments = (specs.params, specs.inner, layout.batches)
-        return jax.jit(layout.shard_map(self._worker.first_loss, arguments, layout.per_worker, local=True))
+        return jax.jit(layout.shard_map(fn, arguments, layout.per_worker, local=True))
 
     # Parts --------------------------------------------------------------------------------------------------------
 

@@ -70,6 +70,7 @@ class Member:
 
     def begin(self, round: int, most_steps: int, make_graph: Callable[[int], Graph]) -> int:
         """Asks the round's peers for their proposals; returns how many local steps to take."""
+        self.membership.check_frozen_weights()
         fellows, now = self.membership.refresh_peers(), time.monotonic()
         me = dataclasses.replace(self.membership.me, round=round)
         self._needs_model = needs_model = bool(self.donors(round))
@@ -178,6 +179,8 @@ class Member:
         longest_secs = swarm.patience * self._pace.local_secs
         arrivals, missed = self._arrivals.collect(round, longest_secs, swarm.wait_secs)
         wait_secs = time.monotonic() - began
+        refused = self.membership.check_frozen_weights()  # a peer's may have been pending when it was asked
+        arrivals = [x for x in arrivals if x.peer.id not in refused]
         if self._missing:
             self._missing -= collections.Counter(x.message.round % len(self._needs) for x in arrivals)
             if not self._missing:

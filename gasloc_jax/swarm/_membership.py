@@ -16,7 +16,7 @@ from gasloc_jax.swarm._access import LEASE_SECS, Address, free_address
 from gasloc_jax.swarm._metadata import Metadata
 from gasloc_jax.swarm._network import Network, wait_until
 from gasloc_jax.swarm._server import MessageServer
-from gasloc_jax.swarm._status import Status
+from gasloc_jax.swarm._status import Status, frozen_weights_differ
 from gasloc_jax.swarm._swarm import Swarm
 from gasloc_jax.swarm._transfers import Kind, MessageSpec, Request
 
@@ -29,7 +29,7 @@ class Membership:
 
     Args:
       terms: what all members must have in common, by name.
-      origin, work: see `Status`. `swarm.round` is the first round.
+      origin, work, frozen: see `Status`. `swarm.round` is the first round.
 
     Attributes:
       me: the member's status. Other threads read it; `update_status` also sends it.
@@ -42,12 +42,20 @@ class Membership:
       OSError: it cannot listen, or it is new and nobody answers.
     """
 
-    def __init__(self, swarm: Swarm, terms: Mapping[str, str], origin: str, work: int):
+    def __init__(self, swarm: Swarm, terms: Mapping[str, str], origin: str, work: int, frozen: str = ""):
         self._swarm, self._about = swarm, Metadata(terms, swarm.about)
         id, host = secrets.token_hex(8), re.sub(r"[^\w-]", "", socket.gethostname().partition(".")[0])
         name = swarm.name or f"{host[:20]}-{id[:4]}"
         self.me = Status(
-            id, name, time.time(), self._about.digest, origin, work, slot=swarm.slot, round=swarm.round
+            id,
+            name,
+            time.time(),
+            self._about.digest,
+            origin,
+            work,
+            slot=swarm.slot,
+            round=swarm.round,
+            frozen=frozen,
         )
         self.first_origin = origin
         self.server = MessageServer(self.me.terms)
@@ -56,6 +64,7 @@ class Membership:
         self._said: collections.deque[str] = collections.deque(maxlen=64)
         self._company: dict[str, Status] = {}
         self._strangers: dict[str, Request] = {}  # for their terms
+        self._predecessors: set[str] = set()  # ids of the members that were there first
         self._bytes_received = 0
         self._network: Any = None
         must_find = self._connect()
@@ -77,8 +86,33 @@ class Membership:
         )
 
     def compatible_peers(self) -> list[Status]:
-        """Returns the other members that have the same shared settings."""
-        return [x for x in self._network.others() if x.terms == self.me.terms and x.id not in self.shunned]
+        """Returns the other members that have the same shared settings and frozen weights."""
+        peers = [x for x in self._network.others() if x.terms == self.me.terms and x.id not in self.shunned]
+        return [x for x in peers if not frozen_weights_differ(self.me, x)]
+
+    def check_frozen_weights(self) -> set[str]:
+        """Returns the ids of the members that are refused for their frozen weights.
+
+        Raises:
+          ValueError: this member's differ from those of the oldest one that it joined. It has then left.
+        """
+        others = sorted(
+            (x for x in self._network.others() if x.terms == self.me.terms), key=lambda x: x.seniority
+        )
+        oldest = next((x for x in others if x.frozen and x.id in self._predecessors), self.me)
+        if frozen_weights_differ(self.me, oldest):
+            self._swarm.close()
+            raise ValueError(
+                f"this member's frozen weights differ from those of {oldest.name}, so what they train cannot be averaged. "
+                f"Load the base model from the same file as {oldest.name}. Move arrays that are meant to differ out of the "
+                "model, into the batch or the loss function."
+            )
+        if oldest.frozen == self.me.frozen:  # admitted for good
+            self._predecessors.clear()
+        refused = [x for x in others if frozen_weights_differ(self.me, x)]
+        for other in refused:
+            self._log_once(f"{other.name} is refused: its frozen weights differ")
+        return {x.id for x in refused}
 
     def update_status(self, **fields: Any) -> None:
         self.me = dataclasses.replace(self.me, **fields)
@@ -157,6 +191,9 @@ class Membership:
             swarm.note(
                 f"{self._network.explain_no_peers(secs)} This member is training alone until one answers"
             )
+        self._predecessors = {
+            x.id for x in self.compatible_peers() if x.steps or x.seniority < self.me.seniority
+        }
         if is_new and any(other.round > 0 and other.phase != "joining" for other in self.compatible_peers()):
             self.update_status(origin="")
         elif is_new and swarm.pretrained:

@@ -24,17 +24,19 @@ from _scape_common.mesh.replica import Replica
 from _scape_common.mesh.shared_mesh import Workers
 from _scape_common.typing import Batch, Params
 from gasloc_jax._gossip.graphs import Graph
-from gasloc_jax._outer.base import OuterOptimizer
+from gasloc_jax._outer.base import OuterOptimizer, stability_of
 from gasloc_jax._round.inputs import check_batches, resolve_local_steps
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
 from gasloc_jax.swarm._codec import Codec, Offer
 from gasloc_jax.swarm._compatibility import check_round_supported, shared_settings
+from gasloc_jax.swarm._frozen import candidate_weights, frozen_checksums
 from gasloc_jax.swarm._leader import Leader, mean_structs
 from gasloc_jax.swarm._member import Member
 from gasloc_jax.swarm._membership import Membership
 from gasloc_jax.swarm._outliers import Drift, relative_increase
+from gasloc_jax.swarm._status import PENDING
 from gasloc_jax.swarm._swarm import Swarm
 from gasloc_jax.swarm._transfers import Message, MessageSpec
 
@@ -60,7 +62,8 @@ class SwarmRound(Round):
         self.swarm, self._leader, self._fragments = swarm, Leader(self.mesh), worker.fragments.count
         self._outer: OuterOptimizer = worker.outer
         self._pool = functools.cache(self._outer.pool)
-        self.steps_allowed, self._has_met = 0, False
+        self._stability = stability_of(self._outer)
+        self.steps_allowed, self._has_met, self._frozen = 0, False, ""
         self._codec: Any = None
         self._joined: Member | None = None
         self._residuals: dict[int, Any] = {}  # by fragment
@@ -75,7 +78,8 @@ class SwarmRound(Round):
     def join(self, state: RoundState) -> RoundState:
         """Enters the swarm with a state, such as a restored one, and returns it.
 
-        If the swarm is ahead or has another model, the member takes that after its first round, which compiles.
+        If the swarm is ahead or has another model, the member takes that after its first round, which compiles. That
+        round also shows which weights are frozen, and raises ValueError if they are not the swarm's.
 
         Raises:
           ValueError: the swarm trains something else; the message names what differs.
@@ -90,8 +94,10 @@ class SwarmRound(Round):
         swarm.close()
         swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
         self._codec = Codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
+        self._frozen = PENDING if candidate_weights(state.inner) else ""
 
         def enter() -> int:
+            self._check_stability(swarm.wait_for)
             origin = hashlib.blake2b(digest_size=8)
             for leaf in jax.tree.leaves(params):
                 origin.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
@@ -100,8 +106,9 @@ class SwarmRound(Round):
             )
             needs = [self._codec.messages_per_fragment] * self._fragments
             lineage = (swarm.round and swarm.lineage) or {"origin": origin.hexdigest(), "work": 0}
-            swarm._presence = Membership(swarm, terms, lineage["origin"], lineage["work"])
+            swarm._presence = Membership(swarm, terms, lineage["origin"], lineage["work"], self._frozen)
             self._joined = Member(swarm, swarm._presence, self._codec.form, needs)
+            self._check_stability(len(swarm.members()))
             return swarm._presence.me.slot
 
         swarm.slot = self._leader.broadcast_result(enter)
@@ -174,6 +181,8 @@ class SwarmRound(Round):
             local_steps, num_workers=self.num_workers, held=held, delay=0, wanted=None
         )
         swarm, most = self.swarm, max(wanted)
+        if self._frozen == PENDING:
+            self._publish_frozen_digest(state, batches)
 
         def begin() -> tuple[int, int]:
             return self._member.begin(swarm.round, most, self._current_graph), self._member.membership.me.slot
@@ -191,10 +200,16 @@ class SwarmRound(Round):
             self._member.record_steps(drift, secs)
         return state, metrics
 
+    def _publish_frozen_digest(self, state: RoundState, batches: Batch) -> None:
+        program = self._build.map_workers(functools.partial(frozen_checksums, self.worker.local_step), state)
+        checksums = self._leader.mean(program(state.params, state.inner, self.place(batches)))
+        self._frozen = hashlib.sha256(np.array(checksums, "<u4").data).hexdigest()[:16] if checksums else ""
+        self._leader.broadcast_result(lambda: self._member.membership.update_status(frozen=self._frozen))
+
     def _measure_loss_increase(self, state: RoundState, batches: Batch) -> float:
         """Measures by two forward passes how much this round's steps raised the loss of its first batch."""
         if "first loss" not in self._programs:
-            self._programs["first loss"] = self._build.first_loss(state)
+            self._programs["first loss"] = self._build.map_workers(self.worker.first_loss, state)
         batches, _ = self._prepare_inputs(batches, 1)
         losses = (self._programs["first loss"](x, state.inner, batches) for x in (state.anchor, state.params))
         return relative_increase(*(float(self._leader.mean(loss)) for loss in losses))
@@ -241,7 +256,12 @@ class SwarmRound(Round):
             )
         return self._joined
 
+    def _check_stability(self, members: int) -> None:
+        if self._stability is not None and self._stability.warn_if_unstable(self._pool(members)):
+            self._stability = None  # not again for each member that joins
+
     def _current_graph(self, members: int) -> Graph:
+        self._check_stability(members)
         pool, round = self._pool(members), self.swarm.round
         return pool.graph(round // self._fragments if pool.in_turn else round)
 

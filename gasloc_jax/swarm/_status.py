@@ -13,6 +13,7 @@ Phase = Literal["joining", "training", "finished", "leaving"]
 _PHASES = ("joining", "training", "finished", "leaving")
 NAME = re.compile(r"[\w.-]{1,40}")
 ID = re.compile(r"[0-9a-f]{16}")
+PENDING = "pending"  # in place of a digest of frozen weights, until the first round shows which they are
 _LARGEST_BYTES = 1 << 16
 _TIMESTAMPS = ("began_at", "met_at", "heard_at")
 
@@ -52,6 +53,7 @@ class Status:
       objections: to the latest proposals of others.
       sees: names of the members that it hears from.
       link_secs: how long a proposal takes to arrive there; 0 until that is measured.
+      frozen: a digest of its frozen weights; "pending" before its first round, and empty if it reports none.
     """
 
     id: str
@@ -81,6 +83,7 @@ class Status:
     objections: tuple[Objection, ...] = ()
     sees: tuple[str, ...] = ()
     link_secs: float = 0.0
+    frozen: str = ""
 
     @property
     def seniority(self) -> tuple[float, str]:
@@ -112,6 +115,11 @@ class Status:
         known["drift"] = parse_drift(fields.get("drift"))
         known["objections"] = tuple(Objection(*x[:4]) for x in known.get("objections", ()))
         return cls(**_relative_to_now(known))
+
+
+def frozen_weights_differ(one: Status, other: Status) -> bool:
+    """Returns whether two members are known to have different frozen weights. Older versions do not tell theirs."""
+    return len({one.frozen, other.frozen} - {"", PENDING}) == 2
 
 
 def _relative_to_now(fields: dict[str, Any]) -> dict[str, Any]:
@@ -150,6 +158,7 @@ def _is_objection(x: Any) -> bool:
 
 _OPTIONAL_FIELDS = {
     "trouble": is_text,
+    "frozen": is_text,
     "objections": lambda x: isinstance(x, list) and all(map(_is_objection, x)),
     "sees": lambda x: isinstance(x, list) and all(map(is_text, x)),
     "link_secs": _is_finite_number,

@@ -54,7 +54,8 @@ class Swarm:
       join_secs: how long a new member tries `join`.
       slot: the `slot` to have if it is free.
       pretrained: this member's first parameters are a trained model. A swarm that has not begun takes it for its own.
-      terms: further things that all members must have in common, by name. Model, payload and graphs are compared anyway.
+      terms: further things that all members must have in common, by name. Model, frozen weights, payload and graphs are
+        compared anyway.
       about: plain JSON for `Onlooker.about`.
       tokens_per_step: of this member, for its status and its proposals.
       note: gets messages for the user. None: the logger "gasloc_jax.swarm".

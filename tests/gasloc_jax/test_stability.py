@@ -1,0 +1,115 @@
+"""An unstable outer step is reported once at init, its advice works, and the guides advise no such step."""
+
+import re
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import gasloc_jax as gj
+from gasloc_jax._outer.stability import nesterov_recursion
+from tests.gasloc_jax.members import address, member  # noqa: F401
+from tests.quick_compile import quickest_compile  # noqa: F401
+
+# ruff: noqa: F811
+PARAMS = {"w": np.zeros(8, np.float32)}
+STEP = gj.make_local_step(lambda params, x: ((params["w"] - x) ** 2).mean(), optax.adamw(1e-3))
+GRAPH = {"topology": gj.exponential(), "axis_name": "worker"}
+
+
+def round_of(outer, workers=32):
+    return gj.make_round(STEP, outer, gj.shared_mesh({"worker": workers}, jax.devices()[:1]))
+
+
+def own_init(outer, workers):
+    jax.eval_shape(jax.vmap(lambda: outer.init(PARAMS), axis_name="worker", axis_size=workers))
+
+
+def warning_of(call):
+    with pytest.warns(UserWarning, match="outer step is unstable") as caught:
+        call()
+    assert [x.filename for x in caught] == [__file__]
+    return str(caught[0].message)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [("gasloc", ""), ("nesterov_gossip", ""), ("noloco", "momentum=0.9,"), ("gasloc", "optax.sgd(3.0),")],
+)
+def test_workers_diverge_as_warned_and_stay_together_as_advised(name, settings):
+    distances = []
+
+    def train(settings):
+        run, rng = round_of(eval(f"gj.{name}({settings} **GRAPH)")), np.random.default_rng(0)
+        state = run.init(PARAMS)
+        for _ in range(150):
+            state, _ = run(state, rng.standard_normal((32, 1, 8), np.float32), 1)
+        distances.append(float(run.consensus_distance(state)))
+
+    train(warning_of(lambda: train(settings)).partition("Use ")[2][:-1] + ",")
+    assert distances[0] > 10 and distances[1] < 0.1
+
+
+def nesterov(rate=0.7):
+    return optax.sgd(rate, 0.9, nesterov=True)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: optax.apply_if_finite(gj.gasloc(**GRAPH), 3),
+        lambda: optax.inject_hyperparams(lambda rate: gj.gasloc(nesterov(rate), **GRAPH))(0.7),
+        lambda: gj.gasloc(optax.inject_hyperparams(nesterov)(0.7), **GRAPH),
+        lambda: gj.gasloc(optax.chain(optax.clip_by_global_norm(1.0), nesterov()), **GRAPH),
+        lambda: gj.gasloc(nesterov(optax.linear_schedule(0.0, 0.7, 20)), **GRAPH),
+        lambda: gj.local_dadam(outer=nesterov(), **GRAPH),
+    ],
+    ids=["wrapped", "injected", "injected chain", "clipped", "warm-up", "local_dadam"],
+)
+def test_all_forms_of_the_default_step_are_recognized(make):
+    assert "factor of 1.200" in warning_of(lambda: round_of(make()).init(PARAMS))
+
+
+def test_init_without_a_round_warns_only_of_unstable_steps():
+    outer = gj.gasloc(**GRAPH)
+    own_init(outer, 8)
+    own_init(gj.gasloc(optax.adam(0.01), **GRAPH), 256)
+    own_init(gj.diloco(3.0, axis_name="worker"), 256)
+    for workers in (9, 256):
+        assert f"for {workers} workers" in warning_of(lambda n=workers: own_init(outer, n))
+
+
+def test_swarm_members_warn_when_they_join_and_when_the_swarm_grows(member):
+    a, b = member(gj.gasloc(optax.sgd(3.0))).start(), member(gj.gasloc(optax.sgd(3.0)))
+    with pytest.warns(UserWarning, match="unstable for 2 workers"):
+        b.start()
+    a.sees(b)
+    with pytest.warns(UserWarning, match="unstable for 2 workers"):
+        a.step()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("sizes", [(2, 9, 33, 256), (*range(3, 33), 64, 65, 100, 127, 128, 129, 200, 255)])
+def test_the_guides_advise_stable_steps(sizes):
+    """Each optax.sgd with a momentum, on the graph of its section, and the table of docs/gossip.md."""
+    root, momenta = Path(__file__).parents[2], np.arange(10) / 10
+    random = [(min(1, 1.15 - m / 2), m) for m in momenta]
+    steps = {
+        "random_pairs": [*random],
+        "random_ring": random,
+        "exponential": [(min(1, 1.05 / (1 + m)), m) for m in momenta[:8]],
+    }
+    for page in (root / "README.md", *root.glob("docs/*.md")):
+        for section in page.read_text(encoding="utf-8").split("\n## "):
+            found = re.findall(r"optax\.sgd\(([\d.]+), (?:momentum=)?([\d.]+), nesterov=True", section)
+            if "gasloc_jax.gasloc(axis_name" in section:
+                found.append((0.7, 0.9))
+            steps["exponential" if "exponential()" in section else "random_pairs"] += found
+    assert len(steps["exponential"]) > 8 and len(steps["random_pairs"]) > 10
+    for name, advised in steps.items():
+        for pool in map(getattr(gj, name)().build, sizes):
+            for step in advised:
+                assert pool.growth(*nesterov_recursion(*map(float, step))) < 1, (name, pool.num_workers, step)
