@@ -241,7 +241,7 @@ class Checkpoints:
           step: one of `steps`.
           resize: turns (params, opt_state) of the saved number of workers into those of the given trees. Without it another
             number of workers is refused.
-          init: returns a new optimizer state, for the leaves that were on a lost disk or that `optimizer.bits` adds. Without
+          init: returns a new optimizer state, for the leaves that were on a lost disk or that new settings add. Without
             it such a checkpoint is refused.
 
         Raises:
@@ -266,7 +266,8 @@ class Checkpoints:
             shardings = jax.tree.map(lambda x: x.sharding, (params, opt_state))
             found = dict(zip(found, jax.jit(resize, out_shardings=shardings)(*found.values()), strict=True))
             found["opt_state"] = like(opt_state, by_path(found["opt_state"]) | restarted)
-            notes.append(saved.resize_note(config))
+            if saved.changes_workers(config):
+                notes.append(saved.resize_note(config))
         return Restored(
             step=saved.step,
             **found,
@@ -294,6 +295,8 @@ class Checkpoints:
         saved = self._load_metadata(step)
         if saved.switches_bits(config):
             saved.switch_bits(wanted["opt_state"], config)
+        if saved.switches_payload(config):
+            saved.switch_payload(wanted["opt_state"], config)
         saved.check_sharding(config)
         to_resize = saved.trees_to_resize(wanted, config) if resize else None
         resized = None

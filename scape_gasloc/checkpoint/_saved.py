@@ -20,12 +20,17 @@ _RESUME = (
 )
 # These have no effect on what the buffers mean.
 _MAY_CHANGE = (
+    "outer.local_steps",
+    "outer.adapt",
+    "outer.fewest_steps",
     "outer.measure",
     "outer.evaluate_workers",
     "outer.leaving_drift",
     "outer.random_signs",
     "optimizer.bits",
 )
+_PAYLOAD = ("outer.payload_dtype", "outer.payload_density")
+_OUTER_RESIDUAL = "outer/residual/"
 _OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
@@ -56,10 +61,12 @@ class Saved:
         return self.settings["mesh.worker"] if self.settings["outer.name"] != "none" else 0
 
     def trees_to_resize(self, wanted: Mapping[str, Any], config: Config) -> dict[str, Any] | None:
-        """Returns `wanted` with the saved shapes if only the worker count differs, or else None."""
-        now, saved = dotted(config), self.leaves
+        """Returns `wanted` with the saved shapes if only the worker count or a residual's padding differs, or else None."""
+        saved = self.leaves
         leaves = {name: by_path(tree) for name, tree in wanted.items()}
-        if all(self.settings[key] == now[key] for key in ("mesh.worker", "mesh.data")):
+        if not self.changes_workers(config) and not (
+            self.switches_payload(config) and self._keeps_residual(config)
+        ):
             return None
         if any(set(leaves[name]) != set(saved[name]) for name in wanted):
             return None
@@ -67,6 +74,12 @@ class Saved:
             name: like(tree, {path: parse_leaf(x, saved[name][path]) for path, x in leaves[name].items()})
             for name, tree in wanted.items()
         }
+
+    def changes_workers(self, config: Config) -> bool:
+        return (self.settings["mesh.worker"], self.settings["mesh.data"]) != (
+            config.mesh.worker,
+            config.mesh.data,
+        )
 
     def resize_note(self, config: Config) -> str:
         """Describes how the state is adapted to the current number of workers."""
@@ -122,12 +135,40 @@ class Saved:
             added
         )
 
+    def switches_payload(self, config: Config) -> bool:
+        return bool(self.workers and changed(self.settings, dotted(config), _PAYLOAD))
+
+    def _keeps_residual(self, config: Config) -> bool:
+        """Returns whether the outer residuals of both runs differ only in the padding at their end.
+
+        SPICE's residual is no quantization error, and the shards of a sharded worker are padded one by one.
+        """
+        runs = self.config, config
+        is_flat = all(
+            x.outer.has_residual and x.mesh.worker > 1 and x.mesh.devices_of_worker == 1 for x in runs
+        )
+        return is_flat and len({x.outer.payload_density < 1 for x in runs}) == 1
+
+    def switch_payload(self, opt_state: OptState, config: Config) -> None:
+        """Lets the outer residual restart with the shapes of `opt_state`, unless the new payload can take it over."""
+        if self._keeps_residual(config):
+            return
+        for paths in (self.leaves, self.stored_paths):
+            paths["opt_state"] = {
+                p: x for p, x in paths["opt_state"].items() if not p.startswith(_OUTER_RESIDUAL)
+            }
+        wanted = shapes(by_path(opt_state))
+        self.leaves["opt_state"] |= {p: x for p, x in wanted.items() if p.startswith(_OUTER_RESIDUAL)}
+
     def change_notes(self, config: Config) -> list[str]:
-        """Says if bits were switched, or if the run has another number of processes."""
+        """Says if bits or the payload were switched, or if the run has another number of processes."""
         notes, now = [], jax.process_count()
         if self.switches_bits(config):
             how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
             notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")
+        if self.switches_payload(config) and self.config.outer.has_residual and self.workers > 1:
+            how = "takes over" if self._keeps_residual(config) else "drops"
+            notes.append(f"the new payload {how} the residual of the old one")
         if (before := self.meta.get("processes", now)) != now:
             notes.append(f"the number of processes changes from {before} to {now}")
         return notes
@@ -151,11 +192,9 @@ class Saved:
 
     def check_settings(self, config: Config) -> None:
         """Raises ValueError if other settings would give the same buffers another meaning, which no shape shows."""
-        free: tuple[str, ...] = _MAY_CHANGE
+        free: tuple[str, ...] = _MAY_CHANGE + _PAYLOAD
         if self.switches_bits(config):
             free += ("optimizer.payload_dtype", "optimizer.dense")  # bits allow only their defaults
-        if self.settings["mesh.worker"] != config.mesh.worker:
-            free += ("outer.local_steps",)  # a list has a number for each worker
         found = changed(self.settings, dotted(config), ("model.", "optimizer.", "outer."), free)
         configs = self.config, config
         warmups = [round(c.optimizer.density_warmup_fraction * c.run.steps) for c in configs]

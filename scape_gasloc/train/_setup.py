@@ -16,8 +16,8 @@ from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._config import REPLICA_AXIS
 from scape_gasloc.train import preflight
+from scape_gasloc.train._run_clock import clocked_optimizer
 from scape_gasloc.train._sharing import devices_in_use, vmaps_workers
-from scape_gasloc.train._swarm_step import clocked_optimizer
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.outer import inner_optimizer, make_round
@@ -61,13 +61,10 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
 
 def make_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
     """Builds the optimizer, and the step or round that applies it."""
-    if config.swarm.is_on:
-        tx = clocked_optimizer(config, schedule)
-    else:
-        tx = make_optimizer(config, schedule, AXIS_NAME)
     if config.outer.name != "none":
-        tx = inner_optimizer(config, tx, mesh)
+        tx = inner_optimizer(config, clocked_optimizer(config, schedule), mesh)
         return tx, make_round(config, tx, mesh)
+    tx = make_optimizer(config, schedule, AXIS_NAME)
     model, division = config.model.build(), division_of(config)
     return tx, scape_jax.make_train_step(
         models.loss_fn(model, division),

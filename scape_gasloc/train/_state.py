@@ -19,7 +19,7 @@ from scape_gasloc.train._link_clock import SIMULATED
 from scape_gasloc.train._setup import Setup, make_step
 from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
-from scape_gasloc.train.rounds import Rounds
+from scape_gasloc.train.rounds import Rounds, split
 from scape_gasloc.train.schedules import change_of_rate
 
 
@@ -144,6 +144,8 @@ def restore(
     method.set_state(saved.data_state.get("method", {}))
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
     params, opt_state = saved.params, saved.opt_state
+    if isinstance(method, Rounds):
+        params, opt_state = split(method._resume(saved))
     if back is None:
         notes = (saved.told, change_of_rate(saved.config, setup.config, saved.step))
         text = "\n".join(filter(None, notes))

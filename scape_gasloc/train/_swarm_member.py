@@ -9,17 +9,18 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax
 import numpy as np
 
 import gasloc_jax
 import scape_jax
 from _scape_common.memory.heap import trim_heap
 from _scape_common.typing import Batch, OptState, Params
+from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import to_dict
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.report.members import as_record
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train._swarm_step import CLOCK
 from scape_gasloc.train.method import Sent
 from scape_gasloc.train.rounds import Rounds, split
 
@@ -46,7 +47,7 @@ class MemberRounds(Rounds):
         # An earlier version, which may export this swarm, refuses the settings that it does not know.
         model = {key: value for key, value in to_dict(setup.config.model).items() if value is not None}
         self._swarm.about = {"model": model, "tokenizer": tokenizer}
-        self._step, self._reported_bytes, self.in_flight = 0, 0, 0
+        self._is_clocked, self._reported_bytes, self.in_flight = True, 0, 0
         self._outcomes: collections.Counter[str] = collections.Counter()
         self._secs: dict[str, float] = {}
         self.on_wait: Callable[[], Any] = lambda: None
@@ -70,17 +71,15 @@ class MemberRounds(Rounds):
         self._swarm.close()
 
     def steps_ahead(self, step: int) -> int:
-        self._step = step
-        return super().steps_ahead(step)
+        """Returns the steps up to the end of the swarm's round, which are fewer after a resume with other local steps."""
+        length = self._outer.steps_per_round
+        return min(super().steps_ahead(step), length - step % length)
 
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
         position = first_batch(self._swarm.slot, loader.batches_per_epoch) + self._step
         if loader.step != position:
             loader.set_state(loader.get_state() | {"step": position})
-        return [
-            batch | {CLOCK: np.full(len(batch["tokens"]), self._step + i, np.int32)}
-            for i, batch in enumerate(super()._next_batches(loader, count))
-        ]
+        return super()._next_batches(loader, count)
 
     def _run_round(
         self, state: gasloc_jax.RoundState, batch: Batch, counts: list[int]
@@ -96,10 +95,6 @@ class MemberRounds(Rounds):
         self._secs = {"local_secs": stepped - began, "exchange_secs": time.perf_counter() - stepped}
         self._outcomes.update({kind: len(getattr(self._swarm.last, kind)) for kind in _OUTCOMES})
         return state, measured, [min(count, self._round.steps_allowed) for count in counts]
-
-    def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Leaves out the count of updates, so that the logged learning rate goes by the step."""
-        return [{k: x for k, x in record.items() if k != "updates"} for record in super().collect(window)]
 
     def between_advances(self, params: Params, opt_state: OptState, step: int) -> tuple[Any, Any, int]:
         """Takes the swarm's model if it is ahead; returns the state and its step."""
@@ -142,3 +137,11 @@ class MemberRounds(Rounds):
         self._swarm.lineage = state.get("lineage")
         self._swarm.slot = state.get("slot", 0)
         self._outcomes = collections.Counter(state.get("proposals", {}))
+
+    def _resume(self, saved: Restored) -> gasloc_jax.RoundState:
+        """Also renumbers the round, from which all members derive their step."""
+        state, round = super()._resume(saved), saved.step // self._outer.steps_per_round
+        self._swarm.pretrained |= saved.step > 0  # in round 0 it would count as new
+        rounds = np.full(self._workers, round, np.int32)
+        placed = jax.make_array_from_callback(rounds.shape, state.round.sharding, lambda index: rounds[index])
+        return state._replace(round=placed)

@@ -9,10 +9,13 @@ import optax
 import gasloc_jax
 import scape_jax
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
+from gasloc_jax._outer.base import stability_of
+from gasloc_jax._outer.stability import nesterov_recursion
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of, update
 from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP
-from scape_gasloc.train._swarm_step import by_the_clock, make_swarm
+from scape_gasloc.train._make_swarm import make_swarm
+from scape_gasloc.train._run_clock import by_the_clock
 from scape_jax._core.exchange import step_stats
 
 
@@ -20,11 +23,13 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc
     """Builds the round for the model in `config`, given the optimizer `tx` from `inner_optimizer`."""
     o, loss_fn = config.outer, models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
-    in_swarm = config.swarm.is_on
-    workers: Any = make_swarm(config, mesh) if in_swarm else mesh
+    workers: Any = make_swarm(config, mesh) if config.swarm.is_on else mesh
+    outer = make_outer(config)
+    if stability := stability_of(outer):
+        stability.checked.add(config.mesh.worker)  # by `growth_warning`, whose advice names the settings
     return gasloc_jax.make_round(
-        by_the_clock(tx, step_of) if in_swarm else step_of(tx),
-        make_outer(config),
+        by_the_clock(tx, step_of),
+        outer,
         workers,
         WORKER_AXIS,
         fragments=o.fragments,
@@ -114,10 +119,7 @@ def disagreement_growth(config: Config) -> float | None:
     outer = make_outer(config)
     if o.name == "noloco":
         return outer.growth(workers)
-    # Nesterov's (theta, t), from the pseudo-gradient g = theta - mix(theta) alone: t <- g + mu t, and
-    # theta <- theta - rate (g + mu t).
-    carried = [[1.0, -o.learning_rate * momentum**2], [0.0, momentum]]
-    return outer.pool(workers).growth(carried, [[-o.learning_rate * (1.0 + momentum), 0.0], [1.0, 0.0]])
+    return outer.pool(workers).growth(*nesterov_recursion(o.learning_rate, momentum))
 
 
 def growth_warning(config: Config) -> str | None:

@@ -20,15 +20,19 @@ import gasloc_jax
 import scape_jax
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.typing import Batch, OptState, Params
+from gasloc_jax.swarm._leader import Leader
 from scape_gasloc import models
+from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data import BatchLoader
 from scape_gasloc.distributed._host_collectives import gathered
 from scape_gasloc.evaluate import evaluate_each
 from scape_gasloc.train._adaptive_steps import Pace
+from scape_gasloc.train._run_clock import CLOCK, spread_steps
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._worker_metrics import WorkerFigures, own_bits, skipped_steps
 from scape_gasloc.train.method import Method, Sent, resize_workers
+from scape_gasloc.train.outer import make_outer
 
 
 class Rounds(Method):
@@ -47,12 +51,15 @@ class Rounds(Method):
         self._workers = config.mesh.worker
         self._local_workers = max(1, self._workers // jax.process_count())
         first = jax.process_index() * self._workers // jax.process_count()
+        self._local_slice = slice(first, first + self._local_workers)
         pool = self._round.worker.outer.pool(self._workers)
-        self._pace = Pace(self._outer, pool, slice(first, first + self._local_workers))
+        self._pace = Pace(self._outer, pool, self._local_slice)
         self._metrics = WorkerFigures(setup.mesh)
         self._note: Callable[[str], Any] = lambda text: None
         self._compiles = False  # from `check` to the first round
         self._counts: list[int] = []  # local steps of each worker in the round that was read last
+        self._step = 0  # of the run, before the round that is read next
+        self._is_clocked = self._outer.adapt or len(set(self.local_steps)) > 1  # see _run_clock.py
         self._last_steps = self._outer.steps_per_round  # nominal steps of the last round
         self._island_bytes, self._left_out = 0.0, 0
         self._round_bytes = self._round.wire_bytes(self._params)
@@ -94,16 +101,20 @@ class Rounds(Method):
         return split(self._round.resize(state._replace(inner=inner), drift=self._outer.leaving_drift))
 
     def steps_ahead(self, step: int) -> int:
+        self._step = step
         return min(self._outer.steps_per_round, self._config.run.steps - step)
 
     def read(self, loader: BatchLoader, steps: int) -> Any:
         """Reads a round's batches with the fixed shape (W, H, rows, length + 1). Unused rows stay zero."""
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
-        if steps != self._outer.steps_per_round:
+        if steps != self._outer.steps_per_round and self._step + steps == self._config.run.steps:
             self._note(f"the last round takes the {steps} steps that are left")
         taken, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
         batches = self._next_batches(loader, taken)
         rows = len(batches[0]["tokens"]) // local  # of a worker in a step, in this process
+        if self._is_clocked:
+            clocks = spread_steps(self._step, steps, self._counts)[:, self._local_slice].astype(np.int32)
+            batches = [x | {CLOCK: np.repeat(now, rows)} for x, now in zip(batches, clocks, strict=True)]
         steps_left_out = self._workers * taken - sum(self._counts)
         self._left_out += steps_left_out * self._config.data.global_batch // self._workers
         sharding = sharding_of_batches(self._round)
@@ -130,7 +141,10 @@ class Rounds(Method):
             jax.block_until_ready(metrics)
         rows = self._config.data.global_batch // self._workers
         tokens = sum(counts) * rows * self._config.data.length
-        return *split(state), {"figures": metrics, "local_steps": counts, "tokens": tokens}
+        known = {"figures": metrics, "local_steps": counts, "tokens": tokens}
+        if self._is_clocked:  # for the logged learning rate
+            known["updates"] = self._step + steps
+        return *split(state), known
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         self._note("compiling the round ...")
@@ -243,6 +257,21 @@ class Rounds(Method):
         self._metrics.start()
         self._island_bytes, self._left_out = state["island_bytes"], state["sequences_left_out"]
         self._last_steps = state["last_steps"]
+
+    def _resume(self, saved: Restored) -> gasloc_jax.RoundState:
+        """Adapts to a checkpoint that may have had other local steps or another payload, after `set_state`."""
+        state, outer = saved.opt_state._replace(params=saved.params), self._round.worker.outer
+        pool = outer.pool(self._workers)
+        before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
+        if before != now:
+            self._pace = Pace(self._outer, pool, self._local_slice)
+        self._is_clocked |= bool(np.any(gathered(own_bits(state.steps)) != saved.step))
+        if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
+            # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
+            leader, learned = Leader(self._round.mesh), (state.params, state.anchor, state.outer.outer)
+            params, anchor, chain = leader.set_on_workers(learned, leader.mean(learned))
+            state = state._replace(params=params, anchor=anchor, outer=state.outer._replace(outer=chain))
+        return state
 
 
 def split(state: gasloc_jax.RoundState) -> tuple[Any, Any]:

@@ -3,6 +3,7 @@
 A schedule is called with the optimizer's own count of updates, which does not depend on the number of workers or
 micro-batches, and does not grow when a step is skipped. Count c is the (c+1)-th update: the first update of a warm-up of T
 steps from 0 uses peak/T, and the last update of the schedule and all later ones use exactly the end value.
+Workers with uneven local steps call it with the run's step instead (_run_clock.py).
 Sources: cosine arXiv 1608.03983, WSD arXiv 2404.06395.
 """
 

@@ -51,7 +51,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
     if setup.in_rounds:
-        rows += _describe_rounds(setup, devices, optimizer)
+        rows += _describe_rounds(setup, devices, optimizer, step)
     else:
         wire = setup.step.wire_bytes(config.run.steps)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
@@ -76,7 +76,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
 
-def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
+def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> list[tuple[str, str]]:
     """Returns the startup rows on islands, rounds and the outer optimizer, with warnings about conflicting settings."""
     config, outer = setup.config, setup.config.outer
     workers, data = config.mesh.worker, config.mesh.data
@@ -114,7 +114,7 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[s
         rows.append(
             ("fragments", f"{outer.fragments}, of which a round sends one: {a_round} in place of the above")
         )
-    if left := config.run.steps % steps:
+    if left := (config.run.steps - (0 if config.swarm.is_on else step)) % steps:
         rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
     return rows
 

@@ -24,6 +24,7 @@ from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import make_loader
 from scape_gasloc.report import metrics
 from scape_gasloc.train import State, _worker_metrics, abstract_state, build, restore, start, train
+from scape_gasloc.train._run_clock import CLOCK
 from scape_gasloc.train._validation import validate
 from scape_gasloc.train.outer import local_step, make_outer
 from scape_gasloc.train.summary import startup_text
@@ -266,10 +267,12 @@ def test_rounds_match_the_library_on_each_workers_own_rows(whole, corpus):
     config = setup.config
     state = setup.step.init(models.init_params(setup.model, config.run.seed))
     loader = make_loader(setup.data.train, global_batch=8, length=32, seed=config.run.seed, num_workers=4)
-    for counts in ([4, 4, 4, 3], [4, 4, 4, 3], [2, 2, 2, 2]):
+    for step, counts in ((0, [4, 4, 4, 3]), (4, [4, 4, 4, 3]), (8, [2, 2, 2, 2])):
         read = [next(loader)["tokens"].reshape(4, 2, 33) for _ in range(max(counts))]
         read += [np.full_like(read[0], 7)] * (4 - len(read))  # never looked at
-        state, _ = setup.step(state, {"tokens": np.stack(read, axis=1)}, counts)
+        now = step + np.array([[0, 1, 3, 0] if n == 3 else [0, 1, 2, 3] for n in counts], np.int32)
+        batches = {"tokens": np.stack(read, axis=1), CLOCK: np.stack([now, now], axis=2)}
+        state, _ = setup.step(state, batches, counts)
     helpers.assert_bit_equal(state.params, saved_state(setup, folder, 10).params)
 
 
@@ -301,7 +304,6 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
     ("changes", "message"),
     [
         ({"outer.learning_rate": 0.5}, "outer.learning_rate: 0.7 -> 0.5"),
-        ({"outer.local_steps": 4}, "outer.local_steps: [4, 4, 4, 3] -> 4"),
         (
             {"outer.name": "none", "outer.local_steps": 10, "mesh.worker": 1, "mesh.data": 4},
             "mesh.worker: 4 -> 1",

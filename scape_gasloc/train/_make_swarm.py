@@ -1,0 +1,36 @@
+"""Builds a swarm membership from a run's settings."""
+
+import dataclasses
+
+import gasloc_jax
+from _scape_common.mesh.shared_mesh import Workers
+from scape_gasloc.config import Config, dotted
+
+_PER_MEMBER = ("init_std", "dtype", "attention", "remat", "scan_unroll", "loss_chunk")  # of a model
+
+
+def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
+    """Creates the configured swarm membership, without opening any connection."""
+    outer, model = config.outer, dataclasses.asdict(config.model.build())
+    terms = {
+        **{f"model.{key}": value for key, value in model.items() if key not in _PER_MEMBER},
+        **dotted(config.schedule, "schedule."),
+        "run.steps": config.run.steps,
+        "run.seed": config.run.seed,
+        "outer.local_steps": outer.steps_per_round,
+        "outer.name": outer.name,
+        "outer.learning_rate": outer.learning_rate,
+        "outer.momentum": outer.momentum_in_use,
+    }
+    try:
+        return gasloc_jax.Swarm(
+            **config.swarm.arguments(),
+            workers=mesh,
+            pretrained=bool(config.checkpoint.parameters_from),
+            terms=terms,
+            tokens_per_step=config.tokens_per_step,
+        )
+    except ValueError as error:
+        hint = " (--swarm.password_file, --swarm.certificates)" * ("on loopback" in str(error))
+        owner = "the swarm's " if str(error).startswith("password ") else "swarm."
+        raise ValueError(f"{owner}{str(error).removesuffix('.')}{hint}.") from None

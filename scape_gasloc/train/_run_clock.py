@@ -1,0 +1,60 @@
+"""Lets a worker's learning rate follow the run's step, which its batches carry, and not its own count of updates.
+
+A worker that takes fewer local steps, or joins a swarm late, would otherwise never finish the schedule.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+import gasloc_jax
+import scape_jax
+from _scape_common.typing import Params
+from scape_gasloc.config import AXIS_NAME, Config
+from scape_gasloc.train.optimizers import make_optimizer, with_methods
+from scape_gasloc.train.schedules import Schedule
+
+CLOCK = "swarm_step"  # optional entry of a batch, int32 (rows,): the run's steps before this one
+_SETTLING_STEPS = 20  # of a swarm joiner's new moments, during which its learning rate rises
+
+
+def spread_steps(start: int, length: int, counts: Sequence[int]) -> np.ndarray:
+    """Returns the run's step for each local step, as (max(counts), W). Each worker's steps end with the round's last."""
+    return start + np.arange(1, max(counts) + 1)[:, None] * length // np.array(counts) - 1
+
+
+def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer:
+    """Builds an inner optimizer whose `update` and `apply` take the run's step as `now`, or else count their updates."""
+    plain = make_optimizer(config, schedule, AXIS_NAME)
+    settling_steps = _SETTLING_STEPS if config.swarm.is_on else 1
+
+    def optimizer_at(now: Any) -> Any:
+        def rate(updates: jax.Array) -> jax.Array:
+            return schedule(now) * jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, settling_steps))
+
+        return plain if now is None else make_optimizer(config, rate, AXIS_NAME)
+
+    def method(name: str) -> Callable[..., Any]:
+        return lambda *args, now=None, **extra: getattr(optimizer_at(now), name)(*args, **extra)
+
+    return with_methods(plain, method("update"), method("apply"))
+
+
+def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
+    """Builds a local step that passes the batch's CLOCK entry to a `clocked_optimizer`."""
+    plain = step_of(tx)
+
+    @functools.wraps(plain.step)
+    def step(params: Params, state: Any, batch: dict[str, Any], *share: Any) -> Any:
+        if CLOCK not in batch:
+            return plain.step(params, state, batch, *share)
+        batch = dict(batch)
+        now = batch.pop(CLOCK)[0]
+        bound = with_methods(tx, *(f and functools.partial(f, now=now) for f in (tx.update, tx.apply)))
+        return step_of(bound).step(params, state, batch, *share)
+
+    return plain._replace(step=step)
