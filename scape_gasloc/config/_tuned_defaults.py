@@ -65,6 +65,8 @@ def outer_step(config: Config, momentum: float | None = None) -> dict[str, float
         return {}
     if momentum is None:
         momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
+        if outer.topology == "exponential" and config.mesh.worker > 16:
+            momentum = min(momentum, 0.7)  # more may drive them apart
     return {"outer.learning_rate": rate_for(momentum, outer.topology), "outer.momentum": momentum}
 
 

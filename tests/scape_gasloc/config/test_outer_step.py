@@ -99,6 +99,12 @@ def test_no_pick_for_pairs_is_warned_of(topology):
         assert growth_warning(settings.update(many, picked)) is None
 
 
+@pytest.mark.parametrize("workers", [17, 256])
+def test_the_pick_for_a_long_run_on_a_large_exponential_graph_is_stable(workers):
+    many = f"--mesh.worker {workers} --data.global_batch {workers} --outer.topology exponential"
+    assert growth_warning(parsed(f"{DEMO} {many} --outer.local_steps 30 --run.steps 30000")) is None
+
+
 def test_a_momentum_of_0_takes_the_memory_of_any_other():
     without, usual = (estimate_memory(parsed(f"{DEMO} --outer.momentum {x}")) for x in (0, 0.5))
     assert without == usual
