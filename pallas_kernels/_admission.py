@@ -36,7 +36,9 @@ class Candidate:
 
     @property
     def variant(self) -> str:
-        return hashlib.sha256(f"{self.op} {self.sample}".encode()).hexdigest()[:24]
+        return hashlib.sha256(
+            f"{self.op} {self.sample} {jax.config.values['jax_enable_x64']}".encode()
+        ).hexdigest()[:24]
 
 
 class Admission:

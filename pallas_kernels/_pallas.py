@@ -81,7 +81,8 @@ def call(
     ]
 
     def body(*refs):
-        kernel(*refs[: len(operands)], *refs[len(arrays) :])
+        with jax.enable_x64(False):  # or sums of int32 would be int64
+            kernel(*refs[: len(operands)], *refs[len(arrays) :])
 
     return pl.pallas_call(
         body,

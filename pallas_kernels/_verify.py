@@ -34,10 +34,15 @@ def find_fault(name: str, kernel: Function, reference: Function, sample: Sample)
       RuntimeError: the kernel has left the GPU unusable for this process.
     """
     cards = {device.device_kind: device for device in reversed(jax.local_devices())}
+    is_x64 = jax.config.values["jax_enable_x64"]
+
+    def check(card: Any) -> str | None:
+        with jax.enable_x64(is_x64):
+            return _cached_fault(name, kernel, reference, sample, card)
+
     # A new thread is outside the caller's trace, mesh and other contexts.
     with concurrent.futures.ThreadPoolExecutor(1) as thread:
-        faults = thread.map(lambda card: _cached_fault(name, kernel, reference, sample, card), cards.values())
-        return next(filter(None, faults), None)
+        return next(filter(None, thread.map(check, cards.values())), None)
 
 
 def _cached_fault(name: str, kernel: Function, reference: Function, sample: Sample, card: Any) -> str | None:

@@ -7,6 +7,7 @@ from scripts.gpu._calls import OPS
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.test_cards import IN_MOSAIC
 from tests.gpu_stub.log import pointer_fault
+from tests.gpu_stub.stub import SCAPE
 from tests.helpers import long
 
 
@@ -39,6 +40,15 @@ def test_triton_writes_ages_in_place_beside_a_new_update(machine):
     machine.devices = 2
     machine.run("-m", "tests.gpu_stub.chain_process", "triton")
     assert "apply_pass" in machine.log().kernels_in_training()
+
+
+@long
+def test_scape_keeps_its_kernels_with_x64(machine):
+    if not deviceless.has_own_plugin():
+        pytest.skip("the kernels in Triton need the GPU compiler of this very JAX")
+    machine.devices = 2
+    output = machine.run("-m", "tests.gpu_stub.chain_process", JAX_ENABLE_X64="1")
+    assert machine.log().kernels_in_training() == SCAPE, output
 
 
 @pytest.mark.parametrize(
