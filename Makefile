@@ -39,10 +39,12 @@ NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatc
 	tests/pallas_kernels/test_decoder_kernels.py::test_kernels_work_under_jax_transformations \
 	tests/scape_jax/test_diagnostics.py::test_unsupported_use_is_refused_with_advice \
 	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_warn \
+	tests/gasloc_jax/test_with_gossip_selection.py::test_an_array_is_trained_only_by_a_gradient_of_its_own \
 	$(if $(CHOICE),,$(NEXT_LONG_TESTS))
 NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_interpreted_kernels_equal_xla \
 	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py tests/scape_jax/test_overlap.py \
 	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_warns \
+	tests/gasloc_jax/test_with_gossip_selection.py tests/gasloc_jax/test_recovery.py \
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:

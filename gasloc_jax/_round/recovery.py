@@ -15,7 +15,8 @@ from _scape_common.arrays.trees import path_name
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._outer.base import any_nonfinite
 
-_WEIGHT_FIELDS = {"ema", "z", "fast", "slow"}  # of optax's EMA, schedule-free optimizers and lookahead
+# Fields that must not restart from zero: of optax's EMA, schedule-free optimizers, lookahead, Prodigy, D-Adaptation and DoG.
+_NO_MOMENTS = {"ema", "z", "fast", "slow", "estim_lr", "max_dist", "estim_sq_dist"}
 
 
 def _moment_flags(tree: PyTree, is_moment: bool = False) -> list[bool]:
@@ -25,9 +26,9 @@ def _moment_flags(tree: PyTree, is_moment: bool = False) -> list[bool]:
         if _is_named_tuple(node):
             is_known = type(node).__module__.startswith(("optax.", "scape_jax."))
             for field, child in node._asdict().items():
-                flags += _moment_flags(child, is_known and field not in _WEIGHT_FIELDS)
+                flags += _moment_flags(child, is_known and field not in _NO_MOMENTS)
         elif _is_nnx_opt_state(node):
-            flags += [_WEIGHT_FIELDS.isdisjoint(path_name(path).split("/"))] * len(jax.tree.leaves(node))
+            flags += [_NO_MOMENTS.isdisjoint(path_name(path).split("/"))] * len(jax.tree.leaves(node))
         else:
             flags.append(is_moment)
     return flags

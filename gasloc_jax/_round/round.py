@@ -29,6 +29,7 @@ from gasloc_jax._outer.stability import check_wrapped
 from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps
 from gasloc_jax._round.jit_round import RoundBuilder
 from gasloc_jax._round.layout import Layout
+from gasloc_jax._round.rebase import EditTracker
 from gasloc_jax._round.reductions import Reductions
 from gasloc_jax._round.resize import resize_round_state
 from gasloc_jax._round.state_checks import StateChecker, per_worker_structs
@@ -51,6 +52,7 @@ class Round:
         self._build = RoundBuilder(worker, self._layout)
         self._state_checker = StateChecker(self.num_workers, self._abstract_state)
         self._one_at_a_time = needs_synchronous_dispatch(self.mesh)
+        self._edits = EditTracker(worker)
         self._bytes: int | None = None
         self._programs: dict[str, Any] = {}
         self._reductions = Reductions(self._layout, self._one_at_a_time)
@@ -86,7 +88,7 @@ class Round:
         if hasattr(state.outer, "hyperparams"):
             check_wrapped(self.worker.outer, dict(self.workers.shape))
         warn_if_low_precision(params)
-        return state
+        return self._edits.remember(state)
 
     def __call__(
         self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
@@ -94,7 +96,7 @@ class Round:
         """Runs one round. `state` is donated, so use the returned one.
 
         Args:
-          state: as returned by `init` or the previous round.
+          state: as returned by `init` or the previous round. If you replace its `params`, the anchor moves with them.
           batches: a tree of arrays (W, H_max, batch, ...): step i of worker n takes [n, i], an island splits the batch
             axis over its devices. Global jax.Arrays (see `batch_sharding`), or NumPy arrays that every process has in full.
           local_steps: H, or a list of each worker's H_i; all processes must give the same.
@@ -111,6 +113,7 @@ class Round:
         """
         self._check_half(state, after_first=False)
         batches, steps = self._prepare_inputs(batches, local_steps)
+        state = self._edits.rebased(state)
         return self._add_wire_bytes(
             self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
         )
@@ -124,6 +127,7 @@ class Round:
         """
         self._check_half(state, after_first=self.worker.delay > 0)
         batches, steps = self._prepare_inputs(batches, local_steps)
+        state = state if self.worker.delay else self._edits.rebased(state)
         state, arrival = (
             copy_aliased_buffers(state._replace(arrival=None), (batches, state.arrival)),
             state.arrival,
@@ -133,10 +137,12 @@ class Round:
     def exchange(self, state: RoundState) -> RoundState:
         """Runs only the exchange of a round, as a separate program like `local`."""
         self._check_half(state, after_first=self.worker.delay == 0)
-        anchor = None
+        state, anchor = self._edits.rebased(state) if self.worker.delay else state, None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
-        return self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
+        return self._edits.remember(
+            self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
+        )
 
     def resize(self, state: RoundState, *, drift: Literal["merge", "drop"] = "merge") -> RoundState:
         """Converts a state from a different number of workers to this round's, between two rounds or at a restart.
@@ -277,7 +283,7 @@ class Round:
         state, metrics = result
         if self._bytes is None:
             self._bytes = self._bytes_per_round(per_worker_structs(state.params))
-        return state, metrics | {"wire_bytes": self._bytes}
+        return self._edits.remember(state), metrics | {"wire_bytes": self._bytes}
 
     # Arguments ----------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,8 @@ statistics and frozen weights get no gradient.
 """
 
 import dataclasses
-from collections.abc import Sequence
+import itertools
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
@@ -14,11 +15,14 @@ from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 from _scape_common.jaxpr_interpreter import interpret
 
 Indices = frozenset[int]  # of the state's arrays
+_DATA = -1  # stands among them for the batch and the model's outputs
+_ANY = -2
 
 _COPIES = (
     "convert_element_type",
     "copy",
     "device_put",
+    "optimization_barrier",
     "pvary",
     "reshard",
     "sharding_constraint",
@@ -33,6 +37,7 @@ class Roles(NamedTuple):
 
     Attributes:
       differentiates: whether it has a backward pass. Without one, only `changed` is known.
+      learning: the changed arrays that depend on the data, with or without a gradient.
       trained: with a master weight in place of each copy.
       copies: array -> the master weight from which it is cast in every step.
       coupled: pairs of a trained array and another that may hold its weights too, as with lookahead.
@@ -41,6 +46,7 @@ class Roles(NamedTuple):
 
     differentiates: bool
     changed: set[int]
+    learning: set[int]
     trained: set[int]
     copies: dict[int, int]
     coupled: set[tuple[int, int]]
@@ -52,102 +58,137 @@ class _Value:
     """Describes a traced value.
 
     Attributes:
-      sources: the arrays from which it is computed outside of differentiated functions.
-      origin: is shared with its casts, and is the index for an array of the state.
-      difference: the origins of a and b, if it is a - b.
+      origin: a number that it shares with its casts, which is the index for an array of the state.
+      sources: the arrays from which it is computed outside of differentiated functions, and perhaps _DATA.
+      trains: the arrays for which it counts as a gradient or an update, or _ANY.
+      conditions: the origins of the predicates that may choose another value in its place.
+      difference: a and b, if it is a - b.
     """
 
+    origin: int
     sources: Indices = frozenset()
-    has_gradient: bool = False
-    origin: object = dataclasses.field(default_factory=object)
-    difference: tuple[object, object] | None = None
-
-
-def _combine(values: Sequence[_Value]) -> _Value:
-    return _Value(frozenset().union(*(x.sources for x in values)), any(x.has_gradient for x in values))
-
-
-def _either(values: Sequence[_Value]) -> _Value:
-    """Merges branches. If some only skip an update, the result counts as that update."""
-    origins = {x.origin for x in values if x.has_gradient} or {x.origin for x in values}
-    merged = _combine(values)
-    return dataclasses.replace(merged, origin=origins.pop()) if len(origins) == 1 else merged
+    trains: Indices = frozenset()
+    conditions: frozenset[int] = frozenset()
+    difference: "tuple[_Value, _Value] | None" = None
 
 
 class _Flow:
-    """Interprets a jaxpr on `_Value`s. `reads` collects the sources of each input of a differentiated function."""
+    """Interprets a step on `_Value`s, with the same origins in every run.
 
-    def __init__(self) -> None:
-        self.reads: set[Indices] = set()
-        self.differentiates = False
+    Args:
+      owners: origin of updated weights -> their arrays. What else is computed from them, such as an EMA, is not trained.
 
-    def run(self, jaxpr: Jaxpr, inputs: Sequence[_Value]) -> list[_Value]:
-        arguments = [*(_Value() for _ in jaxpr.constvars), *inputs[len(inputs) - len(jaxpr.invars) :]]
-        return interpret(jaxpr, arguments, self._evaluate, lambda _: _Value())
+    Attributes:
+      reads: the inputs of differentiated functions.
+      new: the new values of the state.
+    """
+
+    def __init__(self, jaxpr: Jaxpr, first: int, count: int, owners: Mapping[int, Indices]):
+        self._owners, self._origins = owners, itertools.count(count)
+        self._gradients: set[int] = set()
+        self.reads: list[_Value] = []
+        inputs = [_Value(next(self._origins), frozenset([_DATA])) for _ in jaxpr.invars]
+        inputs[first : first + count] = (_Value(i, frozenset([i])) for i in range(count))
+        self.new = self._run(jaxpr, inputs)
+        self.differentiates = bool(self._gradients)
+
+    def _run(self, jaxpr: Jaxpr, inputs: Sequence[_Value]) -> list[_Value]:
+        arguments = [*(self._combine() for _ in jaxpr.constvars), *inputs[len(inputs) - len(jaxpr.invars) :]]
+        return interpret(jaxpr, arguments, self._evaluate, lambda _: self._combine())
 
     def _evaluate(self, _: int, eqn: JaxprEqn, operands: list[_Value]) -> Sequence[_Value]:
         name, scope = eqn.primitive.name, str(eqn.source_info.name_stack)
         if "jvp(" in scope or "transpose(" in scope:
-            # Weights that the step has updated already, as in a GAN, would make their moments count as read.
-            self.reads.update(x.sources for x in operands if not x.has_gradient)
-            self.differentiates |= "transpose(" in scope
-            return [_Value(has_gradient="transpose(" in scope) for _ in eqn.outvars]
-        if name in _COPIES or name == "optimization_barrier":
+            self.reads += [x for x in operands if x.origin not in self._gradients]
+            origins = [next(self._origins) for _ in eqn.outvars]
+            if "transpose(" not in scope:
+                return [_Value(x, frozenset([_DATA])) for x in origins]
+            self._gradients.update(origins)
+            return [_Value(x, trains=frozenset([_ANY])) for x in origins]
+        if name in _COPIES or (name == "broadcast_in_dim" and _is_flag(eqn.invars[0].aval)):
             return operands
         if name in _CALLS + _CONTROL_FLOW:  # of a loop, one iteration shows all that matters here
             bodies = jaxprs_in_params({key: x for key, x in eqn.params.items() if key != "cond_jaxpr"})
-            results = zip(*(self.run(body, operands) for body in bodies), strict=True)
-            return [_either(x) if len(x) > 1 else x[0] for x in results]
-        if name == "select_n":  # its condition, such as a test for overflow, does not count
-            return [_either(operands[1:])]
-        return [_result_of(eqn, operands, x.aval) for x in eqn.outvars]
+            results = zip(*(self._run(body, operands) for body in bodies), strict=True)
+            return [self._either(operands[0], *x) if len(x) > 1 else x[0] for x in results]
+        if name == "select_n":
+            return [self._either(*operands)]
+        return [self._result(eqn, operands, x.aval) for x in eqn.outvars]
+
+    def _combine(self, *values: _Value) -> _Value:
+        origin, trains = next(self._origins), frozenset().union(*(x.trains for x in values))
+        if trains and origin in self._owners:
+            trains = self._owners[origin] if _ANY in trains else trains
+        return _Value(origin, frozenset().union(*(x.sources for x in values)), trains)
+
+    def _either(self, condition: _Value, *branches: _Value) -> _Value:
+        """Merges branches. If all but one only skip an update, the result counts as that update."""
+        if len({(x.origin, x.conditions) for x in branches}) == 1:
+            return branches[0]
+        merged, updates = self._combine(condition, *branches), [x for x in branches if x.trains]
+        if len(updates) != 1:
+            return merged
+        conditions = updates[0].conditions | {condition.origin}
+        return dataclasses.replace(updates[0], sources=merged.sources, conditions=conditions)
+
+    def _result(self, eqn: JaxprEqn, operands: list[_Value], aval: Any) -> _Value:
+        name, counted = eqn.primitive.name, operands
+        # A test for overflow, a global norm or a loss scale would connect everything.
+        if name == "is_finite" or _is_flag(aval):
+            counted = []
+        elif getattr(aval, "shape", ()) and name not in ("reshape", "broadcast_in_dim"):
+            counted = [x for x, v in zip(operands, eqn.invars, strict=True) if getattr(v.aval, "shape", ())]
+        result = self._combine(*counted)
+        if name == "sub":
+            return dataclasses.replace(result, difference=(operands[0], operands[1]))
+        # An optax transformation that holds master weights can only set a parameter p to p + (master - p).
+        for p, update in (operands, operands[::-1]) if name == "add" else ():
+            if update.difference and update.difference[1].origin == p.origin:
+                master = update.difference[0]
+                return dataclasses.replace(
+                    result, origin=master.origin, conditions=master.conditions | update.conditions
+                )
+        return result
 
 
-def _result_of(eqn: JaxprEqn, operands: list[_Value], aval: Any) -> _Value:
-    name = eqn.primitive.name
-    if getattr(aval, "shape", ()) and name not in ("reshape", "broadcast_in_dim"):
-        # A global norm or a loss scale would connect everything.
-        operands = [
-            x if getattr(v.aval, "shape", ()) else _Value() for x, v in zip(operands, eqn.invars, strict=True)
-        ]
-    result = _Value() if name == "is_finite" else _combine(operands)
-    if name == "sub":
-        return dataclasses.replace(result, difference=(operands[0].origin, operands[1].origin))
-    # An optax transformation that holds master weights can only set a parameter p to p + (master - p).
-    for p, update in (operands, operands[::-1]) if name == "add" else ():
-        if update.difference and update.difference[1] == p.origin:
-            return dataclasses.replace(result, origin=update.difference[0])
-    return result
+def _is_flag(aval: Any) -> bool:
+    return getattr(aval, "shape", None) == () and aval.dtype == bool
 
 
 def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) -> Roles:
     """Analyzes a step that takes arrays like `like` from its argument `first` on, and returns their new values first."""
-    inputs, flow = [_Value() for _ in jaxpr.invars], _Flow()
-    for i in floats:
-        inputs[first + i] = _Value(frozenset([i]), origin=i)
-    new = flow.run(jaxpr, inputs)
-    read, changed = frozenset().union(*flow.reads), {i for i in floats if new[i].origin != i}
-    moments = {i for i in changed - read if new[i].has_gradient}
-    trained = {i for i in changed & read if new[i].has_gradient or new[i].sources & moments}
+    flow = _Flow(jaxpr, first, len(like), {})
+    # Weights that the step has updated already, as in a GAN, would make their moments count as read.
+    reads, new = {x.sources for x in flow.reads if not x.trains}, flow.new
+    read, changed = set().union(*reads), {i for i in floats if new[i].origin != i}
 
     def peers(i: int) -> list[int]:
         return [j for j in new[i].sources & changed if j != i and like[j].shape == like[i].shape]
 
     def is_master(j: int, i: int) -> bool:
         is_preferred = like[j].dtype.itemsize > like[i].dtype.itemsize or i not in new[j].sources
-        return new[j].origin == new[i].origin and is_preferred
+        return (new[j].origin, new[j].conditions) == (new[i].origin, new[i].conditions) and is_preferred
 
-    copies = {i: j for i in changed for j in peers(i) if is_master(j, i) and {i, j} & trained}
-    trained = {copies.get(i, i) for i in trained}
-    coupled, followers = set(), set()
-    for i in trained:
-        for j in set(peers(i)) - set(copies):
-            if j not in trained:
-                coupled |= {(i, j)} if i in new[j].sources else set()
-            elif i not in new[j].sources and any({i, j} <= x for x in flow.reads):
-                coupled.add((i, j))  # such as a gradient at the point that Nesterov's velocity leads to
-            elif i not in new[j].sources:
-                followers.add(i)  # an EMA that the loss reads as a teacher or a target network
-    trained -= followers
-    overwritten = {i for i in trained if i not in new[i].sources}
-    return Roles(flow.differentiates, changed, trained, copies, coupled, overwritten)
+    copies = {i: j for i in changed for j in peers(i) if is_master(j, i) and {i, j} & read}
+    weights = {copies.get(i, i) for i in changed & read}
+    owners = {x.origin: x.sources | {_DATA} for x in flow.reads if x.trains}
+    # A target network that is set to the weights now and then has their origin, under more conditions.
+    for i in sorted(weights, key=lambda i: -len(new[i].conditions)):
+        owners[new[i].origin] = frozenset([i])
+    owned = _Flow(jaxpr, first, len(like), owners).new
+    moments = {i for i in changed - read if new[i].trains}
+    trained = {i for i in weights if owned[i].trains & {i, _ANY}}
+    trained |= {i for i in weights if not new[i].trains and new[i].sources & moments}  # with a delay
+    # Such as a gradient at the point that Nesterov's velocity leads to.
+    ahead = {
+        (i, j)
+        for i in weights - trained
+        for j in owned[i].trains & trained
+        if any({i, j} <= x for x in reads)
+    }
+    ahead = {(i, j) for i, j in ahead if j in peers(i) and i in new[i].sources - new[j].sources}
+    trained |= {i for i, _ in ahead}
+    mutual = {(i, j) for i in trained for j in set(peers(i)) - trained - set(copies) if i in new[j].sources}
+    overwritten = {i for i in trained if not new[i].sources & {i, _DATA}}
+    learning = {i for i in changed - set(copies) if new[i].trains or _DATA in new[i].sources}
+    return Roles(flow.differentiates, changed, learning, trained, copies, ahead | mutual, overwritten)

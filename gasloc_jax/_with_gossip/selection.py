@@ -29,12 +29,13 @@ def select(slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags
       ValueError: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
     """
     copies = {i: j for x in programs for i, j in x.copies.items()}
+    copies = {i: j for i, j in copies.items() if all(i in x.copies for x in programs if j in x.changed)}
     changed = set().union(*(x.changed for x in programs))
     if is_explicit:
         trained = {copies.get(i, i) for i in slots.indices}
     else:
         trained = set().union(*(_trained_by(x, slots) for x in programs))
-        trained |= slots.indices - changed if has_flags else set()
+        trained |= slots.plausible - changed if has_flags else set()
     borrowed = {j: i for i, j in copies.items() if i in slots.indices}
     exchanged = {i if i in slots.indices else borrowed.get(i, i): i for i in trained}
     if missing := set(exchanged) - slots.indices:
@@ -62,6 +63,8 @@ def _trained_by(roles: Roles, slots: Slots) -> set[int]:
     if roles.overwritten:
         why = f"the step computes {slots.paths(roles.overwritten)} anew from other state, which would undo each exchange"
         ask(slots, why, roles.changed & slots.candidates)
+    if slots.are_all_tracked:  # also those whose gradients are written by hand
+        return roles.trained | roles.learning & slots.indices
     if unclear := {j for i, j in roles.coupled if {i, j} <= slots.indices}:
         why = f"the step couples its parameters with {slots.paths(unclear)}, which may be weights too, or moments"
         ask(slots, why, roles.trained - unclear)

@@ -23,6 +23,8 @@ class Slots:
 
     Attributes:
       tree: the pytree that the outer optimizer sees, with indices as its leaves.
+      plausible: the slots, without those for which optimizers that have moments hold none.
+      are_all_tracked: whether an optimizer holds moments for every slot.
       floats: all floating-point arrays.
       restorable: those that a dropped round restores, which are all but an optimizer's moments.
       candidates: those that are neither state of an optimizer, nor variables that the filters of flax.nnx leave out.
@@ -53,6 +55,11 @@ class Slots:
         elif not names_entry and (not wanted or len(optimizers) > 1 or not tracked <= self._shapes(wanted)):
             wanted = {i for i in self.candidates if leaves[i].shape in (*tracked, ())}
             wanted = wanted if tracked and len(optimizers) < 2 else self.candidates
+        if not wanted and wrt is None and self._below.get("0"):
+            raise ValueError(
+                "the step's first argument has no parameters outside of an optimizer's state. Name the weights to exchange, "
+                f"as in wrt={sorted(x for x in self._below if x.startswith('0/') and x.count('/') == 1)}."
+            )
         if not wanted:
             raise ValueError(
                 f"the step's state must hold floating-point parameters, got a {type(args[0]).__name__} without any"
@@ -62,6 +69,12 @@ class Slots:
         self.is_first_model = wanted == _indices(first)
         self.tree = first if self.is_first_model else {self.names[i]: i for i in wanted}
         self.indices = wanted
+        self.plausible = {i for i in wanted if not tracked or leaves[i].shape in (*tracked, ())}
+        flat = (sum(leaves[i].size for i in wanted),)  # as optax.flatten has it
+        has_flat_moments = any(leaves[i].shape == flat for i in self.floats - self.restorable)
+        self.are_all_tracked = has_flat_moments or (
+            bool(tracked) and set(self._shapes(wanted) - tracked) <= {()}
+        )
 
     def dtypes(self) -> dict[int, Any]:
         """Returns each slot's dtype. It is float32 where a master weight may have to take the slot of its copy."""

@@ -275,7 +275,7 @@ def _repair_from_peers(tree: PyTree) -> Any:
         is_finite = jnp.isfinite(x)
         count = is_finite.sum(0, keepdims=True)
         mean = jnp.where(is_finite, x, 0).sum(0, keepdims=True) / count
-        return jnp.where(is_finite | (count == 0), x, mean)
+        return jnp.where(is_finite | (count == 0), x, jnp.zeros_like(x) + mean)
 
     return jax.tree.map(repair, tree)
 

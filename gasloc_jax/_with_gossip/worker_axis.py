@@ -41,7 +41,8 @@ def as_array(name: str, x: Any) -> Any:
         return x
     if not isinstance(x, int | float):
         raise TypeError(
-            f"the state of a step must consist of arrays, got {x!r} in argument {name!r}. Let the step close over it."
+            f"the state of a step must consist of arrays, got {x!r} in argument {name!r}. Let the step close over it. "
+            "Of an Equinox model, pass the first result of eqx.partition(model, eqx.is_array), and eqx.combine it inside."
         )
     return np.asarray(x, jnp.result_type(x))
 

@@ -104,10 +104,10 @@ class CommunicationShare:
         can_adapt = isinstance(outer.local_steps, int) and outer.local_steps > 1 and not outer.adapt
         if can_adapt and max(local) - min(local) > min(record.get("exchange_secs", [0.0])):
             return (
-                "Most of that is the wait for slower workers, which a new run with --outer.adapt True avoids."
+                "Most of that is the wait for slower workers, which a resume with --outer.adapt True avoids."
             )
         if outer.payload_dtype in ("float32", "bfloat16"):
             dtype = "int4" if outer.name == "diloco" else "int8"
-            return f"A new run with --outer.payload_dtype {dtype} would send less."
-        name = "--outer.name local_dadam " * (outer.name == "dadam")
-        return f"A new run with {name}--outer.local_steps {2 * outer.steps_per_round} would exchange half as often."
+            return f"A resume with --outer.payload_dtype {dtype} would send less."
+        change = "A new run with --outer.name local_dadam" if outer.name == "dadam" else "A resume with"
+        return f"{change} --outer.local_steps {2 * outer.steps_per_round} would exchange half as often."

@@ -14,6 +14,7 @@ from flax import nnx
 from flax.training.dynamic_scale import DynamicScale
 
 import gasloc_jax as gj
+from gasloc_jax._with_gossip.dataflow import find_roles
 from tests.gasloc_jax.independent_loop import Script, arrays_of, by_gossip, compare, exchanged, in_place
 from tests.gasloc_jax.own_steps import mesh_of
 from tests.helpers import assert_bit_equal, assert_close, long, marked_long
@@ -156,6 +157,17 @@ def a_gradient_ahead_of_the_weights():
     return Script(jax.jit(nesterov), (draw(0), 0 * draw(0)), batch, "0")
 
 
+def a_gradient_by_hand_beside_one_by_jax():
+    @jax.jit
+    def step(params, opt_state, x):
+        updates, opt_state = ADAM.update(
+            [jax.grad(loss)(params[0], x), x.T @ x @ params[1]], opt_state, params
+        )
+        return optax.apply_updates(params, updates), opt_state
+
+    return Script(step, ([draw(0), draw(1)], ADAM.init([draw(0), draw(1)])), batch, "0")
+
+
 QUICK = two_modules, master_weights, statistics_a_teacher_and_moments_beside_the_weights
 SLOW = (
     alternating_updates,
@@ -165,6 +177,7 @@ SLOW = (
     master_weights_in_the_optimizer,
     control_flow_around_the_gradient,
     a_gradient_ahead_of_the_weights,
+    a_gradient_by_hand_beside_one_by_jax,
 )
 SCRIPTS = {x.__name__: x for x in QUICK + SLOW}
 
@@ -172,6 +185,50 @@ SCRIPTS = {x.__name__: x for x in QUICK + SLOW}
 @pytest.mark.parametrize("name", marked_long(SCRIPTS, *(x.__name__ for x in SLOW)))
 def test_three_rounds_equal_an_independent_loop(name):
     assert_close(*compare(SCRIPTS[name]()), "params")
+
+
+def descend(w, x):
+    return w - 0.1 * jax.grad(loss)(w, x)
+
+
+def periodic_target(a, b, x):
+    a = descend(a, x @ b)
+    return a, jnp.where(x[0, 0] > 9, a, b)
+
+
+def pruning_mask(a, b, x):
+    a -= 0.1 * jax.grad(lambda a: loss(a * b, x))(a)
+    return a, (abs(a) > 0.1).astype(b.dtype)
+
+
+def statistics_of_adversarial_inputs(a, b, x):
+    x += jnp.sign(jax.grad(loss, 1)(a, x - b))
+    return a - jax.grad(lambda a: loss(a, x - b))(a), 0.9 * b + 0.1 * x
+
+
+def one_update_reads_the_other_weights(a, b, x):
+    return descend(a, x), descend(b, x) + 0.01 * a
+
+
+def weights_that_the_model_normalizes(a, b, x):
+    grads, a = jax.grad(lambda a: (loss(a, x), a / jnp.linalg.norm(a)), has_aux=True)(a)
+    return a - jnp.where(grads > 0, 0.1, -0.1), b
+
+
+@pytest.mark.parametrize(
+    ("step", "trained"),
+    [
+        (periodic_target, {0}),
+        (pruning_mask, {0}),
+        (statistics_of_adversarial_inputs, {0}),
+        (one_update_reads_the_other_weights, {0, 1}),
+        (weights_that_the_model_normalizes, {0}),
+    ],
+)
+def test_an_array_is_trained_only_by_a_gradient_of_its_own(step, trained):
+    arrays = draw(0), draw(1), draw(2)
+    roles = find_roles(jax.make_jaxpr(step)(*arrays).jaxpr, 0, arrays[:2], {0, 1})
+    assert roles.trained == trained and not (roles.copies or roles.coupled or roles.overwritten)
 
 
 def dual_averaging(state, x):
