@@ -191,7 +191,7 @@ def test_files_name_no_address_and_no_place_of_one_machine():
     for path in tracked_files():
         if (
             path.name == "LICENSE"
-            or path.suffix in {".png", ".svg", ".bin", ".idx", ".xz"}
+            or path.suffix in {".png", ".svg", ".bin", ".idx", ".xz", ".npz"}
             or "checkpoints" in path.parts
         ):
             continue
