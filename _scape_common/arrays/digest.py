@@ -17,6 +17,11 @@ def digest(x: jax.Array) -> jax.Array:
     # Each entry is mixed with its index by the finalizer of MurmurHash3. A plain weighted sum would miss some changes of all
     # entries at once, because the low bits of values such as 0.0, 1.0 and 2.0 are all zero.
     x = bits + jnp.arange(bits.size, dtype=jnp.uint32) * jnp.uint32(2654435761)
+    return jnp.sum(mix_bits(x), dtype=jnp.uint32)
+
+
+def mix_bits(x: jax.Array) -> jax.Array:
+    """Applies the finalizer of MurmurHash3 to each uint32."""
     x = (x ^ (x >> 16)) * jnp.uint32(0x85EBCA6B)
     x = (x ^ (x >> 13)) * jnp.uint32(0xC2B2AE35)
-    return jnp.sum(x ^ (x >> 16), dtype=jnp.uint32)
+    return x ^ (x >> 16)

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 
 from _scape_common.adapters.flatten import find_nodes
 from _scape_common.adapters.initial_params import place_param
+from _scape_common.arrays.digest import mix_bits
 from _scape_common.typing import Params
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._outer.gasloc import NesterovGossipState
@@ -102,8 +103,8 @@ def _shift(tree: Params, old: Params, new: Params) -> Any:
 
 @jax.jit
 def _is_replicated(tree: Params) -> jax.Array:
-    """Compares checksums of the workers' arrays (W, ...)."""
-    bits = (x.astype(jnp.float32).view(jnp.uint32) for x in jax.tree.leaves(tree))
+    """Compares checksums of the workers' arrays (W, ...). Unlike `digest`, it does not flatten sharded ones."""
+    bits = (mix_bits(x.astype(jnp.float32).view(jnp.uint32)) for x in jax.tree.leaves(tree))
     sums = jnp.asarray(sum(x.sum(tuple(range(1, x.ndim))) for x in bits))
     return sums.min() == sums.max()
 

@@ -9,6 +9,7 @@ import optax
 import pytest
 
 import gasloc_jax as gj
+from gasloc_jax._round.rebase import _is_replicated
 from tests.gasloc_jax.own_steps import mesh_of
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -68,6 +69,12 @@ def test_with_gossip_keeps_the_ema_through_a_dropped_round(resumes):
         state = jax.device_get(step(state, good))
     assert state.skipped.tolist() == [0, 1]
     assert_bit_equal(state.inner["ema"][1], wanted)
+
+
+def test_workers_with_other_round_numbers_are_told_apart():
+    """A plain sum of their bits would be 0 for both."""
+    ones = np.ones(512, np.float32)
+    assert _is_replicated(np.stack([ones, ones])) and not _is_replicated(np.stack([ones, 2 * ones]))
 
 
 OUTERS = {
