@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.adapters.model_state import is_key, per_worker_keys
-from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.arrays.resize import resize_worker_axis, tile_worker_axis
 from _scape_common.typing import OptState, PyTree
 from gasloc_jax._round.worker_round import RoundState
 
@@ -54,7 +54,7 @@ def resize_round_state(state: RoundState, like: RoundState, drift: Literal["merg
 def _tile_workers(x: jax.Array, num_workers: int) -> jax.Array:
     """Gives worker i the values of worker i mod W, with a new PRNG key if it is a new worker."""
     number = jnp.arange(num_workers)
-    values = x[number % x.shape[0]]
+    values = tile_worker_axis(x, num_workers)
     return (
         jax.vmap(per_worker_keys)(values, jnp.where(number < x.shape[0], 0, number)) if is_key(x) else values
     )

@@ -25,6 +25,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.resize import tile_worker_axis
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, Scalar
 from pallas_kernels import _whiten as kernel
@@ -65,7 +66,7 @@ class WhitenState(NamedTuple):
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         # Worker i continues as worker i mod W. Keeping the mean by a shift, as residuals do, could make a factor indefinite.
         buffers = {name: getattr(self, name) for name in ("factor", "root", "columns")}
-        return self._replace(**jax.tree.map(lambda x: x[jnp.arange(num_workers) % len(x)], buffers))
+        return self._replace(**jax.tree.map(lambda x: tile_worker_axis(x, num_workers), buffers))
 
 
 WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
