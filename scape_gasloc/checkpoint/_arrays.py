@@ -8,14 +8,15 @@ and listings, which fail for a path with brackets, on a file system that shows a
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
+import itertools
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-import jax
 import numpy as np
 import tensorstore as ts
 
@@ -31,15 +32,37 @@ _UNSUPPORTED_PATH = re.compile(r"^/(gs|s3|az|hf)/|[\\\udc80-\udcff]|\.__lock")
 
 T = TypeVar("T")
 Block = tuple[tuple[int, int], ...]  # start and stop along each axis
-ReadBlock = Callable[
-    [str, Any, Block], np.ndarray
-]  # from an array's path, its abstract leaf and a block of it
 
 
-def read(item: Place, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
-    """Reads arrays by path, with the shardings of the `wanted` leaves. Each process reads only its local shards."""
-    with block_reader(item) as read_block:
-        return {path: _read_array(read_block, path, leaf) for path, leaf in wanted.items()}
+@dataclasses.dataclass(frozen=True)
+class StoredArray:
+    """Reads blocks of one array of `item`. It is opened only then, since a host may have none of it."""
+
+    item: Place
+    open: Callable[[], ts.TensorStore]
+
+    def read(self, block: Block) -> np.ndarray:
+        view = self.open()[tuple(slice(*pair) for pair in block)]
+        return _retry(self.item, lambda: view.read().result())
+
+    def sum_workers(self, block: Block) -> np.ndarray:
+        """Sums a block over its first axis in float32. It holds one chunk at a time, the least that can be decompressed."""
+        sizes: Any = self.open().chunk_layout.read_chunk.shape
+        edges = [[a, *range(a - a % n + n, b, n), b] for (a, b), n in zip(block, sizes, strict=True)]
+        total = np.zeros(shape_of(block[1:]), np.float32)
+        for chunk in itertools.product(*map(itertools.pairwise, edges)):
+            for row in self.read(chunk):
+                total[slices_in(block[1:], chunk[1:])] += row
+        return total
+
+
+def shape_of(block: Block) -> tuple[int, ...]:
+    return tuple(stop - start for start, stop in block)
+
+
+def slices_in(block: Block, part: Block) -> tuple[slice, ...]:
+    """Returns the index of `part` in an array that holds `block`."""
+    return tuple(slice(a - origin, b - origin) for (a, b), (origin, _) in zip(part, block, strict=True))
 
 
 def block_of(index: Any, shape: tuple[int, ...]) -> Block:
@@ -48,8 +71,8 @@ def block_of(index: Any, shape: tuple[int, ...]) -> Block:
 
 
 @contextlib.contextmanager
-def block_reader(item: Place) -> Iterator[ReadBlock]:
-    """Yields a function that reads blocks of an item's arrays. Nothing is opened before its first call."""
+def open_item(item: Place) -> Iterator[Callable[[str, tuple[int, ...], np.dtype], StoredArray]]:
+    """Yields a function from the path, the saved shape and the dtype of an item's array to its reader."""
 
     @functools.cache
     def database() -> ts.KvStore:
@@ -65,27 +88,8 @@ def block_reader(item: Place) -> Iterator[ReadBlock]:
         options: dict[str, Any] = {"kvstore": database() + f"{path}/", "dtype": dtype}
         return _retry(item, lambda: ts.open(spec, open=True, read=True, shape=shape, **options).result())
 
-    def read_block(path: str, leaf: Any, block: Block) -> np.ndarray:
-        stored = open_array(path, leaf.shape, np.dtype(leaf.dtype))
-        return _retry(item, lambda: stored[tuple(slice(*pair) for pair in block)].read().result())
-
     with contextlib.ExitStack() as stack:
-        yield read_block
-
-
-def _read_array(read_block: ReadBlock, path: str, leaf: Any) -> jax.Array:
-    if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):  # stored as raw key data
-        data = jax.eval_shape(jax.random.key_data, leaf)
-        like = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=leaf.sharding)
-        key_data = _read_array(read_block, path, like)
-        return jax.random.wrap_key_data(key_data, dtype=leaf.dtype)
-    read_once = functools.cache(functools.partial(read_block, path, leaf))  # for replicas on several devices
-
-    def read_shard(index: Any) -> np.ndarray:
-        return read_once(block_of(index, leaf.shape))
-
-    sharding = leaf.sharding or jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
-    return jax.make_array_from_callback(leaf.shape, sharding, read_shard, dtype=leaf.dtype)
+        yield lambda *array: StoredArray(item, functools.partial(open_array, *array))
 
 
 def index_files(item: Place, names: Iterable[str]) -> dict[str, bytes]:

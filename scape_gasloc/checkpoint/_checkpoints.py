@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
@@ -20,12 +21,13 @@ from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import _integrity, _parameters, _shared_fs
-from scape_gasloc.checkpoint._common_step import newest_common
+from scape_gasloc.checkpoint._common_step import FOLLOWS, newest_common, verify
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
 from scape_gasloc.checkpoint._leaves import by_path, like, shapes, zeros_of
 from scape_gasloc.checkpoint._reader import Reader
+from scape_gasloc.checkpoint._resize import Resize, make_resize
 from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.checkpoint._scattered import SHARDS, Scattered
@@ -33,11 +35,10 @@ from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, wit
 from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
-from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
-Resize = Callable[[Any, Any], tuple[Any, Any]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,6 +80,9 @@ class Checkpoints:
             self.folder = held.guard_writes(self.folder)
         self._store = open_store(self.folder)
         self._disks = held.disks if held else Disks()
+        # Without the lock nobody has found out whether the hosts see the same files.
+        is_known = held is not None or isinstance(self.folder, BucketPath)
+        self._verifiers = self._disks.ranks_with(jax.process_index()) if is_known else [0]
         self._not_on_this_disk: set[int] = set()
         self._disks.on_each(lambda: self._prepare_folder(own))
         if isinstance(self.folder, Path) and not is_first():
@@ -106,32 +110,29 @@ class Checkpoints:
     ) -> int:
         """Returns the step of the newest intact checkpoint, optionally before step `before`.
 
-        The first process reads all its files for that. Of a bucket each process reads a share, and with `parameters_only`
-        just what `restore_params` needs. `note` is called for each newer checkpoint that is damaged. With separate disks it
-        is the newest that all of them have, if there is one.
+        The processes share the reading of its files, with `parameters_only` just of those that `restore_params` needs.
+        `note` is called for each newer checkpoint that is damaged. With separate disks it is the newest that all of them
+        have, if there is a recent one.
 
         Raises:
           ValueError: there is none.
         """
         steps = [step for step in self.steps if before is None or step < before]
-        if isinstance(self.folder, BucketPath):
-            found = newest_intact(self.folder, steps, lambda saved: _verify_in_bucket(saved, parameters_only))
-        else:
-            reply = from_first(lambda: json.dumps(newest_intact(self.folder, steps, _integrity.damaged)))
-            found = json.loads(reply)
-        step, *problems = found
+        check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
+        step, *problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
         if not self._disks.are_separate:
             return int(step)
-        common, lacking = newest_common(self.folder, [x for x in steps if x <= int(step)], self._disks, note)
+        steps = [x for x in steps if x <= int(step)]
+        common, lacking = newest_common(self.folder, steps, self._disks, check, note)
         if jax.process_index() in lacking:
             self._not_on_this_disk.add(common)
         return common
 
-    def go_on_from(self, step: int) -> None:
+    def go_on_from(self, step: int, note: Callable[[str], Any] = print) -> None:
         """Prepares the folder for resuming from `step`."""
-        self.set_aside(after=step)
+        self.set_aside(step, note)
         self.sum_up(step)
 
     def sum_up(self, step: int) -> None:
@@ -141,20 +142,24 @@ class Checkpoints:
             with self._writer.clearly():
                 seal(folder)
 
-    def set_aside(self, after: int) -> None:
-        """Moves checkpoints of later steps to FOLDER/damaged, since a resumed run will save these steps again."""
+    def set_aside(self, after: int, note: Callable[[str], Any] = print) -> None:
+        """Moves checkpoints of later steps to FOLDER/damaged and tells `note`, since a resumed run saves them again."""
         if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 
         def move() -> str:
-            for step in self._store.committed_steps():
-                # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
-                if step > after or after in self._not_on_this_disk:
-                    self._store.move(step, DAMAGED_FOLDER)
-            return ""
+            # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
+            steps = [x for x in self._store.committed_steps() if x > after or after in self._not_on_this_disk]
+            for step in steps:
+                self._store.move(step, DAMAGED_FOLDER)
+            which = f"checkpoint{'s' * (len(steps) > 1)} {', '.join(map(str, steps))}"
+            disk = f" on the disk of process {jax.process_index()}" * self._disks.are_separate
+            return f"moved {which} to {self.folder.parent / DAMAGED_FOLDER}{disk}" if steps else ""
 
         with self._writer.clearly():
-            self._disks.on_each(move)
+            moves = self._disks.on_each(move)
+        for text in filter(None, dict.fromkeys(moves)):
+            note(text)
         self.steps = [step for step in self.steps if step <= after]
 
     def save(
@@ -187,6 +192,8 @@ class Checkpoints:
             "totals": dict(totals),
             "processes": jax.process_count(),
         }
+        if self._disks.are_separate:
+            meta[FOLLOWS] = None if is_first() else max(self.steps, default=-1)
         self._writer.wait()
         if not self._copies and has_room_for_copies([x for item in arrays.values() for x in item.values()]):
             self._copies = {name: Snapshot() for name in arrays}
@@ -252,19 +259,17 @@ class Checkpoints:
         reader = self._open(saved)
         reader.require_params()
         restarted = reader.restarted_leaves(init)  # first, so that two whole states are never in memory
+        to_read, convert = make_resize(resize, to_resize, wanted) if resize and to_resize else (wanted, None)
         # A resize needs leaves of the saved shapes in their place.
         given = {
             "params": {},
-            "opt_state": zeros_of(to_resize["opt_state"], restarted) if to_resize else restarted,
+            "opt_state": zeros_of(to_read["opt_state"], restarted) if convert else restarted,
         }
         with self._explain_read_errors(saved.step):
-            found = {
-                item: reader.read(item, tree, given[item]) for item, tree in (to_resize or wanted).items()
-            }
+            found = {item: reader.read(item, tree, given[item]) for item, tree in to_read.items()}
         notes = saved.change_notes(config) + reader.loss_notes()
-        if resize and to_resize:
-            shardings = jax.tree.map(lambda x: x.sharding, (params, opt_state))
-            found = dict(zip(found, jax.jit(resize, out_shardings=shardings)(*found.values()), strict=True))
+        if convert:
+            found = convert(found)
             found["opt_state"] = like(opt_state, by_path(found["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
@@ -313,9 +318,9 @@ class Checkpoints:
         reader = self._open(saved)
         reader.require_params(config.checkpoint.parameters_worker)
 
-        def read(item: str, leaves: dict[str, Any]) -> dict[str, Any]:
+        def read(item: str, leaves: dict[str, Any], workers: range | None) -> dict[str, Any]:
             with self._explain_read_errors(saved.step):
-                return reader.read(item, leaves, {})
+                return reader.read(item, leaves, {}, workers)
 
         return _parameters.restore(saved, read, params, config)
 
@@ -350,7 +355,7 @@ class Checkpoints:
         if not self._disks.are_separate and SHARDS not in saved.meta:
             return Reader(saved, None)
         own = None if saved.step in self._not_on_this_disk else json.loads((saved.folder / META).read_bytes())
-        return Reader(saved, Scattered(saved.folder, saved.meta["leaves"], own))
+        return Reader(saved, Scattered(saved.meta["leaves"], own))
 
     @contextlib.contextmanager
     def _explain_read_errors(self, step: int) -> Iterator[None]:
@@ -397,16 +402,3 @@ def _wait_until_visible(folder: Path) -> None:
     )
     if missing is not None:
         raise FileNotFoundError(f"process {jax.process_index()} does not see {missing}")
-
-
-def _verify_in_bucket(folder: Place, parameters_only: bool) -> str | None:
-    """Verifies a checkpoint's checksums, splitting the files among the processes. Returns the first problem."""
-
-    def local_files(names: list[str]) -> list[str]:
-        # If it cannot be read, its checksum will tell.
-        with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
-            if parameters_only and not _parameters.are_sharded(json.loads((folder / META).read_bytes())):
-                names = [name for name in names if not name.startswith("opt_state/")]
-        return names[jax.process_index() :: jax.process_count()]
-
-    return next(filter(None, of_all("damage", _integrity.damaged(folder, local_files) or "")), None)

@@ -1,37 +1,104 @@
-"""Chooses the checkpoint from which hosts with separate disks resume.
+"""Verifies checkpoints on all disks, and chooses the one from which hosts with separate disks resume.
 
 Rank 0 commits a checkpoint last, and nobody prunes before that (`_writer`). So whenever a run is killed, all disks have the
-newest checkpoint of rank 0. One lacks it only if it was damaged, replaced or added since.
+newest checkpoint of rank 0, and at most one more. Otherwise a disk was damaged, replaced or added, or trained on alone.
 """
 
+import contextlib
 import functools
 import json
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import jax
+
 from scape_gasloc._files import Place
-from scape_gasloc.checkpoint import _integrity
+from scape_gasloc.checkpoint import _integrity, _parameters
 from scape_gasloc.checkpoint._disks import Disks
+from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.distributed._consistency import numbered
-from scape_gasloc.distributed._host_collectives import is_first
+from scape_gasloc.distributed._host_collectives import of_all
+
+FOLLOWS = "follows"  # in the metadata on the disks that commit before rank 0: the step saved before, or -1
+
+
+def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bool) -> list[str]:
+    """Returns for each rank the problem of a checkpoint on its disk, or "". On this disk, `ranks` share the reading."""
+
+    def files_of(rank: int, names: list[str]) -> list[str]:
+        names = names[ranks.index(rank) :: len(ranks)]
+        # If it cannot be read, its checksum will tell.
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            if parameters_only and not _parameters.are_sharded(_read_meta(saved)):
+                return [name for name in names if not name.startswith("opt_state/")]
+        return names
+
+    def damage(rank: int) -> str | None:
+        return _integrity.damaged(saved, functools.partial(files_of, rank))
+
+    def first_problem() -> str:
+        # A network file system may show files late to the other hosts, so only the primary can call them damaged.
+        problems = (damage(rank) for rank in ranks if not passed[rank])
+        return _integrity.unfinished(saved) or next(filter(None, problems), "")
+
+    rank = jax.process_index()
+    is_intact = rank in ranks and (saved / _integrity.FILE).is_file() and not damage(rank)
+    passed = of_all("checksums", "passed" * is_intact)
+    return disks.on_each(first_problem)
+
+
+def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -> None:
+    """Raises ValueError if another disk is ahead of rank 0's `steps` by more than an interrupted commit."""
+    newest = max(steps, default=-1)
+
+    def step_ahead() -> str:
+        later = [step for step in open_store(folder).committed_steps() if step > newest]
+        for step in reversed(later):
+            if not (_integrity.unfinished(saved := folder / str(step)) or _integrity.damaged(saved)):
+                meta = _read_meta(saved)
+                was_interrupted = (
+                    step == later[0] and "attempt" in meta and meta.get(FOLLOWS, newest) == newest
+                )
+                return "-1" if was_interrupted else str(step)
+        return "-1"
+
+    ahead = [int(step) for step in disks.on_each(step_ahead)]
+    if (step := max(ahead)) > newest:
+        own = f"only reached step {newest}" if steps else "none"
+        raise ValueError(
+            f"process {ahead.index(step)} has a checkpoint of step {step} in its folder of this run, but process 0 has "
+            f"{own} (nothing was loaded or moved). To continue from step {step}, make that machine process 0 and the "
+            "coordinator. To give up these steps, move the run's folder away on that machine."
+        )
 
 
 def newest_common(
-    folder: Place, steps: Sequence[int], disks: Disks, note: Callable[[str], Any]
+    folder: Place,
+    steps: Sequence[int],
+    disks: Disks,
+    problems: Callable[[Place], list[str]],
+    note: Callable[[str], Any],
 ) -> tuple[int, list[int]]:
     """Returns the newest of `steps` that is intact on all disks, or else the newest, and the ranks that lack it.
 
-    `steps` are those of rank 0, which has verified the last. That one is also taken if it was saved to a single disk.
+    `steps` are those of rank 0, whose last is intact. That one is also taken if it was saved to a single disk. `problems`
+    calls `verify`.
     """
+
+    def identify(saved: Place, problem: str) -> str:
+        return "" if problem else identity_of(_read_meta(saved))
+
     lacking: dict[int, list[int]] = {}
-    newest = steps[-1]
+    saves, newest = {}, steps[-1]
     for step in reversed(steps):
-        is_verified = step == newest and is_first()
-        saves = disks.on_each(functools.partial(_identify, folder / str(step), is_verified))
-        lacking[step] = [rank for rank, save in enumerate(saves) if not save or save != saves[0]]
-        if step == newest and (not lacking[step] or saves[0].startswith("whole")):
+        saved = folder / str(step)
+        saves[step] = disks.on_each(functools.partial(identify, saved, problems(saved)[jax.process_index()]))
+        lacking[step] = [rank for rank, save in enumerate(saves[step]) if not save or save != saves[step][0]]
+        if step == newest and (not lacking[step] or saves[step][0].startswith("whole")):
             break
+        if step not in steps[-2:] and saves[step][0] not in ("", saves[newest][0]):
+            break  # a host that was away since an earlier attempt must not take the run back that far
         if not lacking[step]:
             note(
                 f"the checkpoint of step {newest} is missing or damaged on the disk of {numbered(lacking[newest])}; "
@@ -45,9 +112,10 @@ def newest_common(
     return newest, lacking[newest]
 
 
-def _identify(saved: Place, is_verified: bool) -> str:
-    """Returns what tells a checkpoint from another run's of the same step, or "" if it is missing or damaged."""
-    if not is_verified and (not (saved / _integrity.FILE).is_file() or _integrity.damaged(saved)):
-        return ""
-    meta = (saved / _integrity.META).read_bytes()
-    return json.loads(meta).get("attempt") or f"whole {zlib.crc32(meta)}"
+def identity_of(meta: Mapping[str, Any]) -> str:
+    """Returns what tells a checkpoint from another run's of the same step, and is equal on all its disks."""
+    return meta.get("attempt") or f"whole {zlib.crc32(json.dumps(meta).encode())}"
+
+
+def _read_meta(saved: Place) -> Any:
+    return json.loads((saved / _integrity.META).read_bytes())

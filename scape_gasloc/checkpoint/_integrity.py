@@ -52,10 +52,7 @@ def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], 
     """Returns the newest of `steps` that passes `check`, then the newer ones' problems. Raises ValueError if none does."""
     problems: list[str] = []
     for step in reversed(steps):
-        saved = folder / str(step)
-        problem = check(saved) if (saved / "meta").is_dir() else f"{saved / 'meta'} is missing"
-        if not problem and not any((saved / mark).is_file() for mark in (FILE, ORBAX_DONE)):
-            problem = f"{saved} was not finished"  # in the bucket from which the run was copied
+        problem = check(folder / str(step))
         if not problem:
             return [str(step), *problems]
         problems.append(f"the checkpoint of step {step} is damaged: {problem}")
@@ -68,6 +65,15 @@ def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], 
         f"there is no whole checkpoint in {folder}: the run ended before its first. Resume it: "
         + here(f"scape-gasloc train --resume {quoted(folder.parent)}.")
     )
+
+
+def unfinished(folder: Place) -> str | None:
+    """Says why a folder is no finished checkpoint, or returns None."""
+    if not (folder / "meta").is_dir():
+        return f"{folder / 'meta'} is missing"
+    if not any((folder / mark).is_file() for mark in (FILE, ORBAX_DONE)):
+        return f"{folder} was not finished"  # in the bucket from which the run was copied
+    return None
 
 
 def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> str | None:

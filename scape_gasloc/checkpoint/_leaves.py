@@ -40,10 +40,14 @@ def shapes(leaves: Mapping[str, Any]) -> dict[str, str]:
     return {path: f"{x.dtype}{list(x.shape)}" for path, x in leaves.items()}
 
 
+def parse_shape(text: str) -> tuple[int, ...]:
+    """Returns the shape in a string from `shapes`."""
+    return tuple(int(n) for n in text.rstrip("]").partition("[")[2].split(",") if n.strip())
+
+
 def parse_leaf(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
     """Parses a string from `shapes` into an abstract leaf, resharded on its first divisible axis if the shape differs."""
-    dtype, _, numbers = text.rstrip("]").partition("[")
-    shape = tuple(int(n) for n in numbers.split(",") if n.strip())
+    dtype, shape = text.partition("[")[0], parse_shape(text)
     sharding, mesh = leaf.sharding, getattr(leaf.sharding, "mesh", None)
     if mesh is not None and shape != leaf.shape:
         axis = next((i for i, n in enumerate(shape) if n and n % mesh.size == 0), None)

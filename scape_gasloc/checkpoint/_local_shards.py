@@ -48,8 +48,15 @@ def write(
     at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
     options = ocp.CompositeOptions(multiprocessing_options=alone, async_options=at_once)
     handler = ocp.CompositeCheckpointHandler(handler_registry=handlers, composite_options=options)
+    chunks = {}
+    if meta["config"]["outer.name"] != "none":
+        # Workers that share a device are stored apart, since a reader must decompress whole chunks.
+        params = arrays.get("params", {})
+        chunks["params"] = {p: ocp.SaveArgs(shard_axes=(0,) if x.ndim else ()) for p, x in params.items()}
     items = {
-        name: ocp.args.PyTreeSave(dict(item), ocdbt_target_data_file_size=_FILE_BYTES)
+        name: ocp.args.PyTreeSave(
+            dict(item), save_args=chunks.get(name), ocdbt_target_data_file_size=_FILE_BYTES
+        )
         for name, item in arrays.items()
     }
     # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.

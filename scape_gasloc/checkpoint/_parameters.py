@@ -13,7 +13,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding, PartitionSpec
 
 from _scape_common.typing import Params
 from scape_gasloc import models
@@ -21,24 +20,20 @@ from scape_gasloc.checkpoint._leaves import by_path, like, parse_leaf, shapes
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.config import Config, division_of, path_predicate, update
 
-# Name of an item, leaves by their paths -> their arrays.
-Read = Callable[[str, dict[str, Any]], dict[str, Any]]
+# Name of an item, leaves by their paths, the workers to average if it has a worker axis -> their arrays.
+Read = Callable[[str, dict[str, Any], range | None], dict[str, Any]]
 
 
 def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
     """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
     workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
-    if workers:
-        wanted = {path: _add_worker_axis(x, workers) for path, x in wanted.items()}
     sharded = are_sharded(saved.meta)
     if sharded:
         wanted = _with_saved_dtypes(saved.meta, wanted)
-    saved.check_leaves({"params": wanted}, config)
-    found = read("params", wanted)
-    if workers:
-        shardings = {path: x.sharding for path, x in by_path(params).items()}
-        select = _mean_over_workers if worker is None else lambda xs: {p: x[worker] for p, x in xs.items()}
-        found = jax.jit(select, out_shardings=shardings)(found)
+    stacked = {path: jax.ShapeDtypeStruct((workers, *x.shape), x.dtype) for path, x in wanted.items()}
+    saved.check_leaves({"params": stacked if workers else wanted}, config)
+    chosen = range(workers) if worker is None else range(worker, worker + 1)
+    found = read("params", wanted, chosen if workers else None)
     if sharded:
         found |= _restore_masters(read, saved.meta, by_path(params))
     return like(params, found)
@@ -52,19 +47,6 @@ def describe_source(saved: Saved, config: Config) -> str:
         return source
     whose = f"the mean of {workers} workers" if worker is None else f"worker {worker} of {workers}"
     return f"{whose}, {source}"
-
-
-def _add_worker_axis(leaf: Any, workers: int) -> jax.ShapeDtypeStruct:
-    """Prepends a worker axis to an abstract leaf, sharded over all devices if it divides evenly."""
-    sharding, mesh = leaf.sharding, getattr(leaf.sharding, "mesh", None)
-    if mesh is not None:
-        spread = workers % mesh.size == 0
-        sharding = NamedSharding(mesh, PartitionSpec(tuple(mesh.axis_names)) if spread else PartitionSpec())
-    return jax.ShapeDtypeStruct((workers, *leaf.shape), leaf.dtype, sharding=sharding)
-
-
-def _mean_over_workers(leaves: dict[str, jax.Array]) -> dict[str, jax.Array]:
-    return {path: jnp.mean(x, axis=0, dtype=jnp.float32).astype(x.dtype) for path, x in leaves.items()}
 
 
 def are_sharded(meta: Mapping[str, Any]) -> bool:
@@ -90,7 +72,7 @@ def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, A
     first = next(iter(params.values()))
     wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
     wanted[scale] = parse_leaf(first, saved[scale])
-    found = read("opt_state", wanted)
+    found = read("opt_state", wanted, None)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
     decaying = [path for path in paths if config["optimizer.weight_decay"] and not skips_decay(path)]

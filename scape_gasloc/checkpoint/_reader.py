@@ -5,12 +5,14 @@ from typing import Any
 
 import jax
 
+from _scape_common.adapters.model_state import is_key
+from _scape_common.memory.heap import trim_heap
 from _scape_common.typing import OptState, PyTree
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.checkpoint import _arrays
-from scape_gasloc.checkpoint._leaves import by_path, like
+from scape_gasloc.checkpoint._leaves import by_path, like, parse_shape
 from scape_gasloc.checkpoint._saved import Saved
-from scape_gasloc.checkpoint._scattered import Scattered
+from scape_gasloc.checkpoint._scattered import Scattered, assemble
 
 
 class Reader:
@@ -58,13 +60,23 @@ class Reader:
             "restarts. The parameters, the replicated state and the position in the data are kept."
         ]
 
-    def read(self, item: str, tree: PyTree, given: Mapping[str, jax.Array]) -> Any:
-        """Reads an item with the shapes and shardings of `tree`, except for the `given` leaves."""
-        leaves = by_path(tree)
-        stored = {path: self._saved.stored_paths[item][path] for path in leaves if path not in given}
-        wanted = {name: leaves[path] for path, name in stored.items()}
-        if self._scattered is None:
-            found = _arrays.read(self._saved.folder / item, wanted)
-        else:
-            found = self._scattered.read(item, wanted)
-        return like(tree, {path: found[name] for path, name in stored.items()} | dict(given))
+    def read(
+        self, item: str, tree: PyTree, given: Mapping[str, jax.Array], workers: range | None = None
+    ) -> Any:
+        """Reads an item with the shapes and shardings of `tree`, except for the `given` leaves; see `assemble`."""
+        found, default = dict(given), jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+        with _arrays.open_item(self._saved.folder / item) as open_array:
+            for path, leaf in by_path(tree).items():
+                if path in given:
+                    continue
+                name = self._saved.stored_paths[item][path]
+                raw = jax.eval_shape(jax.random.key_data, leaf) if is_key(leaf) else leaf
+                shape = parse_shape(self._saved.leaves[item][path]) + raw.shape[leaf.ndim :]
+                everywhere = {tuple((0, n) for n in shape): range(jax.process_count())}
+                readers = self._scattered.readers(item, name) if self._scattered else everywhere
+                wanted = jax.ShapeDtypeStruct(raw.shape, raw.dtype, sharding=leaf.sharding or default)
+                x = assemble(wanted, open_array(name, shape, raw.dtype), readers, workers)
+                found[path] = jax.random.wrap_key_data(x, dtype=leaf.dtype) if is_key(leaf) else x
+                if workers:
+                    trim_heap()  # each of TensorStore's threads would keep the chunks that it has freed
+        return like(tree, found)

@@ -27,6 +27,7 @@ from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._host_collectives import from_first
 from scape_gasloc.report import CONFIG_FILE, SUMMARY_FILE
+from scape_gasloc.report._segments import LogUploader, read_joined
 from scape_gasloc.report.metrics import METRICS_FILE
 
 LOCK_FILE = ".lock"
@@ -51,8 +52,12 @@ class LockedFolder:
     def check(self) -> None:
         """Raises OSError if another run has taken the folder. Does not wait."""
 
-    def publish(self, patience: Callable[[], float] | None = None) -> None:
-        """Syncs `files` to the run's folder and waits for completion; see `BucketPath.patience`."""
+    def publish(self, patience: Callable[[], float] | None = None, *, final: bool = False) -> None:
+        """Syncs `files` to the run's folder and waits; see `BucketPath.patience`. `final` joins the log's segments."""
+
+    def remove(self, name: str) -> None:
+        """Removes one of `files`, also from the run's folder."""
+        (self.files / name).unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
@@ -179,13 +184,14 @@ class _WorkingCopy(LockedFolder):
         self._folder, self._lease = dataclasses.replace(folder, guard=lease.confirm), lease
         self._uploaded: dict[str, tuple[int, int]] = {}
         self._upload_lock = threading.Lock()
+        self._log = LogUploader()
 
     def start_sync(self, stack: contextlib.ExitStack) -> str:
         for name in self._folder.names():
             # The folder may hold anything else, too.
             if name in _RESUME_FILES or name.rpartition("/")[0] == KEPT_FOLDER:
                 (self.files / name).parent.mkdir(exist_ok=True)
-                (self.files / name).write_bytes((self._folder / name).read_bytes())
+                (self.files / name).write_bytes(read_joined(self._folder / name))
                 self._uploaded[name] = self._size_and_mtime(name)
         stack.enter_context(_run_every(_UPLOAD_SECS, lambda: self.publish(no_patience)))
         return ""
@@ -200,7 +206,12 @@ class _WorkingCopy(LockedFolder):
     def check(self) -> None:
         self._lease.check()
 
-    def publish(self, patience: Callable[[], float] | None = None) -> None:
+    def remove(self, name: str) -> None:
+        with self._upload_lock:
+            super().remove(name)
+            (self._folder / name).unlink()
+
+    def publish(self, patience: Callable[[], float] | None = None, *, final: bool = False) -> None:
         folder = dataclasses.replace(self._folder, patience=patience)
         with self._upload_lock:
             for name in names_below(self.files):
@@ -208,9 +219,12 @@ class _WorkingCopy(LockedFolder):
                     continue  # what is being written, and wandb's links
                 with contextlib.suppress(FileNotFoundError):  # a tracker has removed it since
                     stamp = self._size_and_mtime(name)
-                    if self._uploaded.get(name) != stamp:
+                    is_changed = self._uploaded.get(name) != stamp
+                    if name == METRICS_FILE and (is_changed or final):
+                        self._log.upload(self.files / name, folder / name, join=final)
+                    elif is_changed:
                         (folder / name).write_bytes((self.files / name).read_bytes())
-                        self._uploaded[name] = stamp
+                    self._uploaded[name] = stamp
 
 
 @contextlib.contextmanager

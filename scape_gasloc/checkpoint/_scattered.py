@@ -4,19 +4,18 @@ Each disk has the shards of its own processes, and lists them in its metadata. A
 receives the rest from one that has it, so ranks, hosts and shardings may have changed since the save.
 """
 
-import functools
+import collections
 import json
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from scape_gasloc._files import Place
-from scape_gasloc.checkpoint import _arrays
-from scape_gasloc.checkpoint._arrays import Block, block_of
-from scape_gasloc.distributed._host_collectives import broadcast_array, of_all
+from scape_gasloc.checkpoint._arrays import Block, StoredArray, block_of, shape_of, slices_in
+from scape_gasloc.checkpoint._leaves import parse_shape
+from scape_gasloc.distributed._host_collectives import of_all, permute_bytes
 
 SHARDS = "shards"  # in the metadata: the blocks on this disk, by item and path. Without it, the disk has everything.
 
@@ -28,22 +27,21 @@ def blocks_of(leaf: Any, ranks: Collection[int]) -> set[Block]:
 
 
 class Scattered:
-    """Knows which process can read which shards of the checkpoint in `folder`. All processes make the same calls.
+    """Knows which process can read which shards of a checkpoint. All processes make the same calls.
 
     `leaves` is that entry of the checkpoint's metadata, and `own` the metadata on this disk, or None if it has none.
     """
 
-    def __init__(self, folder: Place, leaves: Mapping[str, Mapping[str, str]], own: Mapping[str, Any] | None):
-        self._folder = folder
+    def __init__(self, leaves: Mapping[str, Mapping[str, str]], own: Mapping[str, Any] | None):
         self._whole = {
-            item: {path: tuple((0, n) for n in json.loads(x[x.index("[") :])) for path, x in texts.items()}
+            item: {path: tuple((0, n) for n in parse_shape(x)) for path, x in texts.items()}
             for item, texts in leaves.items()
         }
         everything = {item: {path: [x] for path, x in whole.items()} for item, whole in self._whole.items()}
         shards = own and own.get(SHARDS, everything)
         self._shards = [json.loads(text) for text in of_all("shards", json.dumps(shards))]
 
-    def _readers(self, item: str, path: str) -> dict[Block, list[int]]:
+    def readers(self, item: str, path: str) -> dict[Block, list[int]]:
         """Returns the ranks that can read each saved shard."""
         readers: dict[Block, list[int]] = {}
         for rank, shards in enumerate(self._shards):
@@ -56,45 +54,81 @@ class Scattered:
         lost = []
         for path, whole in self._whole[item].items():
             needed = whole if worker is None else ((worker, worker + 1), *whole[1:])
-            if _overlap_size(needed, self._readers(item, path)) < math.prod(_shape(needed)):
+            if _overlap_size(needed, self.readers(item, path)) < math.prod(shape_of(needed)):
                 lost.append(path)
         return lost
 
-    def read(self, item: str, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
-        """Reads arrays as `_arrays.read` does. Shards that are `lost` are zeros, so the caller must ask for those first."""
-        with _arrays.block_reader(self._folder / item) as read_block:
-            return {
-                path: _assemble(leaf, self._readers(item, path), functools.partial(read_block, path, leaf))
-                for path, leaf in wanted.items()
-            }
+
+class _Transfer(NamedTuple):
+    """Says that rank `source` reads `part` for the shard `block` of rank `target`, which may be itself."""
+
+    source: int
+    target: int
+    part: Block
+    block: Block
 
 
-def _assemble(
-    leaf: Any, readers: Mapping[Block, list[int]], read: Callable[[Block], np.ndarray]
+def assemble(
+    leaf: Any, stored: StoredArray, readers: Mapping[Block, Sequence[int]], workers: range | None = None
 ) -> jax.Array:
-    """Fills this process's shards of an array from the saved ones. Only those that a process lacks are sent."""
-    rank = jax.process_index()
-    needs = [blocks_of(leaf, [other]) for other in range(jax.process_count())]
-    shards = {block: np.zeros(_shape(block), leaf.dtype) for block in needs[rank]}
-    for saved, ranks in readers.items():
-        users = {other for other, blocks in enumerate(needs) if _overlap_size(saved, blocks)}
-        if not users <= set(ranks):
-            data = read(saved) if rank == ranks[0] else np.zeros(_shape(saved), leaf.dtype)
-            data = broadcast_array(data, source=ranks[0])
-        elif rank in users:
-            data = read(saved)
-        else:
-            continue
-        for block, shard in shards.items():
-            common = _intersection(saved, block)
-            shard[_slices(common, block)] = data[_slices(common, saved)]
+    """Fills this process's shards of an abstract array from the saved ones, and with zeros where there are none.
+
+    Args:
+      readers: the ranks that can read each saved shard.
+      workers: if given, the saved array has a leading worker axis, and the result is the mean of these rows.
+    """
+    rank, skip = jax.process_index(), 1 if workers else 0
+    read, dtype = (stored.sum_workers, np.dtype("float32")) if workers else (stored.read, leaf.dtype)
+    shards = {block: np.zeros(shape_of(block), dtype) for block in blocks_of(leaf, [rank])}
+    for transfers in _schedule(_transfers(leaf, readers, workers)):
+        data = next((read(x.part) for x in transfers if x.source == rank), np.zeros(0, dtype))
+        if remote := [x for x in transfers if x.source != x.target]:
+            size = max(math.prod(shape_of(x.part[skip:])) for x in remote) * dtype.itemsize
+            received = permute_bytes(data, size, tuple((x.source, x.target) for x in remote)).view(dtype)
+        for source, _, part, block in (x for x in transfers if x.target == rank):
+            if source != rank:
+                data = np.resize(received, shape_of(part[skip:]))
+            if workers:
+                data /= len(workers)
+                shards[block][slices_in(block, part[1:])] += data
+            elif part == block:  # the usual case needs no copy
+                shards[block] = data
+            else:
+                shards[block][slices_in(block, part)] = data
+    shards = {block: x.astype(leaf.dtype, copy=False) for block, x in shards.items()}
     return jax.make_array_from_callback(
         leaf.shape, leaf.sharding, lambda index: shards[block_of(index, leaf.shape)], dtype=leaf.dtype
     )
 
 
-def _shape(block: Block) -> tuple[int, ...]:
-    return tuple(stop - start for start, stop in block)
+def _transfers(
+    leaf: Any, readers: Mapping[Block, Sequence[int]], workers: range | None
+) -> Iterator[_Transfer]:
+    """Yields the parts of all ranks' shards. Replicas get them in the same order, so that their sums round alike."""
+    targets = collections.defaultdict(set)
+    for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
+        targets[block_of(index, leaf.shape)].add(device.process_index)
+    saved = list(readers)
+    starts, stops = np.array(saved, int).reshape(len(saved), -1, 2).transpose(2, 0, 1)
+    for block, ranks in targets.items():
+        needed = ((workers.start, workers.stop), *block) if workers else block
+        start, stop = np.array(needed, int).reshape(-1, 2).T
+        for i in np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1)):
+            part, sources = _intersection(saved[i], needed), readers[saved[i]]
+            for rank in sorted(ranks):
+                yield _Transfer(rank if rank in sources else sources[rank % len(sources)], rank, part, block)
+
+
+def _schedule(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
+    """Groups transfers into turns in which a rank reads and receives at most once, keeping each rank's order."""
+    turns = collections.defaultdict(list)
+    next_read: dict[int, int] = {}
+    next_receive: dict[int, int] = {}
+    for x in transfers:
+        turn = max(next_read.get(x.source, 0), next_receive.get(x.target, 0))
+        turns[turn].append(x)
+        next_read[x.source] = next_receive[x.target] = turn + 1
+    return list(turns.values())
 
 
 def _intersection(one: Block, other: Block) -> Block:
@@ -102,8 +136,4 @@ def _intersection(one: Block, other: Block) -> Block:
 
 
 def _overlap_size(block: Block, disjoint: Iterable[Block]) -> int:
-    return sum(math.prod(_shape(_intersection(block, other))) for other in disjoint)
-
-
-def _slices(part: Block, of: Block) -> tuple[slice, ...]:
-    return tuple(slice(a - origin, b - origin) for (a, b), (origin, _) in zip(part, of, strict=True))
+    return sum(math.prod(shape_of(_intersection(block, other))) for other in disjoint)

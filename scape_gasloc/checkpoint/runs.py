@@ -9,7 +9,7 @@ import platform
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from scape_gasloc.checkpoint._run_lock import held as held
 from scape_gasloc.config import Config, _stored_settings, to_dict, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
+from scape_gasloc.distributed._host_collectives import from_first, gather_text
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
@@ -37,11 +38,23 @@ _PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 
 def new_folder(config: Config) -> Place:
     """Makes the folder of a new run, with its config.json. Refuses a folder that already holds a run."""
+    return _new_folder(config, ())
+
+
+def _new_folder_for_all(config: Config) -> Place:
+    """Calls `new_folder` on rank 0, with a number that is free on every host. All processes must call it."""
+    parent = (ROOT / f"{config.run.name}-").parent  # the name may have a slash
+    names = [] if config.run.folder else [path.name for path in parent.glob("*-[0-9]*")]
+    taken = {name for text in gather_text("folders", json.dumps(names)) for name in json.loads(text)}
+    return place(from_first(lambda: str(_new_folder(config, taken))))
+
+
+def _new_folder(config: Config, taken: Collection[str]) -> Place:
     if config.run.folder:
         folder = place(config.run.folder)
         _require_unused(folder)
     else:
-        folder = _create_numbered_folder(config.run.name)
+        folder = _create_numbered_folder(config.run.name, taken)
     save_config(config, folder)
     return folder
 
@@ -102,15 +115,15 @@ def cpu_devices(folder: Place) -> int | None:
         return None
 
 
-def _create_numbered_folder(name: str) -> Path:
+def _create_numbered_folder(name: str, taken: Collection[str]) -> Path:
     number = 1
     while True:
         folder = ROOT / f"{name}-{number}"
-        try:
-            folder.mkdir(parents=True)  # atomic: two runs started together get two folders
-            return folder
-        except FileExistsError:
-            number += 1
+        if folder.name not in taken:
+            with contextlib.suppress(FileExistsError):
+                folder.mkdir(parents=True)  # atomic: two runs started together get two folders
+                return folder
+        number += 1
 
 
 def latest(note: Callable[[str], Any] = print) -> Path:

@@ -5,8 +5,8 @@
     scape-gasloc evaluate runs/demo-1 --tokens data/mine/validation.tokens
     scape-gasloc evaluate runs/demo-1 --tasks my_task --include my_tasks
 
-MODELS are folders of runs, of which the newest checkpoint counts, or Hugging Face models by folder or name. --tasks takes
-lm-eval's names of tasks, groups and tags, and:
+MODELS are folders of runs, of which the newest checkpoint counts, single checkpoints as RUN/checkpoints/STEP, or Hugging
+Face models by folder or name. --tasks takes lm-eval's names of tasks, groups and tags, and:
 
     scape16   the 16 tasks of the SCAPE paper, without examples: ARC-C, ARC-E, HellaSwag, LAMBADA, MMLU, OpenBookQA, PIQA,
               WinoGrande, BoolQ, WiC, RTE, CB, ReCoRD, WSC, MultiRC, COPA (their data are downloaded by lm-eval)

@@ -18,6 +18,7 @@ from typing import Annotated, ClassVar, Literal
 
 import tyro
 
+from _scape_common.memory.heap import share_one_arena
 from scape_gasloc import models
 from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
 from scape_gasloc._files import Place, names_below, place
@@ -34,7 +35,7 @@ class Settings:
     in_buckets: ClassVar[tuple[str, ...]] = ("run", "out")
 
     run: Annotated[Path, tyro.conf.Positional]
-    """Folder of the run, on a disk or in a bucket."""
+    """Folder of the run, on a disk or in a bucket, or RUN/checkpoints/STEP for an earlier checkpoint."""
     out: Path
     """Folder for the model, also in a bucket; files of a model that is already there are replaced."""
     worker: int | None = None
@@ -51,6 +52,7 @@ def main(settings: Settings) -> None:
             f"a run's folder is needed, got {place(settings.run)}, which is in Hugging Face format already."
         )
     check_out(settings.out, "--out")
+    share_one_arena()  # so that the reading threads reuse each other's memory
     model = trained.load(settings.run, worker=settings.worker, tokenizer=settings.tokenizer)
     write(model, settings.out, settings.dtype)
 

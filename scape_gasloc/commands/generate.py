@@ -5,7 +5,8 @@
     scape-gasloc generate exported --prompt "import " --temperature 0
     scape-gasloc generate HuggingFaceTB/SmolLM2-135M-Instruct --chat --prompt "What is the capital of France?"
 
-FOLDER is that of a run or of a Hugging Face model, or a name on the hub. --temperature 0 always takes the likeliest token.
+FOLDER is that of a run, of one of its checkpoints (RUN/checkpoints/STEP) or of a Hugging Face model, or a name on the hub.
+--temperature 0 always takes the likeliest token.
 Otherwise tokens are drawn from the --top-k likeliest, and of these from the smallest set with a total probability of
 --top-p. The same seed gives the same text. Generation ends with the document or the turn, after --tokens tokens, or with
 Ctrl-C. When the text gets longer than the model's context, it continues from the last half of it.

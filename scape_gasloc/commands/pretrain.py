@@ -53,7 +53,7 @@ from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
 from scape_gasloc.distributed._group import Flags, describe
-from scape_gasloc.distributed._host_collectives import from_first, is_first
+from scape_gasloc.distributed._host_collectives import is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
@@ -130,7 +130,7 @@ def main(arguments: list[str] | None = None) -> int:
         preflight.require_same_tokens(config, setup.data)
         connect(setup, peers())
         preflight.agree_on_kernels(config)
-        folder = resumed or place(from_first(lambda: str(runs.new_folder(config))))
+        folder = resumed or runs._new_folder_for_all(config)
         outcome = train(setup, folder, resume=resumed is not None)
     except (ValueError, OSError) as error:
         exit_if_closed(error)

@@ -9,6 +9,7 @@ import functools
 import hashlib
 import itertools
 import json
+import math
 import socket
 from collections.abc import Callable, Iterator
 
@@ -42,9 +43,9 @@ def from_first(make: Callable[[], str]) -> str:
         return make()
     reply, problem = _try_call(make if is_first() else str)
     data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
-    received = broadcast_array(np.resize(data, _MESSAGE_BYTES), 0).tobytes()
+    received = _broadcast_bytes(data, _MESSAGE_BYTES)
     if (size := 4 + int.from_bytes(received[:4], "little")) > _MESSAGE_BYTES:
-        received = broadcast_array(np.resize(data, size), 0).tobytes()
+        received = _broadcast_bytes(data, size + -size % _MESSAGE_BYTES)
     return _result_or_raise(received[4:size].decode(), problem)
 
 
@@ -68,25 +69,50 @@ def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
     return reply[1:]
 
 
-def broadcast_array(array: NDArray, source: int) -> NDArray:
-    """Broadcasts the array of rank `source` bit for bit. The others pass any array of its shape and dtype."""
+def _broadcast_bytes(data: NDArray, size: int) -> bytes:
+    return multihost_utils.broadcast_one_to_all(np.resize(data, size).view(np.uint32)).tobytes()
+
+
+def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...]) -> NDArray:
+    """Sends the first `size` bytes of each source's array to its target only. All pass the same (source, target) pairs."""
+    sharding, permute = _make_permute(pairs)
+    devices = jax.local_device_count()
     # Pieces of few sizes need few programs, and little of the devices' memory.
-    piece_bytes = min(_PIECE_BYTES, max(_MESSAGE_BYTES, 1 << (array.nbytes - 1).bit_length()))
-    data = np.pad(array.ravel().view(np.uint8), (0, -array.nbytes % piece_bytes))
-    for piece in data.reshape(-1, piece_bytes).view(np.uint32):
-        piece[:] = multihost_utils.broadcast_one_to_all(piece, is_source=jax.process_index() == source)
-    return data[: array.nbytes].view(array.dtype).reshape(array.shape)
+    shape = (1, devices, min(_PIECE_BYTES, max(_MESSAGE_BYTES, 1 << ((size - 1) // devices).bit_length())))
+    data = array.ravel().view(np.uint8)[:size]
+    data = np.pad(data, (0, size - data.size + -size % math.prod(shape)))
+    for piece in data.reshape(-1, *shape):
+        found = permute(jax.make_array_from_process_local_data(sharding, piece))
+        for shard in jax.block_until_ready(found).addressable_shards:
+            piece[:, shard.index[1]] = shard.data
+        gathered(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
+    return data[:size]
 
 
-def require_same(what: str, text: str) -> None:
+@functools.cache
+def _make_permute(
+    pairs: tuple[tuple[int, int], ...],
+) -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
+    mesh, spec = _make_all_gather()[0].mesh, PartitionSpec("process", "device")
+    permute = functools.partial(jax.lax.ppermute, axis_name="process", perm=pairs)
+    return NamedSharding(mesh, spec), jax.jit(
+        jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec)
+    )
+
+
+class NotSame(ValueError):
+    """The processes disagree, and all of them raise this."""
+
+
+def require_same(what: str, text: str, advice: str = "Give all the same command.") -> None:
     """Raises ValueError in all processes unless all of them pass the same text. Communicates 8 bytes a process."""
     digest = np.frombuffer(hashlib.sha256(text.encode()).digest()[:8], np.int32)
     digests = gathered(digest[None])
     different = np.flatnonzero((digests != digests[0]).any(axis=1)).tolist()
     if different:
-        raise ValueError(
+        raise NotSame(
             f"{what} must be the same in all processes, got others in process {', '.join(map(str, different))} than in "
-            "process 0. Give all the same command."
+            f"process 0. {advice}"
         )
 
 

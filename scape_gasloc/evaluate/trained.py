@@ -5,6 +5,7 @@ model = trained.load("runs/demo-1");  models.generate(model.config, model.params
 
 import contextlib
 import dataclasses
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
@@ -12,6 +13,7 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
+from _scape_common.adapters.initial_params import place_host_array
 from _scape_common.legacy import legacy_getattr
 from scape_gasloc import models
 from scape_gasloc._buckets import BucketPath
@@ -28,6 +30,7 @@ from scape_gasloc.data._tokenizer_comparison import made_by
 from scape_gasloc.data.token_file import TokenFile
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer
 from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
+from scape_gasloc.distributed._host_collectives import require_same
 
 FLAG = "--checkpoint.parameters_from"
 """The option of scape-gasloc train that also takes the folder or the name of a Hugging Face model."""
@@ -119,6 +122,7 @@ def load(
 
     Args:
       folder: the folder of a run or of a Hugging Face model, on a disk or in a bucket, or the name of a model on the hub.
+        RUN/checkpoints/STEP takes that checkpoint of a run.
       worker: the worker whose parameters are taken from a run in rounds. By default, the mean of all workers.
       tokenizer: an argument of `get_tokenizer`. By default, the model's tokenizer.
       dtype: the dtype of the computation. By default, that of the training; for a Hugging Face model on a CPU, float32.
@@ -134,10 +138,14 @@ def load(
             )
         source, origin = str(folder), hf_here(folder)
         config, params = models.import_hf(origin)
-        params = jax.device_put(params, sharding)
+        params = _place_weights(params, sharding, folder)
         text_tokenizer = get_tokenizer(tokenizer or origin)
         dtype = dtype or ("float32" if jax.default_backend() == "cpu" else None)
     else:
+        step = None
+        is_step = folder.name.isdecimal() and folder.parent.name == CHECKPOINT_FOLDER
+        if is_step and not (folder / "config.json").is_file():  # a run itself may have such a name
+            folder, step = folder.parent.parent, int(folder.name)
         run = run_config(folder)
         text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
         config, origin = run.model.build(), origin_in(folder)
@@ -153,6 +161,9 @@ def load(
         abstract = models.abstract_params(config)
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), abstract)
         with Checkpoints(folder) as checkpoints:
+            if step is not None:
+                checkpoints.read_meta(step)  # raises an error that lists the kept steps
+                checkpoints.steps = [step]  # no other may stand in for a damaged one
             step = checkpoints.newest_whole(note, parameters_only=True)
             params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
@@ -230,4 +241,18 @@ def start_params(
         raise _tokenizer_mismatch_error(folder, tokenizer_name, found.name)
     _, params = models.import_hf(hf_here(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
-    return jax.device_put(jax.tree.map(np.asarray, params), sharding)
+    return _place_weights(params, sharding, folder)
+
+
+def _place_weights(params: Any, sharding: Any, folder: Place) -> Any:
+    """Places weights that each process has read. `jax.device_put` would compare them by sending them to all others."""
+    shardings = jax.tree.broadcast(sharding, params)
+    if not all(x.is_fully_addressable for x in jax.tree.leaves(shardings)):
+        checksums = [zlib.crc32(np.ascontiguousarray(x).data) for x in jax.tree.leaves(params)]
+        _require_same_weights(folder, str(checksums))
+    return jax.tree.map(place_host_array, params, shardings)
+
+
+def _require_same_weights(folder: Place, checksum: str) -> None:
+    advice = "Copy the first host's model to the others, or download it again on all, and repeat the command."
+    require_same(f"the weights of {folder}", checksum, advice)

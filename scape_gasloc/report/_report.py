@@ -72,13 +72,11 @@ def read_run(folder: str | Place) -> RunResults:
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    summary = folder / SUMMARY_FILE
-    return RunResults(
-        folder=folder,
-        config=json.loads(config.read_bytes()),
-        records=metrics.read(folder),
-        summary=_json.loads(summary.read_bytes()) if summary.is_file() else {},
-    )
+    records, path = metrics.read(folder), folder / SUMMARY_FILE
+    summary = _json.loads(path.read_bytes()) if path.is_file() else {}
+    if summary and records and records[-1]["step"] > summary["steps"]:
+        summary = {}  # earlier versions kept it when a run was extended
+    return RunResults(folder, json.loads(config.read_bytes()), records, summary)
 
 
 def write_report(folder: str | Path) -> Path:
@@ -124,6 +122,13 @@ def write_page(path: Path, page: str) -> None:
     path.write_text(page, encoding="utf-8", errors="replace")  # a folder's name may not be valid text
 
 
+def _format_training(summary: dict[str, Any]) -> tuple[str, str]:
+    """Formats the training loss and the speed, which only the host that logged the last steps knows."""
+    if summary["train_loss"] is None:
+        return "not logged here", "not logged here"
+    return f"{summary['train_loss']:.4f}", quantity(summary["tokens_per_sec"])
+
+
 def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Formats a run's summary as (name, value) rows, with the results first."""
     if not summary:
@@ -138,9 +143,10 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         change = (
             " (the same)" if abs(after - before) < 5e-5 else " (better)" if after < before else " (WORSE)"
         )
+    train_loss, speed = _format_training(summary)
     rows = [
         ("steps", f"{summary['steps']}" + (f" ({', '.join(lost(summary))})" if lost(summary) else "")),
-        ("training loss (nats per token)", f"{summary['train_loss']:.4f}"),
+        ("training loss (nats per token)", train_loss),
         *([] if before is None else [("validation loss before the first step", f"{before:.4f}")]),
         ("validation loss (nats per token)", f"{summary['validation_loss']:.4f}{change}"),
         ("validation perplexity", f"{summary['perplexity']:.3f}"),
@@ -152,8 +158,8 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
             lowest, highest = summary["validation_loss_worker_min"], summary["validation_loss_worker_max"]
             rows.append(("validation loss of single workers", f"{lowest:.4f} to {highest:.4f}"))
         rows.append(("consensus distance of the workers", f"{summary['consensus_distance']:.3g}"))
-        if summary["local_steps"] != summary.get("local_steps_set", summary["local_steps"]):
-            rows.append(("local steps of the last round", ", ".join(map(str, summary["local_steps"]))))
+        if (steps := summary.get("local_steps")) and steps != summary.get("local_steps_set", steps):
+            rows.append(("local steps of the last round", ", ".join(map(str, steps))))
         if "exchange_secs" in summary:
             rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
     if SHARE in summary:
@@ -161,7 +167,7 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     if "simulated_secs" in summary:
         rows.append(("time over the simulated links", duration(summary["simulated_secs"])))
     rows += [
-        ("tokens/s", quantity(summary["tokens_per_sec"])),
+        ("tokens/s", speed),
         ("time", duration(summary["secs"])),
         ("parameters", f"{summary['parameters']:,}"),
         ("workers", workers),

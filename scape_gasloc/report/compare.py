@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
 from scape_gasloc.report import metrics
-from scape_gasloc.report._report import RunResults, html_page, log_ticks, svg, write_page
+from scape_gasloc.report._report import RunResults, _format_training, html_page, log_ticks, svg, write_page
 from scape_gasloc.report.progress import amount, quantity
 
 COLUMNS = (
@@ -47,12 +47,13 @@ def _table_row(run: RunResults) -> tuple[str, ...]:
     if not run.summary:
         return _unfinished_run_row(run)
     s = run.summary
+    train_loss, speed = _format_training(s)
     return (
         run.label,
         f"{s['steps']}",
-        f"{s['train_loss']:.4f}",
+        train_loss,
         f"{s['validation_loss']:.4f}",
-        quantity(s["tokens_per_sec"]),
+        speed,
         amount(s["bytes_per_step"]),
         _format_ratio(s["dense_bytes_per_step"], s["bytes_per_step"]),
         _format_ratio(s["dense_bytes_total"], s["bytes_sent_total"]),

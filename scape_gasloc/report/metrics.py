@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +16,8 @@ from types import TracebackType
 from typing import Any
 
 from scape_gasloc import _json
-from scape_gasloc._files import Place, place
+from scape_gasloc._files import Place, place, write_whole
+from scape_gasloc.report._segments import SUFFIX, read_joined
 from scape_gasloc.report.trackers import TensorBoard, Tracker
 
 METRICS_FILE = "metrics.jsonl"
@@ -92,6 +94,9 @@ def truncate_after(path: Path, step: int) -> None:
     """Removes the records of steps after `step`, and an incomplete last line."""
     if not path.is_file():
         return
+    if (segments := path.with_name(path.name + SUFFIX)).is_dir():  # the run was copied from a bucket
+        write_whole(path, read_joined(path))
+        shutil.rmtree(segments)
     end = 0
     for record, end_of_line in _records(path):
         if record["step"] > step:
@@ -105,7 +110,7 @@ def truncate_after(path: Path, step: int) -> None:
 def _records(path: Place) -> Iterator[tuple[dict[str, Any], int]]:
     """Yields (record, offset of the end of its line). Stops before an incomplete last line."""
     offset = 0
-    for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):
+    for number, line in enumerate(read_joined(path).splitlines(keepends=True), start=1):
         offset += len(line)
         if not line.endswith(b"\n"):
             return

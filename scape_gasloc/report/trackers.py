@@ -18,6 +18,7 @@ from scape_gasloc._shell_commands import install
 from scape_gasloc.distributed._host_collectives import is_first
 
 WANDB = "wandb"
+_SCALARS_PER_FILE = 20_000  # about 1 MB: a run in a bucket uploads the current event file again and again
 
 
 class Tracker(Protocol):
@@ -34,12 +35,18 @@ class TensorBoard:
     def __init__(self, folder: Path, start_step: int):
         self._folder = folder / "tensorboard"
         # purge_step tells TensorBoard to hide what an earlier attempt wrote from this step on
-        purge_step = start_step + 1 if start_step else None
-        self._board = _compat.import_summary_writer()(str(self._folder), purge_step=purge_step)
-        self._thread = _compat.writing_thread(self._board)
+        self._open_file(purge_step=start_step + 1 if start_step else None)
+
+    def _open_file(self, **options: Any) -> None:
+        self._board = _compat.import_summary_writer()(str(self._folder), **options)
+        self._thread, self._scalars = _compat.writing_thread(self._board), 0
 
     def write(self, step: int, figures: Mapping[str, float]) -> None:
         self._check_writer_alive()
+        if self._scalars >= _SCALARS_PER_FILE:
+            self.close()
+            self._open_file(filename_suffix=f".{step:012}")  # the rest of the name changes only once a second
+        self._scalars += len(figures)
         for name, value in figures.items():
             self._board.add_scalar(name, value, step)
 

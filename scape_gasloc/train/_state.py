@@ -11,6 +11,7 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, Restored, runs
+from scape_gasloc.checkpoint._common_step import identity_of
 from scape_gasloc.config import update
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
@@ -113,6 +114,7 @@ def _load_pretrained(folder: Place, setup: Setup) -> tuple[Any, str]:
     like = models.init_params(setup.model, 0, setup.param_shardings)
     with Checkpoints(folder) as checkpoints:
         step = checkpoints.newest_whole(print, parameters_only=True)
+        trained._require_same_weights(folder, identity_of(checkpoints.read_meta(step)))
         params = checkpoints.restore_params(like, setup.config, step)
         return params, checkpoints.told_params(setup.config, step)
 
@@ -140,7 +142,7 @@ def restore(
     method.check(saved.step, note)
     loader = _make_loader(setup)
     loader.set_state(saved.data_state if back is None else saved.data_state | back.data_state)
-    checkpoints.go_on_from(saved.step)
+    checkpoints.go_on_from(saved.step, note)
     method.set_state(saved.data_state.get("method", {}))
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
     params, opt_state = saved.params, saved.opt_state

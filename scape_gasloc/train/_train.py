@@ -11,16 +11,17 @@ import dataclasses
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
+from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
-from scape_gasloc.distributed._host_collectives import from_first, is_first
+from scape_gasloc.distributed._host_collectives import NotSame, from_first, is_first, of_all
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announced
@@ -82,7 +83,7 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
             outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
-        run.held.publish()
+        run.held.publish(final=True)
     except OSError as error:
         return _write_failure_outcome(run.folder, [outcome.step], error)
     return outcome
@@ -100,6 +101,25 @@ def _write_failure_outcome(folder: Place, steps: Sequence[int], error: OSError) 
     return Outcome(folder, 0, None, NOT_WRITTEN, str(explain_save_error(folder, steps, error)))
 
 
+def _read_summary(folder: Path) -> dict[str, Any]:
+    """Broadcasts rank 0's summary, or {}. Earlier versions kept that of a run that was then extended."""
+    path = folder / report.SUMMARY_FILE
+    return _json.loads(from_first(lambda: path.read_text() if path.exists() else "") or "{}")
+
+
+@contextlib.contextmanager
+def _discard_if_refused(run: Run, is_new: bool) -> Iterator[None]:
+    """Removes the folder of a new run that cannot start, so that its command can be given again."""
+    try:
+        yield
+    except (ValueError, OSError) as error:
+        if is_new and run.held.disks.is_primary:
+            runs.discard(run.folder)
+        if isinstance(error, NotSame):
+            of_all("discarded", "")  # a barrier, since the first process that exits ends the others
+        raise
+
+
 def _attempt(
     run: Run, resume: bool, back: SkipStreak | None = None
 ) -> Outcome | SkipStreak | tuple[State, Evaluation]:
@@ -109,10 +129,13 @@ def _attempt(
     with contextlib.ExitStack() as stack:
         limits = {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every}
         checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
+        if resume and run.held.disks.are_separate:
+            require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
-            checkpoints.set_aside(after=-1)  # another disk may have committed its part of the first
-        with announced("setting up the parameters", note):
+            checkpoints.set_aside(-1, note)  # another disk may have committed its part of the first
+        is_new = not resume and not checkpoints.steps
+        with _discard_if_refused(run, is_new), announced("setting up the parameters", note):
             is_stored = resume and checkpoints.steps
             state = restore(setup, checkpoints, run.note, back) if is_stored else start(setup, run.note)
         stack.callback(state.loader.close)
@@ -121,18 +144,12 @@ def _attempt(
                 f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
                 "Use a larger --run.steps to continue."
             )
-        path = files / report.SUMMARY_FILE
-        if state.step == total and (saved := from_first(lambda: path.read_text() if path.exists() else "")):
+        if state.step == total and (summary := _read_summary(files)).get("steps") == total:
             note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
-            summary = _json.loads(saved)
             return _final_outcome(folder, total, summary["validation_loss"], summary if is_first() else None)
         stack.callback(state.method.leave)
-        try:
+        with _discard_if_refused(run, is_new):
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
-        except (ValueError, OSError):
-            if not resume and run.held.disks.is_primary:
-                runs.discard(folder)
-            raise
         try:
             writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
             if is_first():
@@ -141,6 +158,8 @@ def _attempt(
             copy_tokenizer(files, run.held.disks)
             # Not earlier: some settings may be new, and the checkpoint had to fit them.
             if resume and run.held.disks.is_primary:
+                for outdated in (report.SUMMARY_FILE, report.REPORT_FILE):
+                    run.held.remove(outdated)
                 runs.save_config(config, files)
             if is_first():
                 if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated

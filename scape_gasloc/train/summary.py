@@ -152,16 +152,19 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     logged = [record for record in records if "loss_mean" in record]
-    tail = [r["loss_mean"] for r in logged if r["step"] > 0.95 * state.step] or [logged[-1]["loss_mean"]]
+    if logged and logged[-1]["step"] < state.step - config.log.every and not config.swarm.is_on:
+        logged = []  # another host was rank 0 since, and has the log of the last steps
+    last = logged[-1] if logged else {}
+    tail = [r for r in logged if r["step"] > 0.95 * state.step] or logged[-1:]
     sent = state.method.sent_per_step(state.step)
     return {
         "steps": state.step,
-        "train_loss": statistics.fmean(tail),
+        "train_loss": statistics.fmean(r["loss_mean"] for r in tail) if logged else None,
         **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
         "perplexity": final.perplexity,
         "bits_per_byte": final.bits_per_byte,
-        "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged),
+        "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged) if logged else None,
         "secs": state.totals["secs"],
         **state.simulated_time,
         **_communication(logged),
@@ -172,15 +175,15 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         "dense_bytes_per_step": sent.dense_bytes,
         "bytes_sent_total": state.totals["bytes_sent"],
         "dense_bytes_total": state.totals["dense_bytes"],
-        "skipped": logged[-1].get("skipped", 0),
+        "skipped": last.get("skipped", 0) if logged else None,
         **final.disagreement,
-        **{name: logged[-1][name] for name in _ROUNDS if name in logged[-1]},
+        **{name: last[name] for name in _ROUNDS if name in last},
     }
 
 
 def _communication(logged: list[dict[str, Any]]) -> dict[str, Any]:
     """Returns the median share of communication, or {} if the run ended without a link."""
-    if SHARE not in logged[-1]:
+    if not logged or SHARE not in logged[-1]:
         return {}
     timed = [record for record in logged if SHARE in record]
     return {SHARE: statistics.median(x[SHARE] for x in timed), ESTIMATED: any(x[ESTIMATED] for x in timed)}

@@ -17,6 +17,7 @@ from scape_gasloc.config import Config, update
 from scape_gasloc.data import _downloads
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.evaluate import trained
+from scape_gasloc.report import _segments, metrics
 from scape_gasloc.train import build, train
 from scripts.bench import hosts
 from scripts.bench._lib import hosts as _hosts
@@ -258,6 +259,41 @@ def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
     (bucket / "train.tokens").write_bytes((tmp_path / "other").read_bytes())
     _downloads.tokens_here(str(bucket))
     assert open_tokens(file).tokens.tolist() == [1, 2, 3]
+
+
+@long
+def test_a_log_is_uploaded_in_segments_and_survives_a_rollback_a_crash_and_a_copy(
+    bucket, tmp_path, monkeypatch
+):
+    write, sizes = BucketPath.write_bytes, []
+    monkeypatch.setattr(
+        BucketPath, "write_bytes", lambda path, data: sizes.append(len(data)) or write(path, data)
+    )
+    monkeypatch.setattr(_segments, "_SEGMENT_BYTES", 100)
+
+    def log(held, start, stop, loss):
+        with metrics.MetricsWriter(held.files, start_step=start, tensorboard=False) as writer:
+            for step in range(start + 1, stop + 1):
+                writer.write({"step": step, "loss": loss})
+                held.publish()
+                assert losses(bucket) == losses(held.files)
+
+    with runs.held(bucket) as held:
+        log(held, 0, 20, 1.0)
+        assert max(sizes) < 200
+        copy(bucket, tmp_path / "copied")  # these segments stay there, though they are rolled back
+        log(held, 7, 15, 2.0)
+    copy(bucket, tmp_path / "copied")
+    assert losses(tmp_path / "copied") == losses(bucket)
+    metrics.truncate_after(tmp_path / "copied/metrics.jsonl", 12)
+    assert list(losses(tmp_path / "copied").values()) == [1.0] * 7 + [2.0] * 5
+    (bucket / "summary.json").write_bytes(b"{}")
+    with runs.held(bucket) as held:
+        held.remove("summary.json")
+        log(held, 14, 18, 3.0)
+        held.publish(final=True)
+    assert bucket.names() == ["metrics.jsonl"]
+    assert list(losses(bucket).values()) == [1.0] * 7 + [2.0] * 7 + [3.0] * 4
 
 
 def test_errors_name_the_cause(bucket, monkeypatch):

@@ -9,12 +9,13 @@ import pytest
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, finished, runs
 from scape_gasloc.config import OptimizerConfig, update
+from scape_gasloc.report import read_run
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import Group, losses
 from tests.helpers import long
-from tests.scape_gasloc.distributed.test_hosts import ROUNDS, SECS, STEPS, arguments_of, at_start
-from tests.scape_gasloc.runs_for_tests import environment, write_corpus
+from tests.scape_gasloc.distributed.test_hosts import ADAMS, ROUNDS, SECS, STEPS, arguments_of, at_start
+from tests.scape_gasloc.runs_for_tests import environment, tiny, write_corpus
 
 pytestmark = [long, pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)]
 
@@ -83,7 +84,9 @@ def test_a_finished_run_does_not_measure_its_link(expected, tmp_path):
 def test_a_damaged_part_leads_to_the_newest_step_that_all_have(expected, tmp_path):
     take_back_last_step(tmp_path, "")
     (tmp_path / "b/run/checkpoints/6/opt_state/manifest.ocdbt").write_bytes(b"")
-    assert "on the disk of process 1; resuming from step 4" in train(tmp_path, RESUME)
+    told = train(tmp_path, RESUME)
+    assert "on the disk of process 1; resuming from step 4" in told
+    assert told.count("moved checkpoint 6 to") == 2 and "run/damaged on the disk of process 1" in told
     assert losses(tmp_path / "a/run") == expected
 
 
@@ -179,3 +182,46 @@ def test_rounds_resume_and_a_disk_gives_only_its_own_workers(corpus, tmp_path):
 def test_a_model_that_no_disk_would_hold_is_refused(corpus, tmp_path):
     told = train(tmp_path, arguments_of(corpus, STEPS | {"optimizer.sharded": True}), codes=[2, 2])
     assert "s3://" in told and not (tmp_path / "a/run").exists()
+
+
+@pytest.mark.parametrize("went_on", ["b", "bc"])
+def test_a_first_host_that_is_behind_is_refused_and_the_advice_works(went_on, expected, tmp_path):
+    longer = [*RESUME, "--run.steps", "8" if went_on == "b" else "10", "--checkpoint.keep", "4"]
+    train(tmp_path, longer, went_on)
+    kept = finished(tmp_path / "b/run")
+    assert f"process 1 has a checkpoint of step {kept[-1]}" in train(tmp_path, longer, codes=[2, 2])
+    assert f"is finished at step {kept[-1]}" in train(tmp_path, longer, "ba")
+    assert finished(tmp_path / "b/run") == kept
+
+
+def test_a_new_run_takes_a_number_that_is_free_on_all_disks(corpus, tmp_path):
+    for taken in ("a/runs/tiny-1", "b/runs/tiny-2"):
+        (tmp_path / taken).mkdir(parents=True)
+    train(tmp_path, arguments_of(corpus, ADAMS | {"run.folder": "", "run.steps": 1}))
+    assert finished(tmp_path / "a/runs/tiny-3") == finished(tmp_path / "b/runs/tiny-3") == [1]
+
+
+def test_unlike_pretrained_weights_are_refused_and_like_ones_are_not_sent(corpus, tmp_path):
+    model = tiny(corpus).model.build()
+    for seed, disk in enumerate("ab"):
+        models.export_hf(model, models.init_params(model, seed), tmp_path / disk / "model")
+    arguments = arguments_of(corpus, ADAMS | {"checkpoint.parameters_from": "./model", "run.steps": 1})
+    told = train(tmp_path, arguments, codes=[2, 2])
+    assert "the weights of model must be the same" in told and "Traceback" not in told
+    assert not list(tmp_path.glob("?/run"))
+    shutil.copytree(tmp_path / "a/model", tmp_path / "b/model", dirs_exist_ok=True)
+    site = at_start(
+        tmp_path, "from jax.experimental import multihost_utils\ndel multihost_utils.assert_equal"
+    )
+    assert "sitecustomize" not in train(tmp_path, arguments, **site)
+
+
+def test_rounds_on_three_disks_resume_with_fewer_workers_and_give_their_mean(corpus, tmp_path):
+    changes = ROUNDS | {"outer.name": "gasloc", "mesh.worker": 6, "data.global_batch": 12, "run.steps": 2}
+    train(tmp_path, arguments_of(corpus, changes), "abc")
+    loss = read_run(tmp_path / "a/run").summary["validation_loss"]
+    new = ADAMS | {"mesh.data": 3, "data.global_batch": 12, "run.folder": "new", "run.steps": 1}
+    train(tmp_path, arguments_of(corpus, new | {"checkpoint.parameters_from": "run"}), "abc")
+    assert read_run(tmp_path / "a/new").summary["validation_loss_before"] == pytest.approx(loss, abs=1e-5)
+    train(tmp_path, [*RESUME, "--mesh.worker", "3"], "bac")
+    assert read_run(tmp_path / "b/run").summary["validation_loss"] == pytest.approx(loss, abs=1e-5)

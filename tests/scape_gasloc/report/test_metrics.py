@@ -107,3 +107,12 @@ def test_records_tell_the_time_of_the_whole_run(tmp_path):
     with MetricsWriter(tmp_path, tensorboard=False, secs=100.0) as writer:
         writer.write({"step": 7})
     assert 100 <= metrics.read(tmp_path)[0]["secs"] < 160
+
+
+def test_event_files_stay_small_and_sort_by_step(tmp_path, monkeypatch):
+    monkeypatch.setattr(trackers, "_SCALARS_PER_FILE", 2)
+    with MetricsWriter(tmp_path) as writer:
+        for step in range(7, 13):
+            writer.write({"step": step, f"tag{step}": 1.0})
+    files = [path.read_bytes() for path in sorted((tmp_path / "tensorboard").iterdir())]
+    assert [[n for n in range(7, 13) if b"tag%d" % n in x] for x in files] == [[7, 8], [9, 10], [11, 12]]

@@ -1,0 +1,42 @@
+"""Converts a saved state to another number of workers, without gathering all of them on any device.
+
+Each saved leaf is sharded as it will be afterwards, so that a process reads only a few workers. An array's shards must be
+equally large, so it is read with padding, which the program cuts off again.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+from jax.sharding import NamedSharding, PartitionSpec
+
+from _scape_common.mesh.replica import axes_in
+
+Resize = Callable[[Any, Any], tuple[Any, Any]]
+
+
+def make_resize(resize: Resize, saved: Mapping[str, Any], wanted: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Returns the abstract items to read in place of `saved`, and the program that turns those into `wanted`."""
+    padded = jax.tree.map(_pad, saved, wanted)
+
+    def unpad(x: jax.Array, old: Any, read: Any) -> jax.Array:
+        if x.shape == old.shape:
+            return x
+        return jax.lax.with_sharding_constraint(x[tuple(map(slice, old.shape))], read.sharding)
+
+    def convert(items: dict[str, Any]) -> dict[str, Any]:
+        items = jax.tree.map(unpad, items, saved, padded)
+        params, opt_state = resize(items["params"], items["opt_state"])
+        return {"params": params, "opt_state": opt_state}
+
+    return padded, jax.jit(convert, out_shardings=jax.tree.map(lambda x: x.sharding, wanted))
+
+
+def _pad(old: Any, new: Any) -> Any:
+    if old.shape == new.shape or old.ndim != new.ndim or not isinstance(new.sharding, NamedSharding):
+        return old
+    mesh, spec, shape = new.sharding.mesh, new.sharding.spec, list(old.shape)
+    for axis, entry in enumerate(spec):
+        shape[axis] += -shape[axis] % math.prod(mesh.shape[x] for x in axes_in(PartitionSpec(entry)))
+    return jax.ShapeDtypeStruct(shape, old.dtype, sharding=NamedSharding(mesh, spec))
