@@ -49,10 +49,9 @@ MOVES = (
     # Names that a module of the trainer no longer defines or imports.
     ("scape_gasloc.*", "_scape_common.legacy", "elsewhere=legacy_getattr"),
     ("scape_gasloc.checkpoint.runs", "scape_gasloc._files", "expand replace_atomically"),
-    ("scape_gasloc.checkpoint.runs", "scape_gasloc.distributed._host_collectives", "from_first"),
     ("scape_gasloc.commands.compare", "scape_gasloc._files", "expand"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc._files", "expand"),
-    ("scape_gasloc.commands.pretrain", "scape_gasloc.distributed._host_collectives", "require_same"),
+    ("scape_gasloc.commands.pretrain", "scape_gasloc.distributed._host_collectives", "from_first require_same"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc.evaluate.trained", "FLAG is_hf start_from"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc.train.mesh", "prepare_devices"),
     ("scape_gasloc.evaluate.trained", "scape_gasloc._files", "expand"),
