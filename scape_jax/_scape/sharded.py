@@ -6,7 +6,8 @@ parameters.
     phi <- phi - eta u_t / s             all-gather, in the type of the working copy
 
 Weight decay shrinks all entries alike, so it is one scalar: theta = s phi with s <- s (1 - eta lam). Entries off the mask
-need no touch, and no decay is lost to the rounding of bfloat16.
+need no touch, and no decay is lost to the rounding of bfloat16. Long before s would underflow, a power of two moves from phi
+into it, which changes no bit of theta.
 """
 
 import functools
@@ -16,7 +17,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from _scape_common.typing import Grads, Params, PyTreeDef
+from _scape_common.typing import Grads, Params, PyTree, PyTreeDef
 from scape_jax._core import collectives
 from scape_jax._core.chain import MasterWeightFns, Optimizer
 from scape_jax._core.checks import has_weight_decay
@@ -25,6 +26,17 @@ from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import ShardedScapeState, init
 from scape_jax._scape.step import take_step
 from scape_jax._scape.types import OutputSpec
+
+_MIN_SCALE = 2.0**-16
+
+
+def _renormalize(scale: jax.Array, phi: PyTree) -> tuple[jax.Array, Any]:
+    """Brings s back above `_MIN_SCALE`. Unlike a conditional, a loop that is not entered copies nothing."""
+    return jax.lax.while_loop(
+        lambda x: (abs(x[0]) < _MIN_SCALE) & (x[0] != 0),
+        lambda x: (x[0] / _MIN_SCALE, jax.tree.map(lambda y: y * _MIN_SCALE, x[1])),
+        (scale, phi),
+    )
 
 
 def make_sharded_optimizer(
@@ -92,7 +104,12 @@ def make_sharded_optimizer(
         emit = OutputSpec(dense, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
         lams = [x for x in lam or () if has_weight_decay(x)]  # all have one value
         scale = state.scale * (1 - eta * lams[0]) if lams else state.scale
-        return take_step(opts, emit, updates, state, extra_args, scale)
+        new, state = take_step(opts, emit, updates, state, extra_args, scale)
+        leaves, treedef = jax.tree.flatten(new)
+        phi = dict(enumerate(zip(leaves, treedef.flatten_up_to(state.master), strict=True)))
+        scale, scaled = _renormalize(state.scale, {i: phi[i] for i, x in enumerate(is_scaled(params)) if x})
+        new, master = (treedef.unflatten([x[n] for x in (phi | scaled).values()]) for n in range(2))
+        return new, state._replace(scale=scale, master=master)
 
     def update(*_: Any, **__: Any) -> Any:
         raise ValueError(
