@@ -6,7 +6,7 @@ few times.
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -17,6 +17,7 @@ from _scape_common.typing import PyTree
 
 # Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
 SMALL = 1 << 16
+_MAX_PACKED = (1 << 31) - 1  # entries of a buffer, so that kernels index it in int32
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,3 +76,23 @@ def bucket_sizes(tree: PyTree) -> list[int]:
     sizes = [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
     small = [size for size in sizes if size < SMALL]
     return [size for size in sizes if size >= SMALL] + ([sum(small)] if small else [])
+
+
+def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any]]:
+    """Concatenates the arrays of each type into as few vectors as possible, and returns these with the inverse."""
+    leaves, treedef = jax.tree.flatten(tree)
+    by_type: dict[Any, list[dict[int, int]]] = {}
+    for i, x in enumerate(leaves):
+        same = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
+        if not same or sum(same[-1].values()) + x.size > _MAX_PACKED:
+            same.append({})
+        same[-1][i] = x.size
+    groups = [sizes for same in by_type.values() for sizes in same]
+
+    def unpack(buffers: list[jax.Array]) -> Any:
+        pieces: dict[int, jax.Array] = {}
+        for buffer, sizes in zip(buffers, groups, strict=True):
+            pieces.update(zip(sizes, lax.split(buffer, list(sizes.values())), strict=True))
+        return treedef.unflatten([pieces[i].reshape(x.shape) for i, x in enumerate(leaves)])
+
+    return [lax.concatenate([leaves[i].reshape(-1) for i in sizes], 0) for sizes in groups], unpack

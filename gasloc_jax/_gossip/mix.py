@@ -22,7 +22,7 @@ from jax.typing import DTypeLike
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.typing import Params, PyTree
-from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes
+from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes, pack
 from gasloc_jax._gossip.diagnostics import warn_if_flat, worker_count
 from gasloc_jax._gossip.graphs import Graph, Pool
 from gasloc_jax._gossip.payload import Payload, make_payload
@@ -31,6 +31,8 @@ from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
 from pallas_kernels import touched
 
 Collective = Callable[[jax.Array, str], jax.Array]
+# Each graph has a collective for each array. Beyond this many, their compile time outweighs the copy that packs the arrays.
+_MAX_UNPACKED = 512
 
 
 def has_varying_types(tree: PyTree, axis_name: str | None) -> bool:
@@ -264,7 +266,14 @@ class Mixer:
 
         if len(graphs) == 1:
             return branch(graphs[0])(messages)
-        return lax.switch(index, [branch(graph) for graph in graphs], messages)
+        send = functools.partial(lax.switch, index, [branch(graph) for graph in graphs])
+        mesh = jax.sharding.get_abstract_mesh()
+        # XLA would all-gather arrays that it has sharded itself in order to concatenate them.
+        is_manual = all(size == 1 or name in mesh.manual_axes for name, size in mesh.shape.items())
+        if len(graphs) * len(jax.tree.leaves(messages)) <= _MAX_UNPACKED or not is_manual:
+            return send(messages)
+        buffers, unpack = pack(messages)
+        return tuple(map(unpack, send(buffers)))
 
     def _all_to_all(self, tree: PyTree) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
