@@ -211,7 +211,7 @@ def ranks(
 
 
 def fill_rest(
-    out_ref: jax.Ref, words: jax.Array, row: jax.Array, rows: Rows, value: int, first: int = 0
+    out_ref: jax.Ref, words: jax.Array, row: jax.Array, rows: Rows, value: int, first: int | jax.Array = 0
 ) -> None:
     """Pads a row's output with `value` if it has fewer set bits than it keeps. The output begins at `first`."""
     count = jnp.sum(popcount(words))

@@ -11,7 +11,7 @@ import numpy as np
 from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
-from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, no_kernel
+from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_at, no_kernel
 from pallas_kernels.apply_pass import pallas, reference
 from pallas_kernels.apply_pass.reference import MAX_AGE, Scalars
 from pallas_kernels.apply_pass.rule import (
@@ -60,7 +60,7 @@ def apply_pass(
     *,
     k_last: int | None = None,
     block: int = BLOCK,
-    first: int = 0,
+    first: int | jax.Array = 0,
     age: jax.Array | None = None,
     staleness_power: float = 0.0,
     bias_correction: str = "both",
@@ -135,7 +135,7 @@ def apply_pass(
         check_words(mask, rows)
     if bias_correction not in BIAS_CORRECTIONS:
         raise ValueError(f"bias_correction must be one of {BIAS_CORRECTIONS}, got {bias_correction!r}.")
-    if total.ndim != 1 or not 0 <= first <= total.size - rows.kept:
+    if total.ndim != 1 or not fits_at(first, rows, total.size):
         raise ValueError(
             f"total must have at least first + {rows.kept} entries, got {total.shape} and first = {first}."
         )

@@ -37,7 +37,7 @@ def update(
     total: jax.Array,
     *aging: jax.Array,
     rows: Rows,
-    first: int,
+    first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
     after: int,
@@ -68,7 +68,7 @@ def update(
     ages, table, waits = aging[:1], aging[1:2], aging[2:]
     if after == len(aging):
         ages, table, waits = (), (), aging
-    reads = [packed, g, words, total, *table, *waits]
+    reads = [packed, g, words, total, jnp.int32(first), *table, *waits]
     in_place = [h, last, *ages]
     outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), *[(rows.size, jnp.uint8)] * len(ages)]
     if settings.update:
@@ -79,7 +79,7 @@ def update(
     part, num_warps = cut(rows, settings)
     part_words, parts = part // 32, rows.block // part
 
-    def kernel(packed_ref, g_ref, words_ref, total_ref, *refs):
+    def kernel(packed_ref, g_ref, words_ref, total_ref, first_ref, *refs):
         refs = list(refs)
         table_refs, refs = refs[: len(table)], refs[len(table) + after :]
         theta_ref = refs.pop(0) if settings.update and theta.size else None
@@ -101,7 +101,7 @@ def update(
         old_h, g = load(h_ref), load(g_ref).astype(jnp.float32)
         x = None if theta_ref is None else load(theta_ref)
         place, kept = _pallas.ranks(words, row, rows, before)
-        there = plt.load(total_ref.at[first + place], mask=kept, other=jnp.zeros((), total_ref.dtype))
+        there = plt.load(total_ref.at[first_ref[0] + place], mask=kept, other=jnp.zeros((), total_ref.dtype))
         tau_power = None
         for ref, power_ref in zip(age_ref, table_refs, strict=True):
             age = load(ref).astype(jnp.int32)

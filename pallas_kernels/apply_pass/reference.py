@@ -128,7 +128,7 @@ def update(
     total: jax.Array,
     *aging: jax.Array,
     rows: Rows,
-    first: int,
+    first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
     after: int,
@@ -138,7 +138,7 @@ def update(
     aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)
     kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
-    there = total[first : first + rows.kept].astype(jnp.float32)
+    there = jax.lax.dynamic_slice_in_dim(total, first, rows.kept).astype(jnp.float32)
     spread = compact.scatter(jnp.zeros((rows.size,), jnp.float32), there, words, rows=rows)
     had_m = unpack(last, rows.size)
     age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)

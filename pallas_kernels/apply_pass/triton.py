@@ -43,6 +43,7 @@ def apply_pass(
     g_ptr,
     words_ptr,
     total_ptr,
+    first_ptr,
     theta_ptr,
     table_ptr,
     age_ptr,
@@ -57,7 +58,6 @@ def apply_pass(
     has_theta: tl.constexpr,
     has_age: tl.constexpr,
     max_age: tl.constexpr,
-    first: tl.constexpr,
     size: tl.constexpr,
     count: tl.constexpr,
     k: tl.constexpr,
@@ -86,7 +86,7 @@ def apply_pass(
         whole = popcount(load_words(words_ptr, row * row_words, row_words, size))
         rank += tl.sum(tl.where(tl.arange(0, row_words) < start, whole, 0))
     kept &= rank < keeps(row, count, k, k_last)
-    total = tl.load(total_ptr + first + row * k + rank, mask=kept, other=0.0).to(tl.float32)
+    total = tl.load(total_ptr + tl.load(first_ptr) + row * k + rank, mask=kept, other=0.0).to(tl.float32)
 
     ok = tl.load(packed_ptr) > 0
     ghat = total * tl.load(packed_ptr + 1)
@@ -135,7 +135,7 @@ def update(
     total: jax.Array,
     *aging: jax.Array,
     rows: Rows,
-    first: int,
+    first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
     after: int,
@@ -153,7 +153,6 @@ def update(
         "has_theta": bool(theta.size),
         "has_age": bool(ages),
         "max_age": MAX_AGE,
-        "first": first,
         "size": rows.size,
         "count": rows.count,
         "k": rows.k,
@@ -171,6 +170,7 @@ def update(
             g,
             words,
             total,
+            jnp.int32(first),
             theta if settings.update and theta.size else None,
             *(ages[1:] or (None, None)),  # without ages, neither table_ptr nor age_ptr is used
         ],

@@ -124,6 +124,7 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
       turn: bool (), unknown to XLA: from `is_computed`, perhaps and-ed with others. False makes the result meaningless.
       fn: arrays -> a tree of arrays, without collectives.
     """
+    fn = jax.jit(functools.partial(fn), inline=True)  # so that its three uses share one trace
     like = jax.eval_shape(fn, *args)
 
     def never(*_: Any) -> Any:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
-from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, no_kernel
+from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, fits_at, no_kernel
 from pallas_kernels.moment_pass import pallas, reference
 from pallas_kernels.moment_pass.reference import semi_updated
 
@@ -41,7 +41,7 @@ def moment_pass(
     squares: bool = True,
     dtype: DTypeLike | None = jnp.float32,
     into: jax.Array | int | None = None,
-    first: int = 0,
+    first: int | jax.Array = 0,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> tuple[jax.Array, jax.Array | None]:
@@ -94,7 +94,7 @@ def moment_pass(
     if not isinstance(buffer, int):
         arrays, size = (*arrays, buffer), buffer.size
         fits = buffer.ndim == 1 and buffer.dtype == dtype
-    if not fits or not 0 <= first <= size - rows.kept or size > MAX_KERNEL_SIZE * 2 - 1:
+    if not fits or not fits_at(first, rows, size) or size > MAX_KERNEL_SIZE * 2 - 1:
         raise ValueError(
             f"into must be {jnp.dtype(dtype)} of at least first + {rows.kept} entries and fewer than 2^31, got {into} and "
             f"first = {first}."

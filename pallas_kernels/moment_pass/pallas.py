@@ -26,7 +26,7 @@ def payload(
     *buffer: jax.Array,
     rows: Rows,
     size: int,
-    first: int,
+    first: int | jax.Array,
     dtype: jnp.dtype,
     squares: bool,
     interpret: bool = False,
@@ -44,7 +44,7 @@ def payload(
       *buffer: dtype (size,), at most one: the payload is written into it.
       rows: how the leaf is cut and what is kept.
       size: entries of the buffer that is written, at least first + rows.kept.
-      first: place in it of the first entry.
+      first: place in it of the first entry. It is an operand, so that leaves of one shape share a kernel.
       dtype: of the payload.
       squares: return the sums of squares too.
       interpret: as in `_pallas.call`.
@@ -53,7 +53,7 @@ def payload(
       (the buffer, undefined where nothing was written; float32 (R,) if `squares`).
     """
 
-    def kernel(h_ref, g_ref, last_ref, words_ref, rest_ref, payload_ref, *squares_ref):
+    def kernel(h_ref, g_ref, last_ref, words_ref, rest_ref, first_ref, payload_ref, *squares_ref):
         row = pl.program_id(0)
         words = _pallas.load_words(words_ref, row, rows)
         at, bits = _pallas.tile(row, rows), _pallas.unpack_bits(words)
@@ -66,14 +66,14 @@ def payload(
             ref[row] = jnp.sum(jnp.sum(g * g, axis=1))
         place, kept = _pallas.ranks(words, row, rows)
         taken = (g + e / rest_ref[0]).astype(payload_ref.dtype)
-        plt.store(payload_ref.at[first + place], taken, mask=kept)
-        _pallas.fill_rest(payload_ref, words, row, rows, 0, first)
+        plt.store(payload_ref.at[first_ref[0] + place], taken, mask=kept)
+        _pallas.fill_rest(payload_ref, words, row, rows, 0, first_ref[0])
 
     outputs = _pallas.call(
         kernel,
         "moment_pass",
         rows.count,
-        [h, g, last, words, rest],
+        [h, g, last, words, rest, jnp.int32(first)],
         [(size, dtype), *([(rows.count, jnp.float32)] if squares else [])],
         into=dict(enumerate(buffer)),
         num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),

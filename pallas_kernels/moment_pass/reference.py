@@ -40,7 +40,7 @@ def payload(
     *buffer: jax.Array,
     rows: Rows,
     size: int,
-    first: int,
+    first: int | jax.Array,
     dtype: jnp.dtype,
     squares: bool,
 ) -> tuple[jax.Array, ...]:

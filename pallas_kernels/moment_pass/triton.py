@@ -35,10 +35,10 @@ def moment_pass(
     last_ptr,
     words_ptr,
     rest_ptr,
+    first_ptr,
     payload_ptr,
     squares_ptr,
     squares: tl.constexpr,
-    first: tl.constexpr,
     size: tl.constexpr,
     count: tl.constexpr,
     k: tl.constexpr,
@@ -57,7 +57,7 @@ def moment_pass(
         tl.store(squares_ptr + row, tl.sum(g * g))
     rank, keep = ranks(words), keeps(row, count, k, k_last)
     taken = g + e / tl.load(rest_ptr)
-    start = payload_ptr + first + row * k
+    start = payload_ptr + tl.load(first_ptr) + row * k
     tl.store(start + rank, taken.to(payload_ptr.dtype.element_ty), mask=bits & (rank < keep))
     # A row with fewer set bits than it keeps.
     slot = tl.arange(0, slots)
@@ -74,7 +74,7 @@ def payload(
     *buffer: jax.Array,
     rows: Rows,
     size: int,
-    first: int,
+    first: int | jax.Array,
     dtype: jnp.dtype,
     squares: bool,
     interpret: bool = False,
@@ -82,7 +82,6 @@ def payload(
     """Gathers the payload like `pallas.payload`, by the Triton kernel."""
     constants: dict[str, Any] = {
         "squares": squares,
-        "first": first,
         "size": rows.size,
         "count": rows.count,
         "k": rows.k,
@@ -95,7 +94,7 @@ def payload(
             moment_pass,
             "moment_pass",
             rows.count,
-            [h, g, last, words, rest],
+            [h, g, last, words, rest, jnp.int32(first)],
             [(size, dtype), *([(rows.count, jnp.float32)] if squares else [])],
             constants=constants if squares else constants | {"squares_ptr": None},
             into=dict(enumerate(buffer)),

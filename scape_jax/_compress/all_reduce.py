@@ -12,6 +12,7 @@ from pallas_kernels._compress.codes import pad_axis
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
+from scape_jax._core.shared_code import split
 from scape_jax._core.varying import AxisName
 
 
@@ -70,7 +71,7 @@ def _concatenate_flat(tree: PyTree, dtype: type) -> jax.Array:
 def _split_like(flat: jax.Array, like: PyTree) -> PyTree:
     leaves, treedef = jax.tree.flatten(like)
     sizes = [x.size for x in leaves]
-    *pieces, _padding = lax.split(flat, [*sizes, flat.size - sum(sizes)])
+    *pieces, _padding = split(flat, [*sizes, flat.size - sum(sizes)])
     return treedef.unflatten([piece.reshape(x.shape) for piece, x in zip(pieces, leaves, strict=True)])
 
 

@@ -6,6 +6,7 @@ exactly what the result lacks (DoubleSqueeze, arXiv 1905.05957).
 """
 
 import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.typing import PyTree
 from pallas_kernels import _compress as passes
 from pallas_kernels._compress import codes
 from pallas_kernels._compress.blocks import Blocks, Lines, Quantized
@@ -96,15 +98,39 @@ def _sum_over_workers(dequantize: Callable[[Any], jax.Array], received: Any, tot
     )
 
 
+def reduce_factors(received: PyTree) -> tuple[Any, Any]:
+    """Averages and requantizes a tree of factors (W, ...), and returns trees of the means and of W times their errors.
+
+    Rows are independent, so all of one rank share their kernels.
+    """
+    factors, treedef = jax.tree.flatten(received, is_leaf=lambda x: isinstance(x, Factor))
+    means, errors = {}, {}
+    for width in sorted({x.codes.shape[-1] for x in factors}):
+        shapes = {i: x.codes.shape[1:-1] for i, x in enumerate(factors) if x.codes.shape[-1] == width}
+        join = lambda *arrays: jnp.concatenate([lax.collapse(x, 1, -1) for x in arrays], axis=1)  # noqa: E731
+        rows = jax.tree.map(join, *(factors[i] for i in shapes))
+        total = _sum_over_workers(dequantize_factor, rows, jnp.zeros_like(dequantize_factor(rows)[0]))
+        mean = quantize_factor(total / len(rows.codes))
+        results = *mean, total - len(rows.codes) * dequantize_factor(mean)
+        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in codes.unfused(results)]
+        for n, (i, shape) in enumerate(shapes.items()):
+            *fields, errors[i] = (x[n].reshape(*shape, x[n].shape[-1]) for x in pieces)
+            means[i] = Factor(*fields)
+    return treedef.unflatten(map(means.get, sorted(means))), treedef.unflatten(
+        map(errors.get, sorted(errors))
+    )
+
+
+@jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Codec:
     """Compresses one stack in one step, with the bases `v` of the shorter and `u` of the longer side."""
 
-    blocks: Blocks
+    blocks: Blocks = dataclasses.field(metadata={"static": True})
     v: Basis
     u: Basis
     worker: jax.Array
-    implementation: Implementation
+    implementation: Implementation = dataclasses.field(metadata={"static": True})
 
     def encode(self, grads: jax.Array, residual: jax.Array) -> tuple[Message, Flags, Local, jax.Array]:
         """Compresses this worker's gradients plus residual. The last result is each gradient's squared norm."""
@@ -121,29 +147,24 @@ class Codec:
         local = Local(x, left, b, remainder, owned)
         return Message(sent_a, sent_b, remainder), Flags(rows, columns, *nonfinite), local, squares
 
-    def reduce(self, received: Message, local: Local) -> tuple[Message, Local]:
-        """Averages and requantizes the shard that this worker owns, and takes the error off what it counts as sent."""
+    def reduce(
+        self, received: Quantized, error_a: jax.Array, error_b: jax.Array, local: Local
+    ) -> tuple[Local, Quantized]:
+        """Averages and requantizes this worker's shard of the remainder, and takes all errors off what it counts as sent."""
         blocks, workers = self.blocks, self.blocks.workers
         received = jax.tree.map(lambda x: x.reshape(workers, len(x) // workers, *x.shape[1:]), received)
-
-        def reduce_factor(x: Factor) -> tuple[Factor, jax.Array]:
-            total = _sum_over_workers(dequantize_factor, x, jnp.zeros_like(dequantize_factor(x)[0]))
-            mean = quantize_factor(total / workers)
-            return mean, total - workers * dequantize_factor(mean)
-
-        (a, error_a), (b, error_b) = reduce_factor(received.a), reduce_factor(received.b)
         # A worker owns the same rows of A and of the remainder, so the remainder can correct A again.
         matrices = (self.worker * blocks.owned + jnp.arange(blocks.owned)) // blocks.per_matrix
         correction = blocks.product(
             error_a, jnp.take(self.v.vectors * self.v.scales, matrices, axis=0, mode="clip")
         )
         is_other = (jnp.arange(workers) != self.worker)[:, None, None, None]
-        others = received.remainder._replace(row_scales=jnp.where(is_other, received.remainder.row_scales, 0))
+        others = received._replace(row_scales=jnp.where(is_other, received.row_scales, 0))
         mean = _sum_over_workers(blocks.dequantize, others, local.owned + correction) / workers
         remainder = blocks.quantize(mean, blocks.line_squares(mean))
         owned = local.owned - workers * (mean - blocks.dequantize(remainder))
         sent_b = jnp.where(is_other[..., 0], local.b, local.b - error_b)
-        return Message(a, b, remainder), local._replace(b=sent_b, owned=owned)
+        return local._replace(b=sent_b, owned=owned), remainder
 
     def decode(self, result: Message, flags: Lines) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Returns the mean gradient and its factors A and B."""

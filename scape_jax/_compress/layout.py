@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree
 from pallas_kernels._compress.blocks import Blocks
 from scape_jax._core.layout import is_norm_or_bias
 from scape_jax._core.matrices import Matrices, infer_matrices
+from scape_jax._core.shared_code import split
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     WireBytes,
@@ -39,6 +39,10 @@ class Stack(NamedTuple):
     long: int
     short: int
     is_wide: bool
+
+    @property
+    def is_ungrouped(self) -> bool:
+        return self.count > 1 and self.count * self.long * self.short >= MIN_UNGROUPED_ENTRIES
 
     @property
     def ranks(self) -> tuple[int, int]:
@@ -90,14 +94,14 @@ class Group(NamedTuple):
         return jnp.concatenate(matrices)
 
     def unstack_matrices(self, stacked: jax.Array, like: dict[int, jax.Array]) -> dict[int, jax.Array]:
-        pieces = zip(self.members, lax.split(stacked, self.counts), strict=True)
+        pieces = zip(self.members, split(stacked, self.counts), strict=True)
         return {i: self._orient(x, i).reshape(like[i].shape) for i, x in pieces}
 
     def stack_memories(self, memories: dict[int, jax.Array]) -> jax.Array:
         return jnp.concatenate([memories[i].reshape(x.count, -1) for i, x in self.members.items()])
 
     def unstack_memories(self, stacked: jax.Array) -> dict[int, jax.Array]:
-        return {i: x.reshape(-1) for i, x in zip(self.members, lax.split(stacked, self.counts), strict=True)}
+        return {i: x.reshape(-1) for i, x in zip(self.members, split(stacked, self.counts), strict=True)}
 
     def _orient(self, x: jax.Array, leaf: int) -> jax.Array:
         return x if self.members[leaf].is_wide == self.stack.is_wide else x.mT
@@ -130,8 +134,7 @@ def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
     groups: dict[tuple[int, ...], list[Group]] = {}
     for i, x in enumerate(stacks):
         if x:
-            is_alone = x.count > 1 and x.count * x.long * x.short >= MIN_UNGROUPED_ENTRIES
-            same_shape = groups.setdefault((i,) if is_alone else (x.long, x.short), [])
+            same_shape = groups.setdefault((i,) if x.is_ungrouped else (x.long, x.short), [])
             if (
                 not same_shape
                 or (sum(same_shape[-1].counts) + x.count) * x.long * x.short > MAX_GROUP_ENTRIES

@@ -1,19 +1,21 @@
 """Runs one exchange of `compress` on a worker's flattened gradients."""
 
+import functools
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels._compress.blocks import Lines
+from pallas_kernels._compress.blocks import Lines, Quantized
 from pallas_kernels._compress.codes import unfused
 from scape_jax._compress import subspace
 from scape_jax._compress.all_reduce import Payload, all_reduce
-from scape_jax._compress.codec import Codec, Local, Message
-from scape_jax._compress.layout import Group, Stack, group_by_shape
+from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
+from scape_jax._compress.layout import Stack, group_by_shape
+from scape_jax._compress.series import find_series
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Gradients, Implementation, reduce_within_worker
 from scape_jax._core.norms import sum_of_squares
@@ -43,31 +45,38 @@ def exchange_leaves(
     """Returns the mean of each leaf, the new state, and the means of (squared norm, non-finite flag, loss)."""
     workers, grads = collectives.axis_size(axis_name), dict(enumerate(gradients.float32))
     stacks = stacks if workers > 1 else [None] * len(stacks)
-    groups, exact = group_by_shape(stacks), [i for i, stack in enumerate(stacks) if not stack]
+    series, exact = find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack]
     copies = gradients.parts.copies if gradients.parts else [1] * len(grads)
 
-    sketches = [subspace.unpack_sketches(x.stack_memories(old.memories), x.stack) for x in groups]
+    sketches = [subspace.unpack_sketches(x.joined.stack_memories(old.memories), x.stack) for x in series]
     bases = iter(subspace.orthonormalize(jax.tree.leaves(sketches), implementation))
     worker = collectives.worker_index(axis_name)
-    codecs = [
-        Codec(x.stack.blocks(workers, bits), next(bases), next(bases), worker, implementation) for x in groups
-    ]
 
-    messages, local_flags, kept = [], [], []
+    codecs, messages, local_flags, kept = [], [], [], []
     squares = sum_of_squares([grads[i] for i in exact], [copies[i] for i in exact])
-    for group, codec in zip(groups, codecs, strict=True):
-        message, flags, local, norms = codec.encode(*map(group.stack_matrices, (grads, old.residuals)))
-        messages.append(message)
+    for x in series:
+        v, u = x.split((next(bases), next(bases)))
+        codecs.append(
+            Codec(x.stack.blocks(workers, bits), v, u, jnp.full(len(x.groups), worker), implementation)
+        )
+        matrices = [[*map(group.stack_matrices, (grads, old.residuals))] for group in x.groups]
+        local, (message, flags, norms) = x.map(_encode, matrices, codecs[-1])
+        messages.append(_by_owner(message, workers))
         local_flags.append(flags)
         kept.append(local)
-        squares += jnp.sum(
-            norms / np.repeat(np.array([copies[i] for i in group.members], np.float32), group.counts)
-        )
+        replicas = np.repeat(np.array([copies[i] for i in x.joined.members], np.float32), x.joined.counts)
+        squares += jnp.sum(norms.reshape(-1) / replicas)
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
-    def reduce(received: list[Message]) -> tuple[list[Message], list[Local]]:
-        pairs = list(map(Codec.reduce, codecs, received, kept))
-        return [message for message, _ in pairs], [local for _, local in pairs]
+    def reduce(received: list[Message]) -> tuple[list[Message], list[Any]]:
+        factors, errors = reduce_factors([(x.a, x.b) for x in received])
+        pairs = [
+            x.map(_reduce, kept[n], codecs[n], _by_group(received[n].remainder), errors[n])
+            for n, x in enumerate(series)
+        ]
+        return [Message(a, b, x) for (a, b), (_, x) in zip(factors, pairs, strict=True)], [
+            x for x, _ in pairs
+        ]
 
     uncompressed = {i: grads[i] + old.residuals[i] for i in exact}
     payload = Payload(messages, uncompressed, local_flags, jnp.array([squares, *control], jnp.float32))
@@ -83,12 +92,27 @@ def exchange_leaves(
     means = {i: jnp.where(all_nan, jnp.nan, x) for i, x in result.exact.items()}
     new = Buffers({i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories), peak_norm)
     keep, line_flags = unfused((keep, [x.to_bytes(all_nan) for x in result.flags]))
-    for n, (group, codec, flags) in enumerate(zip(groups, codecs, line_flags, strict=True)):
-        decoded = codec.decode(result.quantized[n], flags)
-        means |= group.unstack_matrices(decoded[0], grads)
-        new.residuals.update(group.unstack_matrices(codec.residual(kept[n], flags, keep), grads))
-        new.memories.update(_update_memories(group, codec, sketches[n], decoded, flags, count))
+    decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
+    for n, x in enumerate(series):
+        small = codecs[n], _by_group(result.quantized[n]), line_flags[n], x.split(sketches[n])
+        large, refreshed = x.map(decode, kept[n], *small)
+        for group, (mean, residual) in zip(x.groups, large, strict=True):
+            means |= group.unstack_matrices(mean, grads)
+            new.residuals.update(group.unstack_matrices(residual, grads))
+        memories = subspace.pack_sketches([lax.collapse(y, 0, 2) for y in refreshed], x.stack)
+        new.memories.update(x.joined.unstack_memories(memories))
     return means, new, result.control
+
+
+def _by_owner(message: Message, workers: int) -> Message:
+    """Rearranges the arrays of G groups from (G, W * n, ...) to (W, G, n, ...)."""
+    return jax.tree.map(
+        lambda x: x.reshape(len(x), workers, x.shape[1] // workers, *x.shape[2:]).swapaxes(0, 1), message
+    )
+
+
+def _by_group(message: Message | Quantized) -> Any:
+    return jax.tree.map(lambda x: lax.collapse(x.swapaxes(0, 1), 1, 3), message)
 
 
 def _detect_spike(norm: jax.Array, peak: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -102,19 +126,32 @@ def _detect_spike(norm: jax.Array, peak: jax.Array) -> tuple[jax.Array, jax.Arra
     return is_finite & (norm <= limit), jnp.where(is_finite & (norm > 0), new_peak, peak)
 
 
-def _update_memories(
-    group: Group,
+def _encode(matrices: Sequence[jax.Array], codec: Codec) -> tuple[Local, Any]:
+    message, flags, local, norms = codec.encode(*matrices)
+    return local, (message, flags, norms)
+
+
+def _reduce(
+    local: Local, codec: Codec, received: Quantized, errors: tuple[jax.Array, jax.Array]
+) -> tuple[Local, Quantized]:
+    return codec.reduce(received, *errors, local)
+
+
+def _decode(
+    keep: jax.Array,
+    refreshes: jax.Array,
+    local: Local,
     codec: Codec,
-    sketches: Sequence[jax.Array],
-    decoded: tuple[jax.Array, jax.Array, jax.Array],
+    result: Message,
     flags: Lines,
-    count: jax.Array,
-) -> dict[int, jax.Array]:
-    """Refreshes the sketches if it is time, and takes inactive lines out, so that the next step does not swamp them."""
+    sketches: Sequence[jax.Array],
+) -> tuple[list[jax.Array], list[jax.Array]]:
+    """Returns a group's mean and residual, and its sketches without inactive lines, which the next step would swamp."""
+    decoded = codec.decode(result, flags)
     z, y = lax.cond(
-        subspace.is_refresh_step(count),
+        refreshes,
         lambda: subspace.refresh_sketches(sketches, *decoded, codec.v.vectors, codec.blocks),
         lambda: sketches,
     )
     z, y = jnp.where(flags[1].mT > 0, z, 0.0), jnp.where(flags[0] > 0, y, 0.0)
-    return group.unstack_memories(subspace.pack_sketches([z, y], group.stack))
+    return [decoded[0], codec.residual(local, flags, keep)], [z, y]

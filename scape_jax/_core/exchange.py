@@ -11,7 +11,6 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
@@ -23,6 +22,7 @@ from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.overlap import Overlap
+from scape_jax._core.shared_code import split
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import AxisName, mark_replicated
 
@@ -267,8 +267,8 @@ def all_reduce_mean(
         total, alone = collectives.all_reduce_sum(
             (jnp.concatenate(flat), None if with_scalars else scalars), axis_name, until
         )
-        ends = np.cumsum([x.size for x in flat])
-        sent = [total[end - x.size : end].reshape(x.shape) for x, end in zip(sent, ends, strict=False)]
+        pieces = split(total, [x.size for x in flat])
+        sent = [piece.reshape(x.shape) for x, piece in zip(sent, pieces, strict=False)]
         scalars = total[-2:] if with_scalars else alone
     else:
         sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name, until)

@@ -6,7 +6,6 @@ before any gather uses them, and those of one leaf are freed before the next are
 
 import dataclasses
 import functools
-import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,6 +25,7 @@ from pallas_kernels.compact import (
     word_starts,
 )
 from scape_jax._core.layout import LeafLayout, group_leaves
+from scape_jax._core.shared_code import split
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=("words", "at", "starts"), meta_fields=())
@@ -81,7 +81,7 @@ def flat_positions(columns: jax.Array, layout: LeafLayout, density: float) -> ja
 
 def split_rows(x: jax.Array, counts: Sequence[int], axis: int = 0) -> list[jax.Array]:
     """Splits an array that holds the rows of several leaves along `axis` into one array per leaf."""
-    return jnp.split(x, list(itertools.accumulate(counts))[:-1], axis)
+    return list(split(x, counts, axis))
 
 
 def materialize_indices(

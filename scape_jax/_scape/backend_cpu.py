@@ -32,7 +32,7 @@ def use_cpu_kernels(
     return fits and not any(map(jnp.ndim, (emit.eta, *(emit.lam or ())))) and masked.LIBRARY.takes(*grads)
 
 
-def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Array]:
     """Selects the next mask in this worker's rows of every sparse leaf."""
 
     def select_in_leaf(leaf: Leaf, keep: jax.Array) -> jax.Array:

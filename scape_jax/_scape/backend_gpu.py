@@ -14,6 +14,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from _scape_common.arrays.finite import nonfinite_flag
@@ -27,6 +28,7 @@ from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, make_control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
+from scape_jax._core.shared_code import share_trace
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
 from scape_jax._scape.masks import gather_rows
@@ -95,6 +97,7 @@ def gather_packed(
     """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
     keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
     local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
+    encode, decode = share_trace(encode), share_trace(decode)
     if codec == "index":
         local = [
             encode(words, leaf.layout.owned_entries, k, block=leaf.layout.row).reshape(-1)
@@ -111,14 +114,14 @@ def gather_packed(
     return masks
 
 
-def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Array]:
     """Selects the next mask in this worker's rows of every sparse leaf."""
-    opts, rows = step.opts, []
+    opts, rows, kernel = step.opts, [], share_trace(select_moment)
     for leaf, keep in zip(step.sparse, keeps, strict=True):
         lay = leaf.layout
         _, k = owned_rows(lay, keep, worker)
         h, g, mask, k, first_row = _as_varying(step, leaf.h, leaf.g, leaf.mask, k, worker * lay.owned_rows)
-        words = select_moment(
+        words = kernel(
             h,
             g,
             mask,
@@ -141,6 +144,10 @@ def make_passes(
     opts = step.opts
     kept = [leaf.layout.kept(step.densities.levels[index])[2] for leaf in step.sparse]
     starts = [0, *itertools.accumulate(kept)]
+    if index > 0 and starts[-1] > MAX_KEPT:
+        _log_fallback(
+            f"a device keeps more than {MAX_KEPT:,} entries at density {step.densities.levels[index]:.2g}"
+        )
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
         if not fuse_select:
@@ -167,12 +174,11 @@ def make_passes(
             rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
         )
         written, offsets, dense_means = [], iter(zip(masks, starts[:-1], strict=True)), iter(means[1])
+        update = functools.partial(_update_sparse_leaf, share_trace(apply_pass), step, index)
         for i, leaf in enumerate(step.leaves):
             if leaf.layout.sparse:
                 mask, start = next(offsets)
-                written.append(
-                    _update_sparse_leaf(step, index, i, mask, sums, start, selected[i], scalars, fuse_select)
-                )
+                written.append(update(i, mask, sums, start, selected[i], scalars, fuse_select))
             else:
                 written.append(
                     backend_xla.update_dense_leaf(step, i, next(dense_means), verdict.clip_factor, ok)
@@ -205,9 +211,10 @@ def _build_payload(
     check = nonfinite is None and opts.checks_all
     payload: Any = starts[-1] + sum(g.size for g in dense) + (2 if _payload_holds_control(opts) else 0)
     partial_squares: list[jax.Array] = []
+    kernel = share_trace(moment_pass)
     for leaf, kept, start in zip(step.sparse, masks, starts[:-1], strict=True):
         h, g, mask, words = _as_varying(step, leaf.h, leaf.g, leaf.mask, kept.words)
-        payload, squares = moment_pass(
+        payload, squares = kernel(
             h,
             g,
             mask,
@@ -216,7 +223,7 @@ def _build_payload(
             squares=check,
             dtype=opts.payload_dtype,
             into=payload,
-            first=start,
+            first=np.array(start, np.int32),
             **_kernel_row_options(step, leaf, index),
         )
         partial_squares += [] if squares is None else [squares]
@@ -260,6 +267,7 @@ def _all_reduce_payload(
 
 
 def _update_sparse_leaf(
+    kernel: Callable[..., Any],
     step: Step,
     index: int,
     i: int,
@@ -279,7 +287,7 @@ def _update_sparse_leaf(
     theta, h, g, mask, words, sums, age = _as_varying(
         step, theta, leaf.h, leaf.g, leaf.mask, kept.words, sums, leaf.age
     )
-    new = apply_pass(
+    new = kernel(
         theta,
         h,
         g,
@@ -287,7 +295,7 @@ def _update_sparse_leaf(
         words,
         sums,
         scalars=jax.tree.map(lambda x: _as_varying(step, jnp.asarray(x, jnp.float32))[0], scalars),
-        first=start,
+        first=np.array(start, np.int32),
         age=age,
         staleness_power=opts.staleness_power,
         bias_correction=opts.bias_correction,

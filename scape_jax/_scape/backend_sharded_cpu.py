@@ -29,7 +29,7 @@ def sharded_cpu_backend(scale: Scalar = None) -> Backend:
     )
 
 
-def select(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Array]:
     """Selects the next mask in this worker's rows. The zero padding comes last, and so loses every tie."""
 
     def select_in_leaf(leaf: Leaf, keep: jax.Array) -> jax.Array:

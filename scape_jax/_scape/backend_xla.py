@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from _scape_common.typing import Scalar
 from pallas_kernels.apply_pass import MAX_AGE
 from pallas_kernels.bits import bit_at, unpack
-from pallas_kernels.compact import in_turn, is_computed
+from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core.adams import adams_rule
 from scape_jax._core.exchange import Control, all_reduce_mean
@@ -124,7 +124,8 @@ def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array
     overwritten in place; its CPU backend drops optimization_barrier before that decision.
     """
     after = turn & jnp.stack([is_computed(x) for x in values]).all()
-    return mark_replicated(after, step.opts.axis_name)
+    # Otherwise each leaf's kernels would compute the whole chain again, which takes quadratic time to compile.
+    return mark_replicated(materialize(after), step.opts.axis_name)
 
 
 def increment_age(age: jax.Array, ok: jax.Array) -> jax.Array:

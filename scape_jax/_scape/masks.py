@@ -3,7 +3,6 @@
 It is sent as a bitmap with 1 bit per entry, or as indices with 16 or 32 bits per kept entry.
 """
 
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from pallas_kernels.compact import materialize, row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows
+from scape_jax._core.shared_code import split
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.types import Step
 
@@ -105,8 +105,7 @@ def gather_rows(step: Step, local: list[jax.Array]) -> list[jax.Array]:
     gathered = collectives.all_gather(jnp.concatenate(local), step.opts.axis_name)
     if step.after is not None:
         gathered, _ = lax.optimization_barrier((gathered, step.after))
-    ends = itertools.accumulate(x.size for x in local)
-    return [gathered[:, end - x.size : end].reshape(-1) for x, end in zip(local, ends, strict=True)]
+    return [x.reshape(-1) for x in split(gathered, [x.size for x in local], axis=1)]
 
 
 def selected_columns(step: Step, keep: list[int]) -> list[jax.Array]:

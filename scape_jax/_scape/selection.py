@@ -1,5 +1,6 @@
 """Selects the next mask M_t, in which each worker keeps the largest local |mt^n| of the rows that it owns."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import split_rows
+from scape_jax._core.shared_code import share_trace
 from scape_jax._scape.types import Leaf, LeafResult, Step
 
 
@@ -35,14 +37,16 @@ def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int =
 
 
 def next_masks(
-    step: Step, select_rows: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
+    step: Step, select_rows: Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]
 ) -> list[jax.Array | None]:
     """Returns each leaf's packed next mask in this worker's rows, which is the old one between refreshes."""
     if not step.sparse:
         return [None for _ in step.leaves]
     worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
-    keeps = jnp.array([[leaf.layout.kept(d)[:2] for d in levels] for leaf in step.sparse], jnp.int32)
-    keeps = keeps[:, step.densities.index_after(step.count + 1)]
+    index = step.densities.index_after(step.count + 1)
+    # Leaves with equal counts share one array, and so the kernels that read it.
+    at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[index])
+    keeps = [at_level(tuple(leaf.layout.kept(d)[:2] for d in levels)) for leaf in step.sparse]
 
     def select_new() -> list[jax.Array]:
         return select_rows(step, keeps, worker)
@@ -67,22 +71,22 @@ def with_next_masks(
 
 def make_selector(
     score: Callable[[Step, Leaf, jax.Array], jax.Array],
-) -> Callable[[Step, jax.Array, jax.Array], list[jax.Array]]:
+) -> Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]:
     """Builds a backend's top-k mask selection in plain JAX from a scoring function.
 
     score: (step, leaf, worker) -> of any sign, flat, for the rows that the worker owns. The largest in magnitude are kept.
     """
 
-    def select_rows(step: Step, keeps: jax.Array, worker: jax.Array) -> list[jax.Array]:
+    def select_rows(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Array]:
         layouts = [leaf.layout for leaf in step.sparse]
         rows: list[jax.Array] = []
-        turn = jnp.ones((), bool)
+        turn, top_k = jnp.ones((), bool), share_trace(lambda *x: pack(select(*x)))
         for group in group_leaves(layouts, [layout.owned_entries for layout in layouts]):
             # One group after the other, so that each uses the memory that the last one has freed.
             first = jnp.where(turn, worker, -1)
             parts = [candidates(step, step.sparse[i], keeps[i], first) for i in group]
             scores, k, valid = (jnp.concatenate(x) for x in zip(*parts, strict=True))
-            words = pack(select(scores, k, valid)).reshape(scores.shape[0], -1)
+            words = top_k(scores, k, valid).reshape(scores.shape[0], -1)
             rows += [x.reshape(1, -1) for x in split_rows(words, [layouts[i].owned_rows for i in group])]
             turn = is_computed(words)
         return rows

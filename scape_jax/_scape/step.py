@@ -15,6 +15,7 @@ import optax
 from jax import lax
 
 from _scape_common.typing import Grads, OptState, Scalar
+from pallas_kernels.compact import materialize
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
@@ -125,4 +126,6 @@ def _exchange_and_update(
     means, squares, control = passes.exchange()
     stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
     write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
-    return passes.write(means, Decision(ok, write, stats.clip_factor)), stats, ok
+    # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.
+    verdict = materialize(Decision(ok, write, stats.clip_factor))
+    return passes.write(means, verdict), stats, verdict.ok

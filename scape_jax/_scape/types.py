@@ -111,8 +111,8 @@ class Backend(NamedTuple):
 
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
     gather: Callable[[Step, str], list[LeafMask]]
-    # (step, int32 (leaves, 2): k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
+    # (step, int32 (2,) for each leaf: k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
     # unless `passes` put them into its buffers.
-    select: Callable[[Step, jax.Array, jax.Array], list[jax.Array]]
+    select: Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]
     # (step, density level, M_{t-1} at that level, selected rows of M_t) -> the passes; it takes the kept entries.
     passes: Callable[[Step, int, list[LeafMask], list[Any]], Passes]

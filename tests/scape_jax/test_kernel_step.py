@@ -262,10 +262,11 @@ def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
     assert not traced_kernels()
 
 
-def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypatch):
+def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypatch, caplog):
     """Positions in the payload are int32. Here the limit is lower than what is kept."""
     monkeypatch.setattr(backend_gpu, "MAX_KEPT", 10)
     assert_same(steps(2, 2), steps(2, 2, implementation="xla"))
+    assert "a device keeps more than 10 entries" in caplog.text
 
 
 @needs_pallas

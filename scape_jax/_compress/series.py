@@ -1,0 +1,72 @@
+"""Lets groups of one shape share their code, so that compile time grows slowly with the number of layers.
+
+The small arrays of G such groups have a leading axis G, and their large ones are in lists. A loop would compile faster
+still, but stacking the large arrays for it makes the update a third slower.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from _scape_common.typing import PyTree
+from pallas_kernels.compact import in_turn, is_computed, materialize
+from scape_jax._compress.layout import Group, Stack
+
+MIN_GROUPS = 4  # fewer are not worth stacking
+
+
+class Series(NamedTuple):
+    """Holds groups with equal stacks. How groups form series changes neither results nor the bytes sent."""
+
+    groups: list[Group]
+
+    @property
+    def stack(self) -> Stack:
+        return self.groups[0].stack
+
+    @property
+    def joined(self) -> Group:
+        return Group({i: x for group in self.groups for i, x in group.members.items()})
+
+    def split(self, tree: PyTree) -> Any:
+        """Reshapes arrays from (G * K, ...) to (G, K, ...)."""
+        return jax.tree.map(lambda x: x.reshape(len(self.groups), self.stack.count, *x.shape[1:]), tree)
+
+    def map(
+        self, fn: Callable[..., tuple[Any, Any]], large: Sequence[PyTree], *small: PyTree
+    ) -> tuple[Any, Any]:
+        """Calls fn(large, *small) for each group, and collects the (large, small) results."""
+        if len(self.groups) == 1:
+            result, small = fn(large[0], *jax.tree.map(lambda x: lax.squeeze(x, (0,)), small))
+            return [result], jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small)
+
+        @jax.jit
+        def call(index: jax.Array, large: PyTree, small: PyTree) -> tuple[Any, Any]:
+            # The barrier keeps a GPU's compiler from fusing all groups that read one array.
+            take = lambda x: lax.dynamic_index_in_dim(*lax.optimization_barrier((x, index)), keepdims=False)  # noqa: E731
+            return fn(large, *jax.tree.map(take, small))
+
+        # XLA would build offsets that it can see into the kernels, which would then differ for each group.
+        indices = in_turn(
+            is_computed(jax.tree.leaves(small)[0]), lambda: [*map(jnp.uint32, range(len(large)))]
+        )
+        large, small = zip(*(call(i, x, small) for i, x in zip(indices, large, strict=True)), strict=True)
+        small = materialize(jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small))
+        return large, jax.tree.map(lambda *x: lax.concatenate(x, 0), *small)
+
+
+def find_series(groups: list[Group]) -> list[Series]:
+    """Joins groups with equal stacks, except the few leaves of a model whose layers are stacked already."""
+    equal: dict[Stack, list[Group]] = {}
+    for group in groups:
+        equal.setdefault(group.stack, []).append(group)
+    series = []
+    for same in equal.values():
+        # Attention alone has four equal leaves. More of them are the experts of several layers.
+        is_stacked = any(x.is_ungrouped for x in same[0].members.values())
+        is_long = len(same) >= MIN_GROUPS * (2 if is_stacked else 1)
+        series += [Series(same)] if is_long else [Series([x]) for x in same]
+    return series

@@ -1,0 +1,46 @@
+"""Lets leaves of one shape share their traces and their compiled kernels."""
+
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from pallas_kernels._dispatch import on_gpu
+from pallas_kernels.compact import in_turn, is_computed
+
+_MIN_REPEATS = 16  # of pieces whose size an earlier one has
+
+
+def share_trace(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """Jits `fn`, with everything but the arrays among its arguments static.
+
+    Call it anew for each loop over the leaves. The choice of a kernel depends on more than JAX's cache knows of.
+    """
+
+    @functools.partial(jax.jit, static_argnums=(0, 1))
+    def per_leaf(treedef: Any, static: tuple[Any, ...], arrays: dict[int, jax.Array]) -> Any:
+        args, options = treedef.unflatten([arrays.get(i, x) for i, x in enumerate(static)])
+        return fn(*args, **options)
+
+    def call(*args: Any, **options: Any) -> Any:
+        leaves, treedef = jax.tree.flatten((args, options))
+        arrays = {i: x for i, x in enumerate(leaves) if isinstance(x, jax.Array | np.ndarray)}
+        return per_leaf(treedef, tuple(None if i in arrays else x for i, x in enumerate(leaves)), arrays)
+
+    return call
+
+
+def split(x: jax.Array, sizes: Sequence[int], axis: int = 0) -> Sequence[jax.Array]:
+    """Computes `lax.split`, on CPUs at offsets that XLA cannot see, since it compiles a kernel for each that it can.
+
+    A GPU would lose its aligned loads that way.
+    """
+    if len(sizes) - len(set(sizes)) < _MIN_REPEATS or x.shape[axis] >= 2**31 or on_gpu():
+        return lax.split(x, sizes, axis)
+    starts = in_turn(is_computed(x), lambda: [jnp.uint32(n) for n in itertools.accumulate([0, *sizes[:-1]])])
+    return [lax.dynamic_slice_in_dim(x, *piece, axis) for piece in zip(starts, sizes, strict=True)]

@@ -1,0 +1,104 @@
+"""What shows only with many leaves or after many steps."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import scape_jax
+from scape_jax._compress import layout, series
+from scape_jax._core import shared_code
+from scape_jax._scape import sharded
+from tests.helpers import assert_bit_equal, assert_close, long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.compress_cases import assert_nearly_all_close
+from tests.scape_jax.contract_table import COMMUNICATING
+from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host, run
+
+SHAPES = {"w": (40, 32), "kept": (8, 16), "bias": (5,)}
+
+
+def lowered(tx, leaves, shape):
+    step, params = make_step(tx, 2), [jax.ShapeDtypeStruct(shape, jnp.float32)] * leaves
+    batch = [jax.ShapeDtypeStruct((2, *shape), jnp.float32)] * leaves
+    return step.lower(step.abstract_params(params), step.abstract_state(params), batch, final=True)
+
+
+@long
+def test_another_large_leaf_adds_no_codec_to_the_program_of_compress():
+    few, more = (lowered(COMMUNICATING["compress"]("data"), n, (4096, 14336)).as_text() for n in (4, 8))
+    assert few.count("dot_general") == more.count("dot_general") > 0
+
+
+@long
+@pytest.mark.parametrize("implementation", [None, "xla"])
+def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
+    tx = scape_jax.scape(1e-3, axis_name="data", implementation=implementation)
+    few, more = (lowered(tx, n, (64, 128)).compile().as_text().count("\n") for n in (20, 40))
+    assert more < 2.1 * few
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("devices", [3, 1])
+def test_groups_that_share_their_code_keep_their_results(devices, monkeypatch):
+    monkeypatch.setattr(layout, "MAX_GROUP_ENTRIES", 2 * 40 * 32)
+    shapes = {"a": (40, 32), "b": (32, 40), "c": (40, 32), "d": (40, 32)}
+    results, mesh = [], scape_jax.shared_mesh({"data": 3}, devices=jax.devices()[:devices])
+    for least in (2, 100):
+        monkeypatch.setattr(series, "MIN_GROUPS", least)
+        monkeypatch.setattr(shared_code, "_MIN_REPEATS", least - 1)
+        step = scape_jax.make_train_step(linear_loss, COMMUNICATING["compress"]("data"), mesh)
+        zeros = jax.tree.map(np.zeros_like, make_params(0, shapes))
+        params, (state, _), _ = run(step, zeros, make_batches(3, 3, shapes=shapes))[-1]
+        results.append((params, state.residual, state.memory))
+    jax.tree.map(assert_nearly_all_close, *results)
+
+
+@long
+@pytest.mark.parametrize("name", ["scape", "scape replay", "scape leaf index stale", "onebit"])
+def test_hidden_offsets_keep_the_results(name, monkeypatch):
+    results = []
+    for least in (0, 100):
+        monkeypatch.setattr(shared_code, "_MIN_REPEATS", least)
+        results.append(
+            run(make_step(COMMUNICATING[name]("data"), 2), make_params(), make_batches(2, 3))[-1][0]
+        )
+    assert_close(*results)
+
+
+def decayed_weights(steps, **options):
+    """Each step takes a fifth off the weights, so that their scale would underflow in step 392."""
+    mask = {"w": True, "kept": False, "bias": True}
+    tx = scape_jax.scape(
+        0.01, weight_decay=20.0, weight_decay_mask=mask, block_size=64, axis_name="data", **options
+    )
+    step = make_step(tx, 2)
+    params, state, _ = run(step, make_params(0, SHAPES), make_batches(2, steps, shapes=SHAPES))[-1]
+    return on_host((step.weights(params, state), tx.sharded.weights(params, state) if options else params))
+
+
+def test_sharded_weights_survive_any_amount_of_decay():
+    assert_close(decayed_weights(450, sharded=jnp.float32), decayed_weights(450), terms=450)
+
+
+@long
+def test_renormalizing_the_scale_changes_no_bit(monkeypatch):
+    renormalized = decayed_weights(120, sharded=True)
+    monkeypatch.setattr(sharded, "_renormalize", lambda *x: x)
+    assert_bit_equal(renormalized, decayed_weights(120, sharded=True))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", COMMUNICATING)
+def test_late_steps_equal_earlier_ones(name):
+    """Bias corrections have ended at all these counts, which all periods divide. The last is beyond float32's integers."""
+    step, batches = make_step(COMMUNICATING[name]("data"), 2), make_batches(2, 6, shapes=SHAPES)
+    start, results = run(step, make_params(0, SHAPES), batches)[-1], []
+    for count in (100_000, 10_000_000, 1_000_000_000):
+        params, state = start[0], optax.tree.set(start[1], count=np.int32(count))
+        for batch in batches:
+            params, state, _ = on_host(step(params, state, batch))
+        assert {int(x) for _, x in optax.tree.get_all_with_path(state, "count")} == {count + 6}
+        results.append((params, optax.tree.set(state, count=np.int32(0))))
+        assert_bit_equal(results[-1], results[0])
