@@ -47,7 +47,7 @@ PANELS = (
     ),
     Panel(
         "share of communication",
-        (("communication_share", "share"),),
+        (("communication_share", "share"), ("communication_exposed_share", "not hidden by overlap")),
         "Measured if rounds time their exchange, and otherwise estimated from the link at the start. Good: below 0.1.",
         unit="fraction of the time",
     ),

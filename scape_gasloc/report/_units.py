@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 SHARE, ESTIMATED = "communication_share", "communication_estimated"  # in metrics.jsonl and summary.json
+EXPOSED = "communication_exposed_share"  # with overlap, what no computation hides of SHARE
 
 
 def quantity(value: float) -> str:
@@ -32,4 +33,6 @@ def duration(secs: float) -> str:
 
 def communication_share(record: Mapping[str, Any]) -> str:
     """Formats the share of the time that communication takes, from a record of the metrics or a summary."""
+    if EXPOSED in record:
+        return f"{record[EXPOSED]:.0%} (estimated, link busy {record[SHARE]:.0%})"
     return f"{record[SHARE]:.0%}" + " (estimated)" * bool(record[ESTIMATED])

@@ -8,7 +8,8 @@ import numpy as np
 
 from scape_gasloc import models
 from scape_gasloc.config import Config, update
-from scape_gasloc.report._units import ESTIMATED, SHARE
+from scape_gasloc.report._units import ESTIMATED, EXPOSED, SHARE
+from scape_gasloc.train._hardware import UTILISATION
 from scape_gasloc.train._link_probe import Link
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train._overlap import EXTRA_STEPS, exposed_despite_delay, hidden_secs, overlap_start
@@ -25,7 +26,8 @@ class CommunicationShare:
     """Adds the share to the records of a run with several processes, or in a swarm.
 
     Timed rounds measure it, with the wait for slower workers. Other exchanges are part of one program with the
-    computation, so their time is estimated from the measured `link`. With overlap, that includes the hidden time.
+    computation, so their time is estimated from the measured `link`. With overlap, that includes the hidden time,
+    and a second share leaves it out.
     """
 
     def __init__(self, config: Config, link: Link | None):
@@ -47,14 +49,35 @@ class CommunicationShare:
             delayed = self._config.outer.delay * len(sent)
             hidden = delayed * max(0.0, secs - exposed) / (steps - delayed)
             exposed = max(exposed - hidden, exposed * exposed_despite_delay(self._config))
-        return {SHARE: float(np.clip(exposed / secs, 0, 1)), ESTIMATED: True}
+        share = float(np.clip(exposed / secs, 0, 1))
+        return {SHARE: share, ESTIMATED: True} | self._exposed_despite_overlap(record, share, steps, secs)
+
+    def _exposed_despite_overlap(
+        self, record: Mapping[str, Any], share: float, steps: int, secs: float
+    ) -> dict[str, float]:
+        """Estimates the share of the time that is lost, from how long the forward and backward passes take."""
+        config, on_gpu = self._config, jax.default_backend() != "cpu"
+        if not config.optimizer.overlap:
+            return {}
+        if not on_gpu:
+            passes = record.get("passes_secs", 0.0) * steps / secs
+        elif share < _SATURATED_SHARE:
+            passes = 1.0
+        elif (
+            "flops_utilisation" in record
+        ):  # the link sets the pace, so the step's time says nothing about them
+            passes = min(1.0, record["flops_utilisation"] / UTILISATION)
+        else:
+            return {}
+        overlapped = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
+        return {EXPOSED: float(share - overlapped * hidden_secs(config, share, passes, on_gpu))}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
-        config, share = self._config, record.get(SHARE, 0.0)
+        config, share = self._config, record.get(EXPOSED, record.get(SHARE, 0.0))
         warms_up = config.optimizer.has_density and record["step"] <= density_warmup_steps(config)
         warms_up |= config.optimizer.overlap and record["step"] <= overlap_start(config)
-        notable = _SATURATED_SHARE if config.optimizer.overlap else _NOTABLE_SHARE
+        notable = _SATURATED_SHARE if config.optimizer.overlap and EXPOSED not in record else _NOTABLE_SHARE
         self._notable_lines = self._notable_lines + 1 if share >= notable and not warms_up else 0
         if self._has_advised or self._notable_lines < _LINES_BEFORE_ADVICE:
             return None
@@ -69,7 +92,8 @@ class CommunicationShare:
         assert link is not None
 
         def gain(fewer_bytes: float) -> float:
-            return record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
+            shorter = record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
+            return min(shorter, record.get(EXPOSED, 1.0))
 
         if not optimizer._spec.compresses:
             bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())

@@ -240,7 +240,8 @@ class DataParallel(Method):
         return self._setup.step.telemetry(opt_state)
 
     def times(self) -> dict[str, Any]:
-        return {}
+        secs = self._setup.config.optimizer.overlap and self._setup.step.passes_secs
+        return {"passes_secs": secs} if secs else {}
 
     def model(self, params: Params, opt_state: OptState) -> Any:
         return self._setup.step.weights(params, opt_state)

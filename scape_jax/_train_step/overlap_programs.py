@@ -1,8 +1,11 @@
 """Runs the stages of an overlapped step concurrently: as one program on accelerators, and in two threads on CPUs."""
 
+import collections
 import concurrent.futures
 import functools
 import os
+import threading
+import time
 from typing import Any
 
 import jax
@@ -32,6 +35,10 @@ class OverlapPrograms:
         self._thread = concurrent.futures.ThreadPoolExecutor(1, "overlap")
         self._compiled: dict[Any, jax.stages.Compiled | None] = {}
         self._last_flag: jax.Array | None = None
+        self.passes_secs = 0.0  # of the last forward and backward passes that ran in the second thread
+        self._slack_secs = collections.deque(
+            [0.0], maxlen=3
+        )  # by which recent exchanges outlasted the passes
 
     def run(self, params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
         """Takes one step, and returns (params, state, model state changes, metrics)."""
@@ -57,11 +64,23 @@ class OverlapPrograms:
         All collectives stay in the caller's thread. So they keep their order, and the caller sees a lost peer.
         """
         arguments = *jax.block_until_ready(self._predict(params, state, batch)), rest, batch
-        if program := self._compile_for_thread(arguments):
-            passes = self._thread.submit(lambda: jax.block_until_ready(program(*arguments)))
+        program, exchanged = self._compile_for_thread(arguments), threading.Event()
+        passes = program and self._thread.submit(self._run_passes, program, arguments, exchanged)
+        began = time.perf_counter()
         params, state = jax.block_until_ready(self.flush(params, state))
-        grads, results, _ = passes.result() if program else self._differentiate(*arguments)
+        exchange_secs = time.perf_counter() - began
+        exchanged.set()
+        grads, results, _ = passes.result() if passes else self._differentiate(*arguments)
+        self._slack_secs.append(max(0.0, exchange_secs - self.passes_secs))
         return params, *self._finish(state, grads, rest, results)
+
+    def _run_passes(self, program: Any, arguments: tuple[Any, ...], exchanged: threading.Event) -> Any:
+        """Centres the passes in a longer exchange, whose link is idle while it encodes and decodes on the same cores."""
+        exchanged.wait(min(self._slack_secs) / 2)
+        began = time.perf_counter()
+        results = jax.block_until_ready(program(*arguments))
+        self.passes_secs = time.perf_counter() - began
+        return results
 
     def _compile_for_thread(self, arguments: tuple[Any, ...]) -> jax.stages.Compiled | None:
         """Compiles `differentiate` under the caller's JAX settings. Returns None if it cannot run beside an exchange."""

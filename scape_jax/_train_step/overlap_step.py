@@ -49,6 +49,11 @@ class OverlappedStep(TrainStep):
     def telemetry(self, opt_state: OptState) -> dict[str, jax.Array]:
         return super().telemetry(opt_state.optimizer if isinstance(opt_state, OverlapState) else opt_state)
 
+    @property
+    def passes_secs(self) -> float:
+        """Returns how long the last step computed gradients beside its exchange, or 0 unless a thread did so."""
+        return self._overlapped.passes_secs
+
     def _run(self, *arguments: Any) -> Any:
         params, opt_state, changes, metrics = self._overlapped.run(*arguments)
         if self._with_telemetry:

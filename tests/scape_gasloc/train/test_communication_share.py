@@ -5,6 +5,7 @@ import re
 import pytest
 
 from scape_gasloc.commands import pretrain
+from scape_gasloc.report._units import communication_share
 from scape_gasloc.train import _memory
 from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._link_probe import Link
@@ -63,3 +64,21 @@ def test_overlap_is_not_advised_if_it_would_not_fit(monkeypatch):
     share = CommunicationShare(config, NARROW)
     record = {"step": 9, "wire_bytes": 3e5, "communication_estimated": True, "communication_share": 0.6}
     assert not share.advice(record) and "--optimizer.bits 1" in share.advice(record)
+
+
+@pytest.mark.parametrize(
+    ("backend", "secs", "record", "shown"),
+    [
+        ("cpu", 0.4, {"passes_secs": 0.2}, "25% (estimated, link busy 75%)"),
+        ("cpu", 0.4, {"passes_secs": 0.35}, "0% (estimated, link busy 75%)"),
+        ("cpu", 0.6, {"passes_secs": 0.2, "step": 5}, "50% (estimated, link busy 50%)"),  # in the warm-up
+        ("cpu", 0.6, {}, "50% (estimated, link busy 50%)"),  # nothing runs beside the exchange
+        ("gpu", 0.6, {}, "0% (estimated, link busy 50%)"),
+        ("gpu", 0.3, {"flops_utilisation": 0.1}, "75% (estimated, link busy 100%)"),
+        ("gpu", 0.3, {}, "100% (estimated)"),
+    ],
+)
+def test_overlap_shows_the_time_that_is_lost(backend, secs, record, shown, monkeypatch):
+    share = CommunicationShare(config_of("--optimizer.bits 2 --optimizer.overlap True"), NARROW)
+    monkeypatch.setattr("jax.default_backend", lambda: backend)
+    assert communication_share(share.metrics({"step": 900} | record, 1, secs, [2.9e5])) == shown
