@@ -76,7 +76,11 @@ def installed() -> bool:
 
 
 def run(
-    module: str, *arguments: str, flags: Sequence[str] = (), environment: Mapping[str, str] | None = None
+    module: str,
+    *arguments: str,
+    flags: Sequence[str] = (),
+    environment: Mapping[str, str] | None = None,
+    timeout_secs: float = 540,
 ) -> list[dict[str, Any]]:
     """Runs `module`.main(*arguments) in a process that has the compiler, and returns the lines of JSON that it prints.
 
@@ -84,6 +88,7 @@ def run(
       module, arguments: a module's name, and strings for its `main`.
       flags: further flags for XLA.
       environment: further variables.
+      timeout_secs: after which the process is ended.
 
     Raises:
       ModuleNotFoundError: the compiler is neither in its folder nor installed.
@@ -107,7 +112,9 @@ def run(
     environment.pop("TRITON_INTERPRET", None)
     code = f"import {module}; {module}.main(*{arguments!r})"
     command = [sys.executable, "-W", _KNOWN_WARNING, "-c", code]
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=540)
+    done = subprocess.run(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=timeout_secs
+    )
     if done.returncode:
         raise RuntimeError(f"{module} failed:\n{done.stderr[-4000:]}")
     return [json.loads(line) for line in done.stdout.splitlines()]
