@@ -48,13 +48,13 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo dev test test-all test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
 	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (five minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
-	@echo "make test-all     also those that start clusters, compile for GPUs or compare with torch, and the second JAX line"
+	@echo "make test-all     run the long tests too, as jobs that resume (JOBS='swarm-* oldest' for some)"
 	@echo "make test-gpu-stub  run the README's script and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
@@ -86,9 +86,16 @@ demo: $(VENV)/.installed-test
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
+# The jobs of tests/jobs.py that have no result for this tree yet, or those that JOBS names. TESTS runs without jobs.
+ifeq ($(TESTS),tests)
+test-all:
+	@set -f; exec "$(PYTHON)" -m tests.jobs --flags='$(subst ','\'',$(PYTEST_FLAGS))' $(JOBS)
+else
 test-all: ecosystem gpu-compile s3-server tunix sphinx
 	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
-	$(if $(filter tests,$(TESTS)),$(MAKE) test-next test-gpu-stub test-oldest test-newest test-libraries CHOICE=)
+endif
+
+dev: $(VENV)/.installed-dev
 
 test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
@@ -267,5 +274,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 
 clean:
 	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
-		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

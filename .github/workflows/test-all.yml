@@ -9,11 +9,27 @@ permissions:
   contents: read
 
 jobs:
-  test-all:
+  list:
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
     steps:
       - uses: actions/checkout@v4
+      - id: list
+        run: echo "jobs=$(python3 -m tests.jobs --list)" >> "$GITHUB_OUTPUT"
+
+  test:
+    needs: list
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.list.outputs.jobs) }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       # One Python for each supported JAX line. The last one becomes python3.
       - uses: actions/setup-python@v5
         with:
@@ -24,5 +40,28 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Allow the user namespaces in which the tests simulate hosts and links
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # The runner sets CONDA to a folder, and the Makefile expects the program.
-      - run: make test-all CONDA="$CONDA/bin/conda"
+      - name: Install Slurm, MPI, and what NAT and unusual hosts need
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends slurmctld slurmd slurm-client munge openmpi-bin iproute2 nftables qemu-user bindfs fuse3
+      # Slurm needs root. The runner sets CONDA to a folder, and the Makefile expects the program.
+      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make test-all JOBS=${{ matrix.job }} CONDA="$CONDA/bin/conda"
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.job }}
+          path: .test-all
+          include-hidden-files: true
+
+  table:
+    needs: test
+    if: always()
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          path: .test-all
+          merge-multiple: true
+      - shell: bash
+        run: python3 -m tests.jobs --table | tee -a "$GITHUB_STEP_SUMMARY"

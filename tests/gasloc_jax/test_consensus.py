@@ -7,6 +7,8 @@ import gasloc_jax as gj
 from gasloc_jax.reference import NesterovGossip, NoLoCo, Optax, Sgd
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 PULL = 0.7
 
 

@@ -21,7 +21,7 @@ from tests.helpers import assert_bit_equal, long
 
 ROUNDS, STEPS = 6, 3
 UNEQUAL = (2, 3, 1)
-SHORT = ((1, "adam"), (3, "nesterov"), (8, "nesterov"))
+
 OUTERS = {
     "nesterov": lambda: optax.sgd(0.7, momentum=0.9, nesterov=True),
     "sgd": lambda: optax.sgd(1.0),
@@ -85,7 +85,7 @@ def rounds_of(outer: Any, num_workers: int, steps: tuple[int, ...] | None = None
 @pytest.mark.parametrize(
     ("num_workers", "name"),
     [
-        pytest.param(w, name, marks=() if (w, name) in SHORT else long)
+        pytest.param(w, name, marks=() if (w, name) == (3, "nesterov") else long)
         for w in (1, 2, 3, 8)
         for name in OUTERS
     ],
@@ -111,6 +111,7 @@ def test_unequal_local_steps_are_averaged():
     assert (got[-1]["embedding"] != diloco_by_hand(3, "nesterov")[-1]["embedding"]).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("payload_dtype", "atol"), [(jnp.bfloat16, 0.02), (jnp.int8, 0.02), (jnp.int4, 0.2), (jnp.int1, 0.8)]
 )

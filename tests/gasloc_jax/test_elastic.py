@@ -11,6 +11,8 @@ from _scape_common.arrays.resize import resize_worker_axis
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 PAYLOADS = {"float32": None, "int8": jnp.int8}
 
 

@@ -143,6 +143,7 @@ def test_only_the_fragment_moves_and_only_its_outer_state():
     assert np.asarray(state.outer.round).tolist() == [[2, 2]] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fragments", "delay"), [(2, 0), (1, 1), (3, 2)])
 def test_halves_equal_the_round(fragments, delay):
     """With a delay the exchange comes first; compressed, so that residuals of fragments are in it."""

@@ -24,6 +24,8 @@ from tests.gasloc_jax.side_by_side import (
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 SCAPE = {"density": 0.25, "block_size": 32, "clip_norm": 1.0}
 
 

@@ -16,7 +16,7 @@ from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.mix import Mixer
 from tests.common.test_low_latency import collectives
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
-from tests.helpers import assert_close
+from tests.helpers import assert_close, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 ASYMMETRIC = np.array([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]])
@@ -175,7 +175,7 @@ def test_compressed_means_lose_nothing_in_the_long_run(payload):
     assert np.abs(np.asarray(residual[1])).max() > 1e-4, "nothing was owed: this would test float32"
 
 
-@pytest.mark.parametrize("payload", ["int4", "int1"])
+@pytest.mark.parametrize("payload", marked_long(["int4", "int1"], "int4"))
 def test_few_bits_feed_back_half_of_what_they_lose(payload):
     """Each worker owes half of what the others did not hear of its drift, and nothing of the part that it owns. All hear the
     mean of a part as its owner rounds it.
@@ -211,7 +211,7 @@ def test_few_bits_keep_entries_that_move_together(dtype, gaussian_error):
     assert gj.make_payload(dtype) == gj.make_payload(dtype, random_signs=dtype == "int4")
 
 
-@pytest.mark.parametrize("payload", ["int4", "int1"])
+@pytest.mark.parametrize("payload", marked_long(["int4", "int1"], "int4"))
 def test_few_bits_leave_frozen_parameters_alone(payload):
     """A frozen leaf, which shares blocks with its neighbours, and unused words of a vocabulary."""
     workers, rng = 4, np.random.default_rng(0)

@@ -10,6 +10,8 @@ from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 STEPS = 3
 
 

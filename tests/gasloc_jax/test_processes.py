@@ -13,6 +13,8 @@ from tests.gasloc_jax.gossip_process import CASES_OF, run
 from tests.helpers import TOLERANCES
 from tests.quick_compile import ENVIRONMENT, quick_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -18,7 +18,7 @@ from tests.gasloc_jax.side_by_side import (
     stacked,
     start_workers,
 )
-from tests.helpers import assert_close
+from tests.helpers import assert_close, marked_long
 from tests.quick_compile import compiled_quickly
 
 ROUNDS, MOST = 10, 4
@@ -101,7 +101,10 @@ def test_scheduled_rates_match_reference(make_outer, make_reference, topology):
 FULLY_OPTIMIZED = ("gasloc pairs", "gasloc ring adam", "mixed", "local", "diloco", "noloco")
 
 
-@pytest.mark.parametrize("name", FORMS)
+@pytest.mark.parametrize(
+    "name",
+    marked_long(FORMS, *set(FORMS) - {"gasloc pairs", "gasloc random ring", "mixed", "diloco", "one worker"}),
+)
 def test_ten_rounds_match_reference(name):
     """Parameters of every worker, their mean and their distance from it. Inner AdamW with decay and a schedule."""
     with contextlib.nullcontext() if name in FULLY_OPTIMIZED else compiled_quickly():

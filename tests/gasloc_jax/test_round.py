@@ -151,6 +151,7 @@ def fresh() -> tuple[gj.Round, gj.RoundState]:
     return round, round.init(make_params())
 
 
+@pytest.mark.long
 def test_halves_equal_the_round():
     """Local part and exchange as two programs, which a driver times apart: the same numbers."""
     round, state = fresh()

@@ -63,6 +63,7 @@ def test_shared_devices_match_separate_devices(name):
     assert_close(records(name, shared(*shape)), records(name, make_mesh(*shape)), "params")
 
 
+@long
 @pytest.mark.parametrize("options", [{"devices": 2}, pytest.param({"together": True}, marks=long)], ids=str)
 @pytest.mark.parametrize("name", marked_long(list(CASES)[1:4], "diloco in int8", "late fragments"))
 def test_sharing_options_match_separate_devices(name, options):

@@ -34,6 +34,7 @@ def changed_jax_triton(monkeypatch):
     _dispatch._log_fallback.cache_clear()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_old_line", [True, False])
 def test_without_jax_tritons_rules_plain_jax_runs_and_says_why(
     is_old_line, changed_jax_triton, monkeypatch, caplog

@@ -68,6 +68,7 @@ def test_the_kernel_is_lowered_for_cuda(op, implementation):
     assert text.count(KERNEL) == 1
 
 
+@pytest.mark.long
 @each_operation
 def test_plain_jax_for_gpus_that_triton_is_not_for(op, monkeypatch, caplog):
     """Such as a T4: XLA refuses the kernel when it compiles the program."""
@@ -81,6 +82,7 @@ def test_plain_jax_for_gpus_that_triton_is_not_for(op, monkeypatch, caplog):
         jax.eval_shape(functools.partial(fn, implementation="pallas"), *arrays)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_triton", [True, False])
 def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatch, caplog):
     """And plain JAX, with a word, where these are not installed either."""
@@ -100,6 +102,7 @@ def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatc
         run(jnp.ones(3), implementation="pallas")
 
 
+@pytest.mark.long
 def test_the_package_does_without_pallas_triton():
     """As with a JAX that has lost it."""
     code = (
@@ -162,6 +165,7 @@ def test_a_named_kernel_runs_or_raises(op):
             jax.eval_shape(functools.partial(fn, implementation="triton"), *arrays)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["triton", "jax_triton"])
 @pytest.mark.parametrize("op", WITH_TRITON)
 def test_what_is_not_installed_is_named(op, module, monkeypatch):
@@ -177,6 +181,7 @@ def test_what_is_not_installed_is_named(op, module, monkeypatch):
         jax.eval_shape(functools.partial(fn, implementation="triton"), *arrays)
 
 
+@pytest.mark.long
 def test_triton_is_imported_by_nobody_who_does_not_ask_for_it():
     code = "import sys, pallas_kernels.select, scape_jax; print({'triton', 'jax_triton'} & {*sys.modules})"
     paths = os.pathsep.join([str(deviceless.ROOT), str(deviceless.triton_folder())])
@@ -191,7 +196,9 @@ def test_triton_is_imported_by_nobody_who_does_not_ask_for_it():
     assert done.stdout == "set()\n"
 
 
-@pytest.mark.parametrize("implementation", ["pallas", pytest.param("triton", marks=needs_triton)])
+@pytest.mark.parametrize(
+    "implementation", ["pallas", pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
+)
 def test_interpreted_is_for_what_is_traced_inside(implementation):
     x = np.array([0.0, -3.0, 1.0, 3.0], np.float32)
     fn = functools.partial(select.select_rows, k=2, block=32)
@@ -202,6 +209,7 @@ def test_interpreted_is_for_what_is_traced_inside(implementation):
         fn(x, implementation="pallas")
 
 
+@pytest.mark.long
 @needs_triton
 def test_triton_says_what_decides_how_it_runs():
     fn = functools.partial(select.select_rows, k=2, implementation="triton")
@@ -324,6 +332,7 @@ def test_dispatch_type_checks_under_shard_map(check_vma):
     np.testing.assert_array_equal(again, words)
 
 
+@pytest.mark.long
 @needs_triton
 @pytest.mark.parametrize("check_vma", [False, True])
 def test_triton_interpreted_under_shard_map(check_vma):

@@ -11,7 +11,9 @@ from pallas_kernels.low_rank import arg_specs, join_tiles, split_tiles
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 FORMS = {"xla": {"implementation": "xla"}, "triton": {"implementation": "triton", "interpret": True}}
-every_form = pytest.mark.parametrize("form", ["xla", pytest.param("triton", marks=needs_triton)])
+every_form = pytest.mark.parametrize(
+    "form", ["xla", pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
+)
 small_shapes = pytest.mark.parametrize("name", ["odd_tail", "narrow"])
 
 
@@ -72,6 +74,7 @@ def test_join_matches_reference(name, form, bits):
     assert_close(power, np.square(rest).sum(1))
 
 
+@pytest.mark.long
 @needs_triton
 def test_triton_kernel_works_under_vmap():
     x, *others = random_arrays(arg_specs.SPLIT["narrow"])

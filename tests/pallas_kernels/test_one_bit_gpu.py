@@ -13,7 +13,9 @@ from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 
-pytestmark = pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=needs_triton)])
+pytestmark = pytest.mark.parametrize(
+    "language", ["pallas", pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
+)
 # Entries of a row, and those that travel: every density of the usual row, and every other row.
 OTHERS = [(4096, 32 << i) for i in range(8)] + [(256, 32), (1024, 512), (2048, 256), (8192, 8192)]
 SIZES = pytest.mark.parametrize(("row", "k"), [(512, 128), *(pytest.param(*x, marks=long) for x in OTHERS)])

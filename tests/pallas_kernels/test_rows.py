@@ -31,7 +31,9 @@ from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
 FORMS = {"xla": {"implementation": "xla"}, "pallas": {"implementation": "pallas", "interpret": True}}
 # Of the operations that have a Triton kernel too.
 FORMS_WITH_TRITON = {**FORMS, "triton": {"implementation": "triton", "interpret": True}}
-every_form = pytest.mark.parametrize("form", [*FORMS, pytest.param("triton", marks=needs_triton)])
+every_form = pytest.mark.parametrize(
+    "form", [*FORMS, pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
+)
 B = 64
 # Entries and what each row keeps: one row, a full row, one more, a short last row that keeps less, all.
 CUTS = [

@@ -36,5 +36,5 @@ needs_pallas = pytest.mark.skipif(jax.__version_info__ >= (0, 12, 2), reason="Pa
 def both_kernels(op: str, function: str) -> pytest.MarkDecorator:
     """Runs a test with `kernel`: the function of an operation's pallas.py, and that of its triton.py."""
     pallas = getattr(importlib.import_module(f"pallas_kernels.{op}.pallas"), function)
-    triton = pytest.param(_triton.lazy_kernel(op, function), marks=needs_triton)
+    triton = pytest.param(_triton.lazy_kernel(op, function), marks=[needs_triton, pytest.mark.long])
     return pytest.mark.parametrize("kernel", [pallas, triton], ids=["pallas", "triton"])

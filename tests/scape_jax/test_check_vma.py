@@ -63,6 +63,7 @@ def test_types_prove_that_parameters_stay_equal(name):
     assert jax.tree.structure(new_state) == jax.tree.structure(state)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["scape", "scape leaf index stale", "topk adams"])
 def test_check_vma_does_not_change_the_result(name):
     """Bit for bit over 3 steps: the promise to the type system changes no operation."""

@@ -15,6 +15,8 @@ from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients
 
+pytestmark = pytest.mark.long
+
 # Chunks of 8 x 8; a vector for each of two layers; chunks of 3 x 5, whose waves have zeros; a scalar.
 SHAPES = {"layers/kernel": (2, 16, 8), "layers/scale": (2, 8), "odd": (3, 10), "temperature": ()}
 STEPS = 8

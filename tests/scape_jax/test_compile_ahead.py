@@ -17,6 +17,8 @@ from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import SCAPE, make_params
 from tests.scape_jax.test_train_step import FINAL, WARMUP, WORKERS, batch_of, loss_fn, on_host, warm_run
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 THREAD = "compile-ahead"
 

@@ -37,6 +37,7 @@ def plain(num_steps: int = 2) -> tuple[Any, Any, list[Any]]:
 # Schedules --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams, scape_jax.adamw, scape_jax.topk])
 def test_first_update_reads_the_first_value_of_the_schedule(make):
     """A schedule read a step late or early has a first update that is not 0, or a second that is."""
@@ -56,6 +57,7 @@ def test_first_update_reads_the_first_value_of_the_schedule(make):
                 assert all(bool((u == 0).all()) for u in jax.tree.leaves(updates))
 
 
+@pytest.mark.long
 def test_injected_hyperparameters_change_nothing():
     """Traced b1, b2, eps, clip_norm and weight decay do what the numbers do."""
     inject = optax.inject_hyperparams(scape_jax.scape, static_args=scape_jax.STATIC_ARGS)
@@ -130,6 +132,7 @@ def test_weight_decay_mask_is_applied(make, mask):
 # Masks and groups -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_masked_out_leaves_have_no_state_and_pass_through():
     chosen = {"layer": {"kernel": True, "bias": True}, "odd": False, "temp": True}
     params, state, updates = take_steps(optax.masked(SCAPE(), chosen), make_params())
@@ -169,6 +172,7 @@ def tiny_loss(model: Tiny) -> jax.Array:
     return jnp.mean((model(jnp.arange(16)) - 1.0) ** 2)
 
 
+@pytest.mark.long
 def test_nnx_model_trains_with_sparse_dense_and_frozen_groups():
     """A sparse, a dense and a frozen group under nnx.Optimizer; the frozen one keeps its bits."""
     model = Tiny(nnx.Rngs(0))
@@ -225,6 +229,7 @@ def test_labels_that_do_not_match_name_the_difference():
 # Odd trees --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_none_and_empty_leaves_change_no_other():
     """None stays None; zero entries have no largest one, and 0/0 poisons a norm."""
     params = {**make_params(), "nothing": None, "empty": jnp.zeros((0, 10))}
@@ -275,6 +280,7 @@ def test_multi_steps_averages_before_the_clip():
     assert float(state.inner_opt_state.stats.grad_norm) == pytest.approx(np.sqrt(2), rel=1e-6)
 
 
+@pytest.mark.long
 def test_multi_steps_of_equal_gradients_is_one_step():
     tx = optax.MultiSteps(SCAPE(), 2)
     params, state, update = make_params(), tx.init(make_params()), jax.jit(tx.update)
@@ -284,6 +290,7 @@ def test_multi_steps_of_equal_gradients_is_one_step():
     assert_close(params, plain()[0])
 
 
+@pytest.mark.long
 def test_apply_if_finite_rejects_a_step_and_continues():
     tx = optax.apply_if_finite(SCAPE(skip_nonfinite=False), 3)
     params, update = make_params(), jax.jit(tx.update)

@@ -13,7 +13,7 @@ import pytest
 from jax.sharding import PartitionSpec
 
 import scape_jax
-from tests.helpers import assert_bit_equal, assert_close
+from tests.helpers import assert_bit_equal, assert_close, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import (
     NEEDS_PARAMS,
@@ -25,7 +25,9 @@ from tests.scape_jax.contract_table import (
     three_steps,
 )
 
-every_optimizer = pytest.mark.parametrize("name", TABLE)
+every_optimizer = pytest.mark.parametrize(
+    "name", marked_long(TABLE, "topk adamw", "topk adams", "demo", "sparseloco", "distributed_lion")
+)
 
 
 @functools.cache

@@ -12,6 +12,8 @@ from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, one_program
 
+pytestmark = pytest.mark.long
+
 SHAPES = {"a": (12, 64), "short": (37, 19), "bias": (70,)}  # each sparse leaf costs a second to compile
 
 

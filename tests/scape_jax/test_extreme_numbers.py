@@ -14,6 +14,8 @@ import scape_jax
 from scape_jax._core.exchange import communicating_states
 from tests.quick_compile import quickest_compile  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 SHAPE = (16, 32)
 MAKE: dict[str, Any] = {
     "adams": lambda **k: scape_jax.adams(1e-2, **k),

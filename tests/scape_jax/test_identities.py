@@ -146,9 +146,9 @@ def test_step_1_is_dense_and_later_ones_are_not(eight: dict) -> None:
     ("num_workers", "selection", "codec"),
     [
         (1, "block", "index"),
-        (2, "leaf", "bitmap"),
-        (3, "block", "bitmap"),
-        (5, "leaf", "index"),
+        pytest.param(2, "leaf", "bitmap", marks=pytest.mark.long),
+        pytest.param(3, "block", "bitmap", marks=pytest.mark.long),
+        pytest.param(5, "leaf", "index", marks=pytest.mark.long),
         (8, "block", "index"),
     ],
 )
@@ -222,6 +222,7 @@ def test_one_worker_sends_nothing_at_any_density() -> None:
     assert step.collective_bytes()["num_all_reduce"] == step.collective_bytes()["num_all_gather"] == 0
 
 
+@pytest.mark.long
 def test_clip_orders_agree_bit_for_bit_without_clipping() -> None:
     """With clipping they differ, so that the equality says something."""
     batches = make_batches(1, 3, shapes=FEW)

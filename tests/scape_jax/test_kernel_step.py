@@ -91,6 +91,7 @@ def test_kernel_step_works_with_only_dense_leaves(on_gpu):
     assert_same(steps(2, 2, shapes), steps(2, 2, shapes, implementation="xla"))
 
 
+@long
 @pytest.mark.parametrize("settings", [{}, pytest.param({"density_warmup_steps": 3}, marks=long)], ids=str)
 def test_single_worker_matches_xla(on_gpu, settings):
     """No collective is left, and the pass that writes the parameters also selects the next mask."""
@@ -99,7 +100,11 @@ def test_single_worker_matches_xla(on_gpu, settings):
 
 @pytest.mark.parametrize("workers", [2, pytest.param(1, marks=long)])
 @pytest.mark.parametrize(
-    "kind", [pytest.param("pallas", marks=needs_pallas), pytest.param("triton", marks=needs_triton)]
+    "kind",
+    [
+        pytest.param("pallas", marks=needs_pallas),
+        pytest.param("triton", marks=[needs_triton, pytest.mark.long]),
+    ],
 )
 def test_interpreted_kernels_equal_xla(kind, workers):
     """Named and interpreted, through the whole step."""
@@ -108,6 +113,7 @@ def test_interpreted_kernels_equal_xla(kind, workers):
     assert_same(got, steps(workers, staleness_power=1.0, implementation="xla"))
 
 
+@long
 def test_bfloat16_parameters_and_gradients_equal_xla(on_gpu):
     """Both engines round the parameters to bfloat16 once a step; the state stays float32."""
     params = jax.tree.map(lambda x: x.astype(jnp.bfloat16), make_params(shapes=LEAVES))
@@ -158,6 +164,7 @@ def plain_updates(name):
     return updates_of(UPDATES[name](implementation="xla"))
 
 
+@long
 @pytest.mark.parametrize("check_vma", [False, pytest.param(True, marks=long)])
 @pytest.mark.parametrize("name", UPDATES)
 def test_updates_in_a_users_shard_map_equal_xla(on_gpu, name, check_vma):
@@ -200,6 +207,7 @@ def kept_check_step(implementation):
     return scape_jax.make_train_step(linear_loss, tx, make_mesh(2))
 
 
+@long
 @pytest.mark.parametrize("implementation", [None, "xla"], ids=["kernels", "xla"])
 @pytest.mark.parametrize("value", [np.nan, 1e25])
 def test_only_what_is_sent_is_checked(on_gpu, value, implementation):
@@ -262,6 +270,7 @@ def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
     assert not traced_kernels()
 
 
+@long
 def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypatch, caplog):
     """Positions in the payload are int32. Here the limit is lower than what is kept."""
     monkeypatch.setattr(backend_gpu, "MAX_KEPT", 10)

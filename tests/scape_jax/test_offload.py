@@ -9,6 +9,8 @@ from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, linear_loss, make_batches, make_params, on_host
 
+pytestmark = pytest.mark.long
+
 
 def run(offload, **options):
     """Parameters and state on the host after three steps, and the kinds of memory of the state after each."""

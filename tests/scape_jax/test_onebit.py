@@ -118,7 +118,7 @@ def test_sent_part_plus_residual_is_conserved() -> None:
         before = found
 
 
-@pytest.mark.parametrize("density", [1.0, 0.25])
+@pytest.mark.parametrize("density", [pytest.param(1.0, marks=pytest.mark.long), 0.25])
 def test_what_has_no_gradient_stands_still(density: float) -> None:
     """Unused words of a vocabulary, idle experts, masked outputs, a frozen leaf, a unit that is dead in one layer of two;
     their rows of B hold used entries, too.

@@ -150,7 +150,19 @@ SCAPE_CASES = {
 FULLY_OPTIMIZED = ("W8 block bitmap", "W2 leaf index", "W1 leaf", "all at once", "mask_every 3")
 
 
-@pytest.mark.parametrize("name", marked_long(SCAPE_CASES, "W8 leaf bitmap", "W2 block index", "mask_every 3"))
+@pytest.mark.parametrize(
+    "name",
+    marked_long(
+        SCAPE_CASES,
+        "W8 block bitmap",
+        "W2 leaf index",
+        "W1 leaf",
+        "all at once",
+        "W8 leaf bitmap",
+        "W2 block index",
+        "mask_every 3",
+    ),
+)
 def test_scape_equals_reference(name: str) -> None:
     case = SCAPE_CASES[name]
     with contextlib.nullcontext() if name in FULLY_OPTIMIZED else compiled_quickly():
@@ -185,6 +197,7 @@ def test_the_count_of_waiting_steps_saturates() -> None:
     assert abs(moved) > 10 * schedule(301)  # because tau = 256 divides what enters v
 
 
+@pytest.mark.long
 def test_scape_with_bfloat16_payload_is_near_the_reference() -> None:
     ref, _, swapped = compare_scape(8, payload_dtype="bfloat16", kind="bf16_payload", codec="bitmap")
     kept = sum(int(mask.sum()) for path, mask in ref.mask.items() if not ref.dense[path])
@@ -229,6 +242,7 @@ def test_dense_methods_equal_reference(case: dict) -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "num_workers", "options"),
     [

@@ -22,6 +22,8 @@ from tests.scape_jax.side_by_side import (
     worker_gradients,
 )
 
+pytestmark = pytest.mark.long
+
 STEPS = 12
 
 

@@ -20,6 +20,8 @@ from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import on_host, one_program
 
+pytestmark = pytest.mark.long
+
 CONFIG, STEPS = models.preset("tiny"), 4
 # With the usual eps the first steps of an entry whose gradient is nearly zero go by the sign of a rounding error.
 SETTINGS: dict[str, Any] = {"weight_decay": 0.1, "clip_norm": 0.5, "eps": 1e-3}

@@ -36,6 +36,7 @@ def run(num_workers, **options):
     return out, state, params
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", marked_long(CASES, "W8", "W8, no decay, whole leaves", "reused masks, ages"))
 def test_same_numbers_as_the_replicated_form(case):
     num_workers, options = CASES[case]
@@ -46,6 +47,7 @@ def test_same_numbers_as_the_replicated_form(case):
         assert metrics == pytest.approx(theirs, rel=1e-4, abs=1e-6)
 
 
+@pytest.mark.long
 def test_bfloat16_copies_lose_no_decay():
     """Off the mask only the decay acts, 1e-4 a step here: less than half of what bfloat16 resolves."""
     params = {"w": jnp.ones((64, 128))}

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import scape_jax
-from tests.helpers import assert_bit_equal, assert_close
+from tests.helpers import assert_bit_equal, assert_close, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     make_batches,
@@ -55,6 +55,9 @@ METHODS = {
     "distributed_lion": lambda **k: scape_jax.distributed_lion(falling, weight_decay=0.1, **k),
     "onebit": lambda **k: scape_jax.onebit(falling, 0.5, block_size=64, weight_decay=0.1, **k),
 }
+every_method = pytest.mark.parametrize(
+    "name", marked_long(METHODS, *set(METHODS) - {"scape", "adams", "adamw", "onebit"})
+)
 
 
 def spoiled(batch: dict, worker: int, value: float, path: str, entry: tuple) -> dict:
@@ -91,7 +94,7 @@ def unsent_entry(opt_state: Any, params: dict) -> tuple:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("name", METHODS)
+@every_method
 def test_skipped_steps_change_nothing(name: str) -> None:
     """Bad batches before steps 1, 2, 3 and 6, on either worker; then equal to the run that never saw them."""
     accumulate = 2 if name == "scape" else 1
@@ -126,7 +129,7 @@ def test_skipped_steps_change_nothing(name: str) -> None:
     assert (with_bad[2], without[2]) == (4, 0)
 
 
-@pytest.mark.parametrize("name", METHODS)
+@every_method
 def test_update_alone_adds_nothing_on_a_skip(name: str) -> None:
     """Without make_train_step: the update is such that every parameter keeps its bits, -0.0 too."""
     tx = METHODS[name]()
@@ -144,7 +147,7 @@ def test_update_alone_adds_nothing_on_a_skip(name: str) -> None:
         _, state = update(grads[t], after, params)
 
 
-@pytest.mark.parametrize("name", METHODS)
+@every_method
 def test_loss_spike_skips_the_step(name: str) -> None:
     tx = METHODS[name](skip_spike=1.0)
     params = make_params(shapes=SHAPES)
@@ -167,6 +170,7 @@ def test_loss_spike_skips_the_step(name: str) -> None:
     assert int(stats.skipped) == 2
 
 
+@pytest.mark.long
 def test_a_spike_on_one_worker_is_judged_by_the_mean_on_all() -> None:
     step = make_step(scape_jax.scape(0.1, 0.1, block_size=64, axis_name="data", skip_spike=0.5), WORKERS)
     params, good = make_params(shapes=SHAPES), make_batches(WORKERS, 2, shapes=SHAPES)
@@ -184,7 +188,7 @@ def test_no_spike_is_looked_for_by_default() -> None:
     assert state_of(scape_jax.scape(1e-3).init(make_params()), scape_jax.StepStats).usual_loss is None
 
 
-@pytest.mark.parametrize("name", METHODS)
+@every_method
 def test_without_skipping_a_nan_goes_through(name: str) -> None:
     """A NaN that is sent reaches the parameters at once."""
     tx = METHODS[name](skip_nonfinite=False)

@@ -277,12 +277,14 @@ def plain_two_steps() -> Any:
     return on_host(two_steps(SCAPE(axis_name="data"), make_params(), make_mesh(WORKERS)))
 
 
+@pytest.mark.long
 def test_chained_scape_takes_the_same_steps():
     """optax.chain hides the form that writes into the parameters, so the dense update is used: the same numbers."""
     got = two_steps(optax.chain(SCAPE(axis_name="data")), make_params(), make_mesh(WORKERS))
     assert_close(got, plain_two_steps())
 
 
+@pytest.mark.long
 def test_step_accepts_nnx_state():
     state = nnx.State(jax.tree.map(nnx.Param, make_params()))
     got = two_steps(SCAPE(axis_name="data"), state, make_mesh(WORKERS))
@@ -290,6 +292,7 @@ def test_step_accepts_nnx_state():
     assert_bit_equal(nnx.to_pure_dict(got), plain_two_steps())
 
 
+@pytest.mark.long
 def test_workers_on_two_mesh_axes_match_one_axis():
     """Owners are counted along both axes in one order by the selection and by the gather."""
     devices = np.array(jax.devices()[:WORKERS]).reshape(2, 2)

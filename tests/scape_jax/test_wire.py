@@ -106,6 +106,7 @@ def test_steps_between_refreshes_gather_nothing() -> None:
     assert [n > 0 for n in gathered] == [False, True, False, False, True, False, False, True]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [2, 8])
 @pytest.mark.parametrize(
     ("method", "options"),
@@ -173,6 +174,7 @@ def hand_counted(num_workers: int) -> tuple[int, int]:
     return (11 * 6 + 10 + 70 + 128 + 15 + 1) * 4 + 8, owned * 64 // 8
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [2, 8])
 def test_compiled_step_sends_what_was_counted_by_hand(num_workers: int) -> None:
     """Read from the optimised HLO: ONE all-reduce, ONE all-gather; XLA neither drops, doubles nor widens."""
@@ -187,6 +189,7 @@ def test_compiled_step_sends_what_was_counted_by_hand(num_workers: int) -> None:
     assert result_bytes(text, "all-gather") == [gather * num_workers]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("num_workers", [2, 8])
 def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int, is_large: bool, monkeypatch) -> None:

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from scape_gasloc import models
 from scape_gasloc.models._layers import attention_implementation, rotary_at
-from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh
+from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
@@ -57,7 +57,7 @@ def test_grouped_heads_equal_full_heads_with_tiled_keys_and_values(kv):
     assert_close(APPLY(config, params, tokens), APPLY(full, wide, tokens), "model")
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", marked_long(FAMILIES, "gpt"))
 def test_scan_equals_a_loop_over_layers(family):
     """The scan runs every layer, in order, on its own slice; unrolling does not change the result."""
     config = dataclasses.replace(FAMILIES[family], n_layers=3)
@@ -79,6 +79,7 @@ def test_scan_equals_a_loop_over_layers(family):
         assert_close(APPLY(unrolled, params, tokens), looped, "model")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("family", "unroll"), [("gpt", 1), ("llama", 2)])
 def test_remat_changes_no_gradient_and_recomputes(family, unroll):
     config = dataclasses.replace(FAMILIES[family], scan_unroll=unroll)

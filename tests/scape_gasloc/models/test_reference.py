@@ -45,7 +45,7 @@ def test_logits_match_reference(name):
     assert_close(got, want, "model", dtype=jnp.float32)
 
 
-@pytest.mark.parametrize(("name", "chunk"), [("gpt", None), ("llama", 6)])
+@pytest.mark.parametrize(("name", "chunk"), [pytest.param("gpt", None, marks=pytest.mark.long), ("llama", 6)])
 def test_loss_and_weights_match_reference(name, chunk):
     config = dataclasses.replace(CONFIGS[name], loss_chunk=chunk)
     params = random_params(config)
