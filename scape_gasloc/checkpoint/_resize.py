@@ -36,6 +36,8 @@ def make_resize(resize: Resize, saved: Mapping[str, Any], wanted: Mapping[str, A
 def _pad(old: Any, new: Any) -> Any:
     if old.shape == new.shape or old.ndim != new.ndim or not isinstance(new.sharding, NamedSharding):
         return old
+    if new.sharding.is_fully_replicated:  # as in a single island, whose devices should share the old workers
+        return old
     mesh, spec, shape = new.sharding.mesh, new.sharding.spec, list(old.shape)
     for axis, entry in enumerate(spec):
         shape[axis] += -shape[axis] % math.prod(mesh.shape[x] for x in axes_in(PartitionSpec(entry)))
