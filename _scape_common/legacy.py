@@ -65,6 +65,8 @@ MOVES = (
     ("scape_gasloc.train.preflight", "scape_gasloc.train._memory", "MemoryEstimate estimate_memory what_fits"),
     ("scape_gasloc.train.rounds", "typing", "TYPE_CHECKING"),
     ("scape_gasloc.train.summary", "typing", "TYPE_CHECKING"),
+    ("scripts.bench.update_docs", "scripts.bench._legacy_tables", "HEADLINE IN_ROUNDS WORDS gossip in_rounds methods"),
+    ("scripts.bench.update_docs", "scripts.bench._legacy_tables", "picture shared_memory"),
     # The shared code, which was part of pallas_kernels.
     ("pallas_kernels", "", "workers=_scape_common"),
     ("pallas_kernels", "pallas_kernels.workers", "digest gloo host_memory replica resized start trees weights"),

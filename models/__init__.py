@@ -1,4 +1,4 @@
-"""Keeps `models` working as a legacy import path of `scape_gasloc.models`."""
+"""Legacy: keeps `models` working as an import path of `scape_gasloc.models`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Imports the legacy packages `models`, `training` and `scripts`, unless another package has their name.
+"""Legacy: imports the packages `models`, `training` and `scripts`, unless another package has their name.
 
 In site-packages they would shadow users' folders, so a wheel nests them (setup.py) and a .pth file imports this module.
 """

@@ -1,12 +1,18 @@
 """Implements `compress` for a stack of matrices in NumPy float64, from the equations in `plain.compress_step`.
 
 JAX and examples/torch_hook.py are tested against this. It imports only numpy, and the package does not import it.
-`rounded`, `exchanged` and `orthonormal` belong to the rule of version 0.2, and remain for programs that import them.
 """
 
+import importlib
 import math
 
 import numpy as np
+
+
+def __getattr__(name: str) -> object:
+    if name not in ("rounded", "exchanged", "orthonormal"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module("scape_jax._legacy_reference"), name)
 
 
 def sign(number: int) -> float:
@@ -15,38 +21,6 @@ def sign(number: int) -> float:
     x = (x ^ x >> 16) * 0x85EBCA6B % 2**32
     x = (x ^ x >> 13) * 0xC2B2AE35 % 2**32
     return -1.0 if x >> 31 else 1.0
-
-
-def rounded(row: np.ndarray, bits: int) -> np.ndarray:
-    """Quantizes and dequantizes a row with 2^bits uniform levels, whose step is a power of sqrt(2)."""
-    if not row.any():
-        return row
-    wanted = np.abs(row).max() / 7 if bits == 4 else {1: 2.0, 2: 1.248}[bits] * np.abs(row).mean()
-    step, half = 2 ** (round(2 * math.log2(wanted)) / 2), 2 ** (bits - 1)
-    return step * (np.clip(np.floor(row / step), -half, half - 1) + 0.5)
-
-
-def exchanged(parts: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
-    """Runs a quantized all-reduce of (W, ..., n) row by row, and returns the mean and each worker's error."""
-    workers, rows = len(parts), parts.reshape(len(parts), math.prod(parts.shape[1:-1]), parts.shape[-1])
-    mean, errors = np.zeros(rows.shape[1:]), np.zeros(rows.shape)
-    for i in range(len(mean)):
-        owner = i // math.ceil(len(mean) / workers)
-        sent = np.array([row if w == owner else rounded(row, bits) for w, row in enumerate(rows[:, i])])
-        mean[i] = rounded(sent.mean(0), bits)
-        errors[:, i] = rows[:, i] - sent
-        errors[owner, i] = workers * (sent.mean(0) - mean[i])
-    return mean.reshape(parts.shape[1:]), errors.reshape(parts.shape)
-
-
-def orthonormal(sketch: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Orthonormalizes a matrix's columns by Gram-Schmidt, and returns them with the diagonal of R."""
-    q, lengths = sketch.copy(), np.zeros(sketch.shape[1])
-    for j in range(len(lengths)):
-        q[:, j] -= q[:, :j] @ (q[:, :j].T @ q[:, j])
-        lengths[j] = np.linalg.norm(q[:, j])
-        q[:, j] /= lengths[j]
-    return q, lengths
 
 
 def _round_scale(scale: np.ndarray) -> np.ndarray:

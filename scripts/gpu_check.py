@@ -1,4 +1,4 @@
-"""`python scripts/gpu/check.py` under its earlier name; it runs without being installed."""
+"""Legacy: `python scripts/gpu/check.py` under its earlier name; it runs without being installed."""
 
 import sys
 from pathlib import Path

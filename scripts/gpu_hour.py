@@ -1,4 +1,4 @@
-"""Runs scripts/gpu/hour.py, also where this folder is not installed."""
+"""Legacy: Runs scripts/gpu/hour.py, also where this folder is not installed."""
 
 import sys
 from pathlib import Path

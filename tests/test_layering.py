@@ -173,6 +173,17 @@ def test_no_modules_import_each_other_in_a_circle():
     graphlib.TopologicalSorter(imported_modules()).prepare()  # CycleError names one
 
 
+def test_live_code_imports_no_legacy_module():
+    legacy = {
+        ".".join(path.with_suffix("").parts).removesuffix(".__init__")
+        for path in modules()
+        if (ROOT / path).read_text(encoding="utf-8").startswith('"""Legacy: ')
+    }
+    assert {"training", "pallas_kernels.low_rank", "scape_gasloc.train.simulated"} <= legacy
+    importers = {module for module, used in imported_modules().items() if used & legacy} - legacy
+    assert importers == {"scripts.gpu._calls"}  # which checks every released kernel on a card
+
+
 def test_relative_imports_stay_inside():
     names = [name for _, name in imported_names("from . import _masks\nfrom .._b import c", "scape_jax.sub")]
     assert names == ["scape_jax.sub._masks", "scape_jax._b.c"]

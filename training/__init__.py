@@ -1,4 +1,4 @@
-"""Keeps `training` working as a legacy import path of `scape_gasloc`, as in `import training.config`."""
+"""Legacy: keeps `training` working as an import path of `scape_gasloc`, as in `import training.config`."""
 
 import scape_gasloc
 from _scape_common.legacy import legacy_getattr

@@ -1,5 +1,6 @@
 """Cuts matrices into blocks of rows, and quantizes each block with one scale per row and one per column."""
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,13 +17,20 @@ from pallas_kernels._compress.codes import (
     unfused,
     unpack_codes,
 )
-from pallas_kernels.low_rank.reference import dot, width_of
 
 Lines = tuple[jax.Array, jax.Array]  # one value for each row, (..., m, 1), and for each column, (..., 1, n)
 
 # Bits -> the step size for entries with a root mean square of 1. The first two minimize the squared error of Gaussian
 # entries. A larger step would be unbiased, but would inflate Adam's second moment. The last leaves room for heavy tails.
 STEPS = {1: 1.596, 2: 0.996, 4: 0.45}
+
+# At a GPU's default precision the parts would not add up to the matrix.
+dot = functools.partial(jnp.matmul, precision="highest")
+
+
+def width_of(short: int) -> int:
+    """Returns a row's length, padded so that its codes fill entire bytes."""
+    return -(-short // 8) * 8
 
 
 class Quantized(NamedTuple):

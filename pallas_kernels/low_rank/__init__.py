@@ -1,4 +1,4 @@
-"""Splits a low-rank product off matrices and adds it back. `compress` did so in version 0.2, and the names stay public.
+"""Legacy: splits a low-rank product off matrices and adds it back, as `compress` did in version 0.2.
 
 For K matrices, `left` is float32 (K, long, r), `right` (K, short, r), and `sizes` (K, 1, short), the column scales.
 The kernels are in Triton only. `implementation` and `interpret` are as in `pallas_kernels`.

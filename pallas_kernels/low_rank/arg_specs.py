@@ -1,4 +1,4 @@
-"""Defines calls of `split_tiles` and `join_tiles` on llama500m's matrices, and on some that no tile divides."""
+"""Legacy: defines calls of `split_tiles` and `join_tiles` on llama500m's matrices, and on some that no tile divides."""
 
 from jax import ShapeDtypeStruct as Like
 

@@ -1,6 +1,5 @@
-"""Implements the low-rank split and join in plain JAX, for stacks (K, long, short) of K matrices."""
+"""Legacy: implements the low-rank split and join in plain JAX, for stacks (K, long, short) of K matrices."""
 
-import functools
 import math
 from typing import Any, NamedTuple
 
@@ -9,13 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from pallas_kernels._compress.blocks import dot, width_of
 from pallas_kernels.compact import materialize
 from pallas_kernels.few_bits import hadamard
 
 BLOCK = 16  # entries that are rotated together, or half as many if a row has no multiple of them
-
-# At a GPU's default precision the parts would not add up to the matrix.
-dot = functools.partial(jnp.matmul, precision="highest")
 
 
 class Coded(NamedTuple):
@@ -34,11 +31,6 @@ class Coded(NamedTuple):
         levels = ((self.codes[..., None, :] >> shifts) & np.uint8(2**bits - 1)).astype(jnp.float32)
         found = lax.collapse(levels - (2**bits - 1) / 2, axis) * self.steps
         return found if self.plus is None else self.plus + found
-
-
-def width_of(short: int) -> int:
-    """Returns a row's length, padded so that its codes fill entire bytes."""
-    return -(-short // 8) * 8
 
 
 def turn(width: int) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Implements the passes of `compress` in Triton, with one program that reads and writes each square tile once.
+"""Legacy: implements the passes in Triton, with one program that reads and writes each square tile once.
 
 Products run on tensor cores as three of TF32, which is nearly as exact as float32. Sums over tiles are left to XLA: atomics
 would add them in any order, and all workers must get the same bits.

@@ -1,4 +1,4 @@
-"""Simulates workers on one device for legacy programs. Use `scape_jax.make_train_step(loss_fn, tx, num_workers)`."""
+"""Legacy: simulates workers on one device. Use `scape_jax.make_train_step(loss_fn, tx, num_workers)`."""
 
 from __future__ import annotations
 

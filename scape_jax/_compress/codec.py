@@ -17,9 +17,8 @@ from jax import lax
 from _scape_common.typing import PyTree
 from pallas_kernels import _compress as passes
 from pallas_kernels._compress import codes
-from pallas_kernels._compress.blocks import Blocks, Lines, Quantized
+from pallas_kernels._compress.blocks import Blocks, Lines, Quantized, dot
 from pallas_kernels._compress.reference import ACTIVE, NONFINITE
-from pallas_kernels.low_rank.reference import dot
 from scape_jax._compress.all_reduce import shard_rows
 from scape_jax._compress.layout import FACTOR_BITS
 from scape_jax._compress.subspace import Basis

@@ -13,9 +13,8 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels._compress import inverse_cholesky
-from pallas_kernels._compress.blocks import Blocks
+from pallas_kernels._compress.blocks import Blocks, dot
 from pallas_kernels._compress.codes import pad_axis
-from pallas_kernels.low_rank.reference import dot
 from scape_jax._compress.layout import Stack
 from scape_jax._core.exchange import Implementation
 

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 import scape_jax
-from pallas_kernels.low_rank.reference import rotated
+from pallas_kernels.few_bits import hadamard
 from scape_jax._compress.layout import Stack, leaf_stacks
 from scape_jax._compress.subspace import hash_to_signs
 from scripts.bench._lib.processes import ROOT
@@ -63,12 +63,12 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
             return jax.lax.pmean(x, "data"), jnp.zeros_like(x)
         flips = hash_to_signs(jnp.uint32(count * stack.short + jnp.arange(stack.short)))[None, None]
         tall = x.reshape(-1, stack.short, stack.long).mT if stack.is_wide else x.reshape(stack[:3])
-        rows = rotated(tall * flips).reshape(-1, stack.short)
+        rows = _rotate(tall * flips).reshape(-1, stack.short)
         is_own = (jnp.arange(len(rows)) * workers // len(rows) == jax.lax.axis_index("data"))[:, None]
         sent = jnp.where(is_own, rows, rounded(rows))
         mean = jax.lax.pmean(sent, "data")
         results = rounded(mean), jnp.where(is_own, workers * (mean - rounded(mean)), rows - sent)
-        back = [rotated(y.reshape(stack.count, stack.long, -1)) * flips for y in results]
+        back = [_rotate(y.reshape(stack.count, stack.long, -1)) * flips for y in results]
         mean, residual = ((y.mT if stack.is_wide else y).reshape(x.shape) for y in back)
         return mean, residual
 
@@ -84,3 +84,11 @@ def plain_quantiser(params: Any, workers: int, bits: int) -> tuple[Any, int]:
         size += x.size * (math.log2(levels) / 8 + 1 / stack.short if stack else 4)
     sent = round(2 * size * (workers - 1) / workers)
     return scape_jax.make_method(_State, step, lambda *_: sent, axis_name="data"), sent
+
+
+def _rotate(x: jax.Array) -> jax.Array:
+    """Applies a Hadamard rotation to blocks of up to 16 adjacent entries."""
+    block = math.gcd(x.shape[-1], 16)
+    return jnp.matmul(x.reshape(-1, block), hadamard(block) / math.sqrt(block), precision="highest").reshape(
+        x.shape
+    )
