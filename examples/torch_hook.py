@@ -361,7 +361,10 @@ def _matrix_state(state: CompressState, name: str, grad: Tensor) -> list[Tensor]
     if name in state.matrices:
         return [_fetch(x, grad.device) for x in state.matrices.pop(name)]
     if state._restored_step == state._step > 0:
-        raise ValueError("The loaded state_dict belongs to another model, other nodes or other DDP options.")
+        raise ValueError(
+            "The loaded state_dict belongs to another model, other nodes or other DDP options. Load it with the setup "
+            "that saved it, or start with a new CompressState."
+        )
     m, n = grad.shape
     shapes = (m, n), (n, min(2 * (n // 32), 32)), (m, min(2 * math.ceil(n / 32), 48))
     return [grad.new_zeros(shape, dtype=torch.float32) for shape in shapes]

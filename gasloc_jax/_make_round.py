@@ -148,16 +148,14 @@ def make_round(
     check_integer("delay", delay, 0, "0 applies an exchange at once.")
     offload = has_host_memory(mesh, offload)
     if delay and (replica is not None or offload):
-        raise ValueError(
-            f"delay must be 0 with offload, or where parameters are sharded over devices, got {delay}. Leave it out."
-        )
+        raise ValueError(f"delay={delay} does not work with offload or with sharded parameters. Use delay=0.")
     check_one_of("drift_weight", drift_weight, ("uniform", "steps"))
     if drift_weight == "steps":
         check_integer("reference_steps", reference_steps, 1, "Give the number of steps that counts as 1.")
         if fragments > 1 or delay:
             raise ValueError(
-                "drift_weight must be 'uniform' with fragments or a delay, got 'steps': several rounds accumulate "
-                "there. Use 'uniform', or fragments=1 and delay=0."
+                "drift_weight='steps' does not work with fragments or a delay, whose pseudo-gradients span several "
+                "rounds. Use 'uniform', or fragments=1 and delay=0."
             )
     # jit traces the step once for all its uses. Inlined, it leaves the program as it is without jit.
     local_step = local_step._replace(step=jax.jit(bind_island_axes(local_step.step, inner_axes), inline=True))

@@ -25,7 +25,7 @@ def _require_attributes(library: str, owner: object, *names: str) -> Any:
         return operator.attrgetter(*names)(owner)
     except AttributeError as error:
         raise NotImplementedError(
-            f"this version of {library} has changed inside ({error}). constraints.txt names one that works."
+            f"this version of {library} has changed inside ({error}). Install the version that constraints.txt names."
         ) from error
 
 

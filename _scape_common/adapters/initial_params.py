@@ -129,8 +129,8 @@ def check_initial_params(
     if is_finite and not is_finite[0].all():
         name = flat[int(np.argmin(is_finite[0].all(axis=(0, 1, 2))))][0]
         raise ValueError(
-            f"parameters must be finite at the start, got NaN or infinity in {name!r}. Check its initialisation, or the "
-            "checkpoint that it is from."
+            f"the initial parameter {name!r} contains NaN or infinity. Check its initializer, or the checkpoint that it "
+            "was loaded from."
         )
 
 

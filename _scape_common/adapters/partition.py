@@ -59,21 +59,21 @@ def partition_model(model: Model, wrt: Filter = None) -> tuple[Any, Any]:
         if not jax.tree.leaves(trained):
             found = sorted({type(x).__name__ for _, x in nnx().to_flat_state(nnx().state(model))})
             raise ValueError(
-                f"wrt must select parameters of the model, got {wrt!r}, which selects none. It has {', '.join(found)}."
+                f"wrt={wrt!r} selects no parameters of the model. Select among its variable types: {', '.join(found)}."
             )
         return trained, rest
     if wrt is None:
         if is_equinox(model) and not all(map(is_array, jax.tree.leaves(model))):
             raise TypeError(
-                "a model must consist of arrays, got an Equinox module with other leaves. Pass the first result of "
-                "eqx.partition(model, eqx.is_inexact_array), and eqx.combine it in the loss function."
+                "the Equinox module has leaves that are not arrays. Pass the first result of eqx.partition(model, "
+                "eqx.is_inexact_array), and eqx.combine it in the loss function."
             )
         return model, EMPTY_REST
     if not isinstance(wrt, str) or not isinstance(model, Mapping) or wrt not in model:
         has = f"a dict with {sorted(map(str, model))}" if isinstance(model, Mapping) else type(model).__name__
         raise ValueError(
-            f"wrt must name the entry of the model that is trained, got {wrt!r} for {has}. Put parameters and state into "
-            'one dict, as in wrt="params"; filters of flax.nnx are for an nnx.Module.'
+            f"wrt={wrt!r} names no entry of the model, which is {has}. Put parameters and state into one dict, as in "
+            'wrt="params"; filters of flax.nnx are for an nnx.Module.'
         )
     return model[wrt], _DictRest({name: x for name, x in model.items() if name != wrt}, wrt)
 
@@ -138,8 +138,8 @@ class _DictRest:
         for name, x in state.items():
             if jax.tree.structure(x) != jax.tree.structure(self.others[name]):
                 raise ValueError(
-                    f"loss_fn must return the state {name!r} in the structure that the model holds, got "
-                    f"{jax.tree.structure(x)} for {jax.tree.structure(self.others[name])}."
+                    f"loss_fn returned the state {name!r} as {jax.tree.structure(x)}, but the model holds it as "
+                    f"{jax.tree.structure(self.others[name])}. Return it in the model's structure."
                 )
         aux = {name: x for name, x in aux.items() if name not in state}
         return loss, _aux_to_float32(aux), diff_state(self.others, carried | state)
@@ -183,7 +183,8 @@ def _unpack_loss_and_aux(result: PyTree, has_aux: bool) -> tuple[jax.Array, dict
     if not has_aux:
         if isinstance(result, tuple):
             raise TypeError(
-                "loss_fn must return the loss alone, got a tuple. With has_aux=True it returns (loss, auxiliary values)."
+                "loss_fn returned a tuple instead of the loss alone. If that is (loss, auxiliary values), pass "
+                "has_aux=True."
             )
         return result, {}
     if not (isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], Mapping)):
@@ -199,7 +200,7 @@ def _aux_to_float32(aux: dict[str, Any]) -> dict[str, jax.Array]:
     for name, x in aux.items():
         if jax.tree.structure(x) != jax.tree.structure(0) or jnp.shape(x) != ():
             raise ValueError(
-                f"auxiliary values must be scalars or state that the model holds, got {jax.tree.map(jnp.shape, x)} for "
-                f"{name!r}. Take its mean, or leave it out."
+                f"the auxiliary value {name!r} has the shape {jax.tree.map(jnp.shape, x)}, and is neither a scalar nor "
+                "state that the model holds. Take its mean, or leave it out."
             )
     return {name: jnp.asarray(x, jnp.float32) for name, x in aux.items()}

@@ -110,7 +110,7 @@ class Traffic:
     def _validate_axes(self, axes: Axes) -> tuple[str, ...]:
         names = axes if isinstance(axes, tuple) else (axes,)
         if not names or not all(name in self._shape for name in names):
-            raise KeyError(f"The mesh has the axes {tuple(self._shape)}, got {axes!r}.")
+            raise KeyError(f"The mesh has no axis {axes!r}. Use one of {tuple(self._shape)}.")
         return names
 
     def _num_workers(self, axes: tuple[str, ...]) -> int:

@@ -127,16 +127,16 @@ def make_replica(params: Params, specs: Specs, mesh: Mesh, workers: tuple[str, .
     treedef = jax.tree.structure(params)
     if jax.tree.structure(specs, is_leaf=is_spec) != treedef:
         raise ValueError(
-            "param_specs must be a tree of PartitionSpecs like the parameters, got one of another structure. "
-            "models.param_specs(config) gives one."
+            "param_specs does not have the tree structure of the parameters. Give a PartitionSpec for each parameter; for "
+            "our models, models.param_specs(config) does."
         )
 
     def validate_and_pad(path: Any, x: Shaped, spec: PartitionSpec) -> PartitionSpec:
         name, names = jax.tree_util.keystr(path, simple=True, separator="/"), axes_in(spec)
         if unknown := [a for a in names if a not in inner]:
             raise ValueError(
-                f"param_specs must name axes inside a worker, {tuple(inner)}, got {unknown[0]!r} for {name!r}. Over the "
-                "workers' axes parameters are replicated; scape(..., sharded=True) shards them there."
+                f"param_specs shards {name!r} over {unknown[0]!r}, which is not an axis inside a worker. Use one of "
+                f"{tuple(inner)}. To shard parameters over the workers, use scape(..., sharded=True)."
             )
         if len(set(names)) < len(names) or len(spec) > len(x.shape):
             raise ValueError(

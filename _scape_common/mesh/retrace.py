@@ -62,7 +62,10 @@ def _check_constraints(jaxpr: Jaxpr, axes: tuple[str, ...]) -> None:
         spec = getattr(eqn.params.get("sharding"), "spec", ()) if is_constraint else ()
         named = axes_in(PartitionSpec(*(x for x in spec if x is not PartitionSpec.UNCONSTRAINED)))
         if set(named) & set(axes):
-            raise ValueError(f"a sharding constraint inside a worker names the workers' axis: {spec}.")
+            raise ValueError(
+                f"a sharding constraint inside a worker names the workers' axis: {spec}. Take that axis out of the "
+                "constraint."
+            )
         for called in jaxprs_in_params(eqn.params):
             _check_constraints(called, axes)
 

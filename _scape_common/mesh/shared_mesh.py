@@ -76,8 +76,8 @@ def shared_mesh(
     devices = jax.devices()[:first] if devices is None else list(devices)
     if any(device.process_index != jax.process_index() for device in devices):
         raise ValueError(
-            "workers can only share the devices of one process, got devices of other processes. Use a jax.sharding.Mesh "
-            "with a device for each worker, or shared_mesh(..., jax.local_devices()) to train alone."
+            "workers can only share the devices of one process, but some of these belong to other processes. Use a "
+            "jax.sharding.Mesh with a device for each worker, or shared_mesh(..., jax.local_devices()) to train alone."
         )
     if not devices or first % len(devices):
         count = max(1, len(devices))
@@ -109,7 +109,10 @@ def resolve_mesh(mesh: Workers | int, axis_name: Any) -> Workers:
             f"mesh must be a mesh or a whole number of workers >= 1, got {mesh!r}. shared_mesh makes one of several axes."
         )
     if not isinstance(axis_name, str):
-        raise ValueError(f"axis_name must be one name for a number of workers, got {axis_name!r}.")
+        raise ValueError(
+            f"a number of workers makes a mesh with one axis, but axis_name is {axis_name!r}. Give one name, or pass a "
+            "mesh."
+        )
     if mesh == jax.device_count():  # also those of several processes
         return Mesh(np.array(jax.devices()), (axis_name,), axis_types=(AxisType.Auto,))
     shared = shared_mesh({axis_name: mesh})

@@ -79,9 +79,8 @@ class Mixer:
         check_topology(self.topology)
         if self.payload.of_drifts_only and not (self.averages and self.topology.name == "complete"):
             raise ValueError(
-                f"payload_dtype must not be {self.payload.dtype} where workers send each other parameters, as with "
-                f"{self.topology.name}: its error is too large a part of them. Use jnp.int8, or gasloc_jax.diloco, whose "
-                "workers send pseudo-gradients."
+                f"payload_dtype {self.payload.dtype} is too coarse for parameters, which workers exchange with "
+                f"{self.topology.name}. Use jnp.int8, or gasloc_jax.diloco, whose workers send pseudo-gradients."
             )
 
     def pool(self) -> Pool:

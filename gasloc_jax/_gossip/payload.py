@@ -145,7 +145,8 @@ def make_payload(
     if isinstance(dtype, Payload):
         if block_size not in (256, dtype.granularity):
             raise ValueError(
-                f"payload_block_size must be left out with a codec, got {block_size}. Give it to make_payload instead."
+                f"payload_block_size {block_size} cannot change a codec that make_payload has built. Give it to "
+                "make_payload instead."
             )
         return dtype
     check_integer("payload_block_size", block_size, 1, "Typical: 256.")

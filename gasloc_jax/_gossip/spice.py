@@ -128,8 +128,8 @@ def make_sparse_payload(values: Payload, density: float | None, decay: float | N
         return values
     if values.of_drifts_only:
         raise ValueError(
-            f"payload_dtype must not be {values.dtype} with a payload_density below 1: the values are parameters, of which "
-            "its error is too large a part. Use jnp.bfloat16 or jnp.int8."
+            f"payload_dtype {values.dtype} is too coarse for the parameters that a payload_density below 1 sends. Use "
+            "jnp.bfloat16 or jnp.int8."
         )
     return Sparse(values.dtype, CHUNK, values=values, keep=max(1, round(float(density) * CHUNK)), decay=decay)
 

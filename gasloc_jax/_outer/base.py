@@ -58,7 +58,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
             like = jax.eval_shape(init, updates if params is None else params)
             if differs := describe_mismatch(state, like):
                 raise ValueError(
-                    f"the state must be this worker's, as init makes it for these parameters, got another one: {differs}. "
+                    f"the outer optimizer's state differs from what init makes for this worker's parameters: {differs}. "
                     "Inside shard_map give each worker its own shard, as gasloc_jax.make_round does."
                 )
             warn_if_chained(mixer.axis_name)

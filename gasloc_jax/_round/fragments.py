@@ -46,8 +46,7 @@ class Fragments:
         for name, count in self._stacked_layers(params).items():
             if self.count > count:
                 raise ValueError(
-                    f"fragments must be at most the layers, got {self.count} fragments for the {count} layers of "
-                    f"{name!r}. Use fragments <= {count}."
+                    f"{self.count} fragments are more than the {count} layers of {name!r}. Use fragments <= {count}."
                 )
 
     def take(self, tree: PyTree, number: jax.Array) -> Any:

@@ -107,7 +107,7 @@ def resolve_local_steps(
         check_integer("local_steps", steps, 1, "Every worker takes at least one step a round.")
         if steps > held:
             raise ValueError(
-                f"local_steps must be at most the {held} steps that batches hold, got {steps}. Give more batches."
+                f"local_steps is {steps}, but the batches hold only {held} steps. Give more batches, or fewer local_steps."
             )
         if steps <= delay:
             raise ValueError(

@@ -110,8 +110,8 @@ class RoundBuilder:
         like = jax.eval_shape(init(PartitionSpec()), params, rest)
         if reads_loss(like.outer):
             raise ValueError(
-                "the outer optimizer must not need the loss, which an exchange does not have, got one with "
-                "reduce_on_plateau. Chain that to the inner optimizer."
+                "the outer optimizer contains reduce_on_plateau, but an exchange has no loss to give it. Chain that to "
+                "the inner optimizer."
             )
         specs = layout.state(like)
         return init(specs), specs

@@ -99,7 +99,7 @@ def make_local_step(
     has_custom_grad = value_and_grad is not jax.value_and_grad
     if has_custom_grad and (accumulate > 1 or has_aux):
         raise ValueError(
-            "value_and_grad must be left out with accumulate or has_aux, got both. Use these alone."
+            "value_and_grad cannot be combined with accumulate or has_aux. Leave value_and_grad out."
         )
     update = optax.with_extra_args_support(tx).update
     # scape_jax's optimizers can write into the parameters, without an update tree of the same size.
@@ -115,8 +115,8 @@ def make_local_step(
             )
         if jax.tree.leaves(rest):
             raise ValueError(
-                "value_and_grad must be left out for a model with state or frozen parameters, got one. For "
-                "micro-batches use accumulate."
+                "value_and_grad does not work for a model with state or frozen parameters. Leave it out, and use "
+                "accumulate for micro-batches."
             )
         loss_of_params = functools.wraps(loss_fn)(lambda params, batch: loss_fn(rest.join(params), batch))
         loss, grads = value_and_grad(loss_of_params)(params, batch)

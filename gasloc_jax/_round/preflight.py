@@ -30,14 +30,13 @@ def check_collectives(jaxpr: Jaxpr, axis_name: str, inner_axes: tuple[str, ...],
     missing = [name for name in inner_axes if name not in inside]
     if missing:
         raise ValueError(
-            f"a local step must combine the gradients of its island over axis {missing[0]!r}, got one without a "
-            f"collective there. Use an inner optimizer that does, such as scape_jax.scape(..., axis_name={missing[0]!r}), "
-            "or a mesh with that axis of size 1."
+            f"the local step does not average its gradients over the island's axis {missing[0]!r}. Use an inner optimizer "
+            f"that does, such as scape_jax.scape(..., axis_name={missing[0]!r}), or a mesh with that axis of size 1."
         )
     if exchanges and axis_name not in outside:
         raise ValueError(
-            f"the outer optimizer must exchange over the workers' axis {axis_name!r}, got one that does not. Build it "
-            f"with axis_name={axis_name!r}."
+            f"the outer optimizer does not exchange over the workers' axis {axis_name!r}. Build it with "
+            f"axis_name={axis_name!r}."
         )
 
 

@@ -302,8 +302,8 @@ class Round:
         if is_after != after_first and (worker.delay or not worker.keeps_anchor):
             first, second = ("exchange", "local") if worker.delay else ("local", "exchange")
             raise ValueError(
-                f"the halves of this round are {first} and then {second}, got a state "
-                f"{'after' if is_after else 'before'} the first. Call them in turn."
+                f"the halves of this round are {first} and then {second}, but this state is from "
+                f"{'after' if is_after else 'before'} the first. Call each once, in that order."
             )
 
     def _prepare_inputs(self, batches: Batch, local_steps: Any) -> tuple[Any, jax.Array]:

@@ -41,9 +41,9 @@ class StateChecker:
             return
         if np.shape(state.round) != (self._num_workers,):
             raise ValueError(
-                f"a state must be of the {self._num_workers} workers of this round, got one whose `round` has shape "
+                f"this round has {self._num_workers} workers, but the state has another number: its `round` has shape "
                 f"{np.shape(state.round)}. Convert it by round.resize(state), or start again from its mean: "
-                "round.init(its_own_round.mean_params(state))."
+                "round.init(old_round.mean_params(state))."
             )
         like = self._like(self._validate_params(state), _non_trainable_structs(state))
         differs = describe_mismatch(comparable, _drop_transient_fields(like))
@@ -51,7 +51,7 @@ class StateChecker:
             differs = "it lacks the anchor, which rounds with fragments or a delay keep"
         if differs:
             raise ValueError(
-                f"a state must be of the optimizers and the model of this round, got one of others: {differs}. Use what "
+                f"the state belongs to other optimizers or another model than this round's: {differs}. Use what "
                 "init(params) or the round before returned."
             )
         self._known.add(kind)
@@ -65,8 +65,8 @@ class StateChecker:
             differs = f"its outer state is a {type(state.outer).__name__} of another optimizer"
         if differs:
             raise ValueError(
-                f"a state must be of the optimizers and the model of this round, whatever its workers, got one of others: "
-                f"{differs}. Make this round as the other one was made, but for the mesh."
+                f"the state cannot be resized, since it belongs to other optimizers or another model: {differs}. Build "
+                "this round with the same arguments as the one that made the state, except for the mesh."
             )
         return like
 
@@ -76,15 +76,15 @@ class StateChecker:
         for name, x in named_leaves(state.params):
             if np.shape(x)[:1] != workers:
                 raise ValueError(
-                    f"all arrays of a state must have an axis of its workers before all others, got shape "
-                    f"{np.shape(x)} in {name!r} for {workers[0] if workers else 'no'} workers. "
-                    "One worker's parameters are for init(params)."
+                    f"the state's array {name!r} has shape {np.shape(x)}, without a leading axis for its "
+                    f"{workers[0] if workers else 'no'} workers. Pass the state of all workers, or make one from a "
+                    "worker's parameters by init(params)."
                 )
         params = per_worker_structs(state.params)
         if self._model is not None and (differs := describe_mismatch(params, self._model)):
             raise ValueError(
-                f"a state must be of the model that this round began with, got one of another: {differs}. Make a round for "
-                "each model."
+                f"the state belongs to another model than the one that this round was initialized with: {differs}. Make a "
+                "round for each model."
             )
         return params
 
@@ -122,8 +122,7 @@ def _drop_transient_fields(state: OptState) -> RoundState:
     """Returns a round's state without the fields that exist only between its two halves."""
     if not isinstance(state, RoundState):
         raise ValueError(
-            f"a state must be the RoundState that init(params) or the round before returned, got a {type(state).__name__}. "
-            "That of an optimizer alone, or of scape_jax.make_train_step, does not hold the workers' parameters: start from "
-            "these by init(params)."
+            f"a round takes the RoundState that init(params) or the last round returned, not a {type(state).__name__}. To "
+            "continue other training, pass its parameters to init(params)."
         )
     return state._replace(anchor=None, arrival=None)

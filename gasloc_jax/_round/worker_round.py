@@ -247,7 +247,7 @@ class WorkerRound:
                 )
         if taken := sorted(metrics.get("aux", {}).keys() & {*metrics, *_RESERVED_METRICS}):
             raise ValueError(
-                f"auxiliary values must not have the names of a round's own metrics, got {taken[0]!r}. Give it another name."
+                f"the auxiliary value {taken[0]!r} has the name of one of a round's own metrics. Give it another name."
             )
         return jax.tree.map(lambda _: jnp.zeros((), jnp.float32), metrics)
 

@@ -35,8 +35,8 @@ def flatten_batch_args(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[S
     """
     if objects := find_nodes((args, kwargs), is_nnx_object):
         raise TypeError(
-            f"objects of flax.nnx must be state of the step, got a {type(objects[0]).__name__} among its other arguments. "
-            "Put it before the batch, and pass it to step.init too."
+            f"the step got a {type(objects[0]).__name__} of flax.nnx that is not part of its state. Move that argument "
+            "before the batch, and pass it to step.init too."
         )
     return split(
         (args, kwargs), lambda x: is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))

@@ -131,7 +131,7 @@ def _to_averageable(x: jax.Array) -> jax.Array:
 def _check_no_worker_collectives(jaxpr: Jaxpr, axis_name: str) -> None:
     if axis_name in axes_of_collectives(jaxpr):
         raise _CommunicationError(
-            f"a step with gossip must not communicate over the workers' axis {axis_name!r}, got one that does: workers "
-            "would not train alone between their exchanges. Remove its pmean or shard_map over that axis, and take "
-            "gradients by jax.grad for an optimizer without that axis_name. A BatchNorm must not have it either."
+            f"the step communicates over the workers' axis {axis_name!r}, but workers train alone between their exchanges. "
+            "Remove its pmean or shard_map over that axis, and take gradients by jax.grad for an optimizer without that "
+            "axis_name. A BatchNorm must not have it either."
         )

@@ -62,8 +62,9 @@ class Slots:
             )
         if not wanted:
             raise ValueError(
-                f"the step's state must hold floating-point parameters, got a {type(args[0]).__name__} without any"
-                f"{'' if wrt is None else f' in wrt={wrt!r}'}. Pass the model to step.init, or name its parameters by wrt=."
+                f"the step's state, a {type(args[0]).__name__}, has no floating-point "
+                f"parameters{'' if wrt is None else f' in wrt={wrt!r}'}. Pass the model to step.init, or name its "
+                "parameters by wrt=."
             )
         # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
         self.is_first_model = wanted == _indices(first)

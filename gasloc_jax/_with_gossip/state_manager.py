@@ -144,8 +144,8 @@ class StateManager:
         gossip = state_args.get_gossip_state(state[self.holder]) if len(state) == self.count else None
         if gossip is None:
             raise ValueError(
-                f"the step's first {self.count} argument(s) must be what step.init or the last call returned, got others. "
-                "Write state = step.init(state), and go on with the state that each call returns."
+                f"the step's first {self.count} argument(s) are not what step.init or the last call returned. Write state "
+                "= step.init(state), and go on with the state that each call returns."
             )
         structure, leaves = state_args.split(state)
         if any(isinstance(x, jax.core.Tracer) for x in (gossip.steps, *values)):
@@ -220,8 +220,8 @@ class StateManager:
             allowed = expected, PartitionSpec()
             if spec is not None and inner_spec(name, spec, self.ops.mesh, self.axes) not in allowed:
                 raise ValueError(
-                    f"the state must be sharded as the step's jit expects, got argument {name!r} as {expected} and not "
-                    f"{spec}. Place it by jax.device_put before step.init."
+                    f"the step's jit expects argument {name!r} to be sharded as {spec}, but it is sharded as {expected}. "
+                    "Place it by jax.device_put before step.init."
                 )
 
     def wait(self, arrays: PyTree) -> None:
@@ -256,9 +256,9 @@ class StateManager:
 
     def _raise_mismatch(self, differs: str | None) -> None:
         raise ValueError(
-            f"a state must be of the model, the optimizers and the {self.ops.num_workers} workers that step.init began "
-            f"with, got another one: {differs}. Go on with what the last call returned. For other workers, save step.mean "
-            "of each argument, and give these to the new step's init."
+            f"the state does not fit the model, the optimizers and the {self.ops.num_workers} workers that step.init began "
+            f"with: {differs}. Go on with what the last call returned. For other workers, save step.mean of each argument, "
+            "and give these to the new step's init."
             + (
                 ""
                 if self._slots.is_first_model
@@ -293,7 +293,7 @@ def _infer_axes(outer: Any, params: Params) -> tuple[str, ...]:
             axis = error.axis_name
     if axis is None:
         raise ValueError(
-            "outer must exchange over the workers' axis, got an optimizer without an axis_name. Write "
+            "the outer optimizer has no axis_name, so it would exchange nothing. Write "
             'gasloc_jax.gasloc(axis_name="data"), with the axis of your mesh over which the batch is split.'
         )
     return (axis,) if island is None else (axis, island)
@@ -303,6 +303,6 @@ def _check_inner_optimizer(state: Sequence[Any]) -> None:
     trees = [getattr(x, "opt_state", None) if is_nnx_object(x) else x for x in state]
     if find_nodes(trees, is_outer_state):
         raise ValueError(
-            "the step's own optimizer must be the inner one alone, got one with an outer optimizer of gasloc_jax in it. "
-            "Take that out of the chain: with_gossip applies it in every exchange."
+            "the step's own optimizer contains an outer optimizer of gasloc_jax. Take that out of the chain: with_gossip "
+            "applies it in every exchange."
         )

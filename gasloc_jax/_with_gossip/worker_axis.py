@@ -56,15 +56,15 @@ def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str
     for axis in axes_in(spec):
         if axis not in mesh.axis_names:
             raise ValueError(
-                f"the state must lie on the mesh of jax.set_mesh, {mesh.axis_names}, got argument {name!r} split over "
-                f"{axis!r}. Set the mesh that it lies on."
+                f"argument {name!r} is sharded over {axis!r}, but the current mesh has only the axes {mesh.axis_names}. "
+                "Give jax.set_mesh the mesh on which the state is placed."
             )
         if axis in workers and mesh.shape[axis] > 1:
             raise ValueError(
-                f"every device along {axis!r} must hold its own copy of the state, got argument {name!r} split over that "
-                f"axis, as {spec}. Split it over another axis of the mesh, and keep {axis!r} for the batch. "
-                "If it is of an optimizer with that axis_name, build the optimizer without one; "
-                f"if of one with another axis_name, make {axis!r} an Explicit axis."
+                f"argument {name!r} is sharded as {spec}, but every worker along {axis!r} needs its own copy of the state. "
+                f"Shard it over another axis of the mesh, and keep {axis!r} for the batch. If it is the state of an "
+                "optimizer with that axis_name, build the optimizer without one. If the optimizer has another axis_name, "
+                f"make {axis!r} an Explicit axis."
             )
     entries = list(
         restrict_specs(spec, [a for a in mesh.axis_names if a not in workers and mesh.shape[a] > 1])

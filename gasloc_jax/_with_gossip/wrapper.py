@@ -124,12 +124,12 @@ class GossipStep:
         """
         if not state:
             raise TypeError(
-                "init must get the step's arguments before the batch, got none. Write step.init(state)."
+                "step.init got no arguments. Pass it those that the step takes before the batch, as in step.init(state)."
             )
         if any(state_args.get_gossip_state(x) is not None for x in state):
             raise ValueError(
-                "init must get the state of one worker, got that of all, which it has made before. Go on with it as it is, "
-                "or start again from step.mean of each argument."
+                "step.init got a state that it has made before, which already holds all workers. Pass that state to the "
+                "step, or start again from step.mean of each argument."
             )
         manager = StateManager(state, self._outer, self._wrt)
         leaves, gossip = manager.start(state)

@@ -84,8 +84,8 @@ class Access:
         password = self.password
         if password is not None and (not isinstance(password, str) or len(password) < _SHORTEST_PASSWORD):
             raise ValueError(
-                f"password must be a text of at least {_SHORTEST_PASSWORD} characters, got a shorter one or no text. Make "
-                'one by python -c "import secrets; print(secrets.token_urlsafe())".'
+                f'password must be a string of at least {_SHORTEST_PASSWORD} characters. Make one by python -c "import '
+                'secrets; print(secrets.token_urlsafe())".'
             )
         if missing := [path.name for path in self._certificate_paths() if not path.is_file()]:
             raise ValueError(

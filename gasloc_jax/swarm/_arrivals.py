@@ -79,6 +79,7 @@ class Arrivals:
         return any(x.is_given_up and x.request.peer.id == peer.id for x in self._expected)
 
     def expect(self, request: Request, weight: float) -> None:
+        """Registers a requested proposal, and its weight in the mix."""
         self._expected.append(_PendingProposal(request, weight))
 
     def collect(self, round: int, longest_secs: float, least_secs: float) -> tuple[list[Arrival], list[str]]:
@@ -113,6 +114,7 @@ class Arrivals:
         self._expected = []
 
     def _pop_arrived_and_missed(self, round: int) -> tuple[list[Arrival], list[str]]:
+        """Returns the new proposals, and the names of the peers whose proposals failed or became too old."""
         arrivals, missed, expected = [], [], []
         closed = []
         for x in self._expected:

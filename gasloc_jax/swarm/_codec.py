@@ -64,6 +64,7 @@ class Codec:
 
     @property
     def needs_anchor(self) -> bool:
+        """Returns whether encoding needs the pseudo-gradient, by which a sparse payload chooses its entries."""
         return isinstance(self._payload, Sparse)
 
     @property
@@ -100,6 +101,7 @@ class Codec:
     def _encode(
         self, proposal: Params, anchor: Params, residual: PyTree, fragment: Scalar, sends: Scalar
     ) -> Offer:
+        """Encodes a fragment of the proposal. The residual changes only if the member `sends` it to a peer."""
         payload, cut = self._payload, lambda tree: self._bucketing.cut(self._fragments.take(tree, fragment))
         buckets = cut(proposal)
         if isinstance(payload, Sparse):
@@ -117,6 +119,7 @@ class Codec:
     def _compute_correction(
         self, own: Params, shift: PyTree, messages: list[Any], weights: jax.Array, fragment: Scalar
     ) -> Any:
+        """Returns what mixing adds to the parameters, with zeros outside the fragment."""
         buckets = self._bucket_corrections(own, messages, weights)
         buckets = buckets if shift is None else jax.tree.map(jnp.add, buckets, shift)
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
@@ -126,6 +129,7 @@ class Codec:
         return global_norm(self._bucket_corrections(own, [message], jnp.ones(1)))
 
     def _bucket_corrections(self, own: Params, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
+        """Returns, for each bucket, the weighted sum of the peers' differences from this member's proposal."""
         payload, buckets = self._payload, []
         for mine, *theirs in zip(own, *messages, strict=True):
             if isinstance(payload, Sparse):

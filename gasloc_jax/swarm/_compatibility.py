@@ -20,16 +20,18 @@ def check_round_supported(worker: WorkerRound) -> None:
     outer = worker.outer
     if not isinstance(outer, OuterOptimizer) or not outer.mixes_proposals:
         raise ValueError(
-            "outer must be gasloc, diloco, local_sgd or local_gossip in a swarm, got another one, or one that optax "
-            "wraps. Give your chain to gasloc."
+            "a swarm supports only gasloc, diloco, local_sgd and local_gossip as its outer optimizer, without an optax "
+            "wrapper. To use your own optax chain, pass it to gasloc."
         )
     if outer.mixer.payload.of_drifts_only:
         raise ValueError(
-            f"payload_dtype must not be {outer.mixer.payload.dtype} in a swarm: it carries pseudo-gradients, and a member "
-            "that missed one would differ for ever. Use int8, with a payload_density for still fewer bytes."
+            f"payload_dtype {outer.mixer.payload.dtype} does not work in a swarm: it carries pseudo-gradients, and a "
+            "member that missed one would never catch up. Use int8, with a payload_density for still fewer bytes."
         )
     if outer.mixer.topology.name == "mixing_matrix":
-        raise ValueError("topology must fit any number of members, got a mixing_matrix. Use random_pairs().")
+        raise ValueError(
+            "a mixing_matrix has a fixed size, but a swarm's members come and go. Use a topology such as random_pairs()."
+        )
     if worker.delay:
         raise ValueError(
             f"delay must be 0 in a swarm, got {worker.delay}. Late proposals overlap the next steps already."

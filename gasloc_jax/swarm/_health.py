@@ -59,6 +59,7 @@ class Health:
 
     @property
     def is_stalled(self) -> bool:
+        """Returns whether this member's parameters have barely moved for several rounds in a row."""
         return self._stalls >= _IN_A_ROW
 
     def has_worsened(self, is_alone: bool) -> bool:
@@ -92,12 +93,13 @@ class Health:
         """Raises ValueError if this member has failed repeatedly, although it restarted from healthy models."""
         if len(self._failures) >= _IN_A_ROW:
             raise ValueError(
-                f"a member's local steps must improve the swarm's model, but this one failed {_IN_A_ROW} times, each time "
-                f"from a sound model; last, {self._failures[-1][1]}. It leaves, and the others train on. {_ADVICE} Then "
-                "join as a new member."
+                f"this member's local steps failed {_IN_A_ROW} times in a row, each time starting from a sound model. The "
+                f"last time, {self._failures[-1][1]}. It leaves, and the others train on. {_ADVICE} Then join as a new "
+                "member."
             )
 
     def _record_failure(self, round: int, reason: str) -> bool:
+        """Counts a failed round once, as part of a streak if the last failure is recent. It always returns True."""
         if round >= self._fresh_from:  # else it is known already
             is_recent = self._failures and round - self._failures[-1][0] <= _RECENT + self._lead
             self._failures = [*(self._failures if is_recent else ()), (round, reason)]

@@ -63,6 +63,7 @@ class Leader:
         return self._broadcast_and_apply(_replace_broadcast, tree, new)
 
     def _broadcast_and_apply(self, rule: Callable, tree: PyTree, new: Params) -> Any:
+        """Broadcasts rank 0's `new` to the member's processes, and maps rule(leaf, new leaf) over the tree."""
         if self._is_multi_process:
             zeros = lambda x: np.zeros(x.shape, x.dtype)  # noqa: E731
             new = new if self.is_first else jax.tree.map(zeros, mean_structs(tree))
@@ -104,6 +105,7 @@ def global_norm(tree: PyTree) -> jax.Array:
 
 
 def _drift_statistics(before: Params, after: Params) -> jax.Array:
+    """Returns the norms of the pseudo-gradient and of the new parameters, and the fraction by which leaves shrank."""
     xs, ys = (jax.tree.leaves(_mean_over_workers(tree)) for tree in (before, after))
     old, new = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (xs, ys))
     # Weighted by size, not by norm: norm scales have few entries, but a larger norm than all matrices together.

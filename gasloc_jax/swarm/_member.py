@@ -60,6 +60,7 @@ class Member:
         return [x for x in fellows if x.id not in left_out]
 
     def _max_work_in_sync(self) -> int:
+        """Returns the most training work that this member or a peer at about its round has behind its model."""
         return max(
             x.work
             for x in (
@@ -209,12 +210,14 @@ class Member:
         return arrivals
 
     def _weigh_arrival(self, arrival: Arrival, distance: float) -> Arrival:
+        """Sets the share by which a proposal counts, which the outlier checks may lower."""
         # The status from before its steps would not show what they did.
         peer = next((x for x in self.membership.compatible_peers() if x.id == arrival.peer.id), arrival.peer)
         share = self._health.proposal_share(peer, arrival.message.round, arrival.message.drift, distance)
         return dataclasses.replace(arrival, share=share)
 
     def _check_peer_objections(self) -> None:
+        """Discards this member's model if the peers' objections to its proposals call for that."""
         me, fellows = self.membership.me, self.membership.compatible_peers()
         self._health.warn_of_excluded_peers(me.round, fellows)
         if self._health.handle_objections(me, fellows):
@@ -261,6 +264,7 @@ class Member:
         return parcel, round
 
     def _jump_to_round(self, round: int, **fields: Any) -> int:
+        """Advances to at least the next round and returns it. Requests for the skipped rounds get no proposal."""
         round = max(round, self.membership.me.round + 1)  # checkpoints and schedules never go back
         self.membership.update_status(round=round, **fields)
         self.membership.server.offer(round - 1, None, 0)

@@ -76,6 +76,7 @@ class Membership:
             raise
 
     def status(self) -> Status:
+        """Returns this member's status with its current byte counts and connections."""
         network = self._network
         return dataclasses.replace(
             self.me,
@@ -140,6 +141,7 @@ class Membership:
         return list(fellows.values())
 
     def ask(self, peer: Status, kind: Kind, form: MessageSpec | None, round: int = 0) -> Request:
+        """Sends a request to a peer without waiting. `form` has the shapes and dtypes that the answer must have."""
         return Request(self._network, peer, kind, round, form, self.me.id, self.me.terms)
 
     def settle(self, request: Request) -> None:
@@ -175,6 +177,7 @@ class Membership:
         return bool(swarm.join) and swarm.listen not in swarm.join
 
     def _join_swarm(self, must_find: bool) -> None:
+        """Finds the peers, checks their settings, decides whether to fetch their model, and waits for a quorum."""
         swarm, is_new = self._swarm, self.me.round == 0
         secs = swarm.join_secs if must_find and is_new else min(swarm.join_secs, _ALONE_SECS)
         if self._network.wait_for_peers(secs if self._network.join else 0.0):
@@ -182,8 +185,8 @@ class Membership:
             if others and not self.compatible_peers():
                 theirs = Metadata.read(self.ask(others[0], "about", None).after_rounds(0))
                 raise ValueError(
-                    f"a member must train what the swarm trains, but against {others[0].name}, "
-                    f"{self._about.differences(theirs)}. Start it with the swarm's settings."
+                    f"this member's settings differ from those of {others[0].name}: {self._about.differences(theirs)}. "
+                    "Start it with the swarm's settings."
                 )
         elif must_find and not self._network.has_relay():
             if is_new:

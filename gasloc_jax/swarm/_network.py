@@ -204,6 +204,7 @@ class Network:
         self._close_session()
 
     def _open_session(self) -> None:
+        """Opens the Zenoh session and its subscriptions. A member that does not listen needs a reachable address."""
         zenoh, connect = self._zenoh, self._connect
         if self._listen is None:  # zenoh would wait for each silent address in turn
             self._obstacles = probe_addresses(connect)
@@ -232,6 +233,7 @@ class Network:
         self._alive.clear()
 
     def _on_liveliness(self, sample: Any) -> None:
+        """Forgets a peer that has gone, or sends this member's status to one that has appeared."""
         id = str(sample.key_expr).rpartition("/")[2]
         if sample.kind != self._zenoh.SampleKind.PUT:
             self._alive.discard(id)
@@ -314,6 +316,7 @@ class Network:
                 self._session.put(f"{_STATUS}/{self._id}", self._status().encode(), priority=priority)
 
     def _remember_addresses(self) -> None:
+        """Keeps the peers' most recent addresses, for reconnecting if those of `join` stop answering."""
         far = any(not address.is_loopback for address in (*self.join, *filter(None, [self._own_address])))
         for status in self.others():
             for text in status.addresses:

@@ -53,9 +53,7 @@ class Onlooker:
         access, self._id = Access(password, certificates), secrets.token_hex(8)
         addresses = [access.address(x, "the address") for x in ([join] if isinstance(join, str) else join)]
         if not addresses:
-            raise ValueError(
-                "join must hold the address of a member, got none. Write one such as 127.0.0.1:7447."
-            )
+            raise ValueError("join is empty. Give the address of a member, such as 127.0.0.1:7447.")
         self._network = Network(access, None, addresses, logging.getLogger("gasloc_jax.swarm").debug)
         try:
             if not self._network.wait_for_peers(join_secs):
@@ -90,7 +88,8 @@ class Onlooker:
         terms = self._fetch_metadata(healthy[0]).terms
         if tree_fingerprint(like) != terms.get("model"):
             raise ValueError(
-                f"like must be the swarm's model of {terms.get('model')}, got {tree_fingerprint(like)}. Build the same."
+                f"the swarm trains a model of {terms.get('model')}, but `like` has {tree_fingerprint(like)}. Pass "
+                "parameters with the swarm's structure and shapes."
             )
         members = in_sync_peers(healthy[0], healthy, int(terms["max_age"]) + 1)
         form = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))

@@ -120,6 +120,7 @@ def _step_ratio(steps: int, drift: Drift) -> float:
 
 
 def _max_expected_movement(reference: Sequence[Drift], steps: int) -> float:
+    """Returns the largest norm among the reference pseudo-gradients, scaled to this number of local steps."""
     return max(x.moved * _step_ratio(steps, x) for x in reference)
 
 

@@ -16,6 +16,7 @@ def probe_addresses(addresses: Sequence[Address]) -> dict[Address, str]:
 
 
 def _probe_address(address: Address) -> str:
+    """Tries a TCP connection, and returns advice if it fails, or else ""."""
     try:
         socket.create_connection((address.host.strip("[]"), address.port), _CONNECT_SECS).close()
     except (socket.gaierror, UnicodeError):

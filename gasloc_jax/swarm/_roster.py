@@ -44,6 +44,7 @@ def donors(me: Status, others: Sequence[Status], lead: int) -> list[Status]:
 
 
 def _same_origin_peers(me: Status, others: Sequence[Status]) -> list[Status]:
+    """Returns the peers that have joined and whose models descend from the same initial parameters."""
     return [x for x in others if x.phase != "joining" and x.origin == me.origin]
 
 

@@ -201,6 +201,7 @@ class SwarmRound(Round):
         return state, metrics
 
     def _publish_frozen_digest(self, state: RoundState, batches: Batch) -> None:
+        """Puts a hash of the frozen weights into the status, so that peers with another base model are refused."""
         program = self._build.map_workers(functools.partial(frozen_checksums, self.worker.local_step), state)
         checksums = self._leader.mean(program(state.params, state.inner, self.place(batches)))
         self._frozen = hashlib.sha256(np.array(checksums, "<u4").data).hexdigest()[:16] if checksums else ""
@@ -251,8 +252,8 @@ class SwarmRound(Round):
     def _member(self) -> Member:
         if self.swarm._presence is None or self._joined is None:
             raise ValueError(
-                "a round in a swarm must have joined it, got one that has not, or has left. Call init(params), or "
-                "join(state) for a restored state."
+                "this round has not joined its swarm, or has left it. Call init(params), or join(state) for a restored "
+                "state."
             )
         return self._joined
 
@@ -298,6 +299,7 @@ class SwarmRound(Round):
         return jax.block_until_ready(pulls)
 
     def _late_correction(self, arrival: Arrival) -> Any:
+        """Returns the damped correction for a late proposal, against this member's own proposal of that round."""
         round = arrival.message.round
         # A guest takes the proposal over.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)

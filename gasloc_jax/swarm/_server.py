@@ -42,6 +42,7 @@ class MessageServer:
         self._next_round = 0  # no proposal of an earlier round is still to come
 
     def on_question(self, query: Any) -> None:
+        """Queues a peer's request, unless it is malformed, is for other settings, or too many are open."""
         asked = parse_json_object(b"" if query.payload is None else query.payload.to_bytes())
         asker, kind, round = (asked.get(name) for name in ("asker", "kind", "round"))
         fits = isinstance(asker, str) and ID.fullmatch(asker) and isinstance(kind, str) and is_count(round)
@@ -87,6 +88,7 @@ class MessageServer:
                 del self._parcels[kind, 0]
 
     def is_asked_for(self, *kinds: Kind) -> bool:
+        """Returns whether a request of one of these kinds is waiting for its answer."""
         with self._changed:
             return any(pending.kind in kinds for pending in self._held)
 
@@ -99,6 +101,7 @@ class MessageServer:
             self._changed.wait_for(lambda: not self._open, secs)
 
     def _serve_pending(self) -> None:
+        """Answers the requests whose message is ready, and drops those that will get none. It needs the lock."""
         held, self._held = self._held, []
         for pending in held:
             key = (pending.asker, pending.kind, pending.round)
@@ -118,6 +121,7 @@ class MessageServer:
         return pending.kind in ("state", "params", "final")
 
     def _send(self, pending: _PendingQuery, message: Message) -> None:
+        """Sends a header and then the arrays, in chunks whose size follows the link's speed."""
         query, header = pending.query, {name: getattr(message, name) for name in HEADER}
         try:
             # zenoh's own error, once the session is closed.

@@ -129,6 +129,7 @@ def _relative_to_now(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_count(x: Any) -> bool:
+    """Returns whether a value from a peer is a non-negative int64."""
     return type(x) is int and 0 <= x < 2**63
 
 

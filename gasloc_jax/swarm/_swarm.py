@@ -109,7 +109,8 @@ class Swarm:
         self.listen = None if listen is None else self.access.address(listen, "listen")
         if any(address.is_every_interface for address in self.join):
             raise ValueError(
-                f"join must name a member's machine, got {join!r}. Such an address is for listen."
+                f"join is {join!r}, a wildcard address that only listen accepts. Give the host name or IP address of a "
+                "member's machine."
             )
         if name is not None and not (isinstance(name, str) and NAME.fullmatch(name)):
             raise ValueError(
@@ -152,7 +153,8 @@ class Swarm:
     def lineage(self, saved: Mapping[str, Any] | None) -> None:
         if saved is not None and not (is_text(saved.get("origin")) and is_count(saved.get("work"))):
             raise ValueError(
-                f"lineage must be what it was when the state was saved, got {saved!r}. None is unknown."
+                f"lineage {saved!r} is not valid. Pass the value that the swarm had when the state was saved, or None if "
+                "it is unknown."
             )
         self._lineage = None if saved is None else dict(saved)
 

@@ -64,6 +64,7 @@ class MessageSpec:
         return arrays
 
     def _is_finite(self, flat: np.ndarray) -> bool:
+        """Returns whether all entries and their squares are finite in float32."""
         if self.bfloat16 and flat.dtype == np.uint16:
             flat = (flat.astype(np.uint32) << 16).view(np.float32)
         if flat.dtype.kind in "iub" or not flat.size:
@@ -160,6 +161,7 @@ class Request:
         self.done.set()
 
     def _on_reply(self, reply: Any) -> None:
+        """Takes the header or the next chunk of an answer, and ends the request once it is complete or invalid."""
         if self.done.is_set():
             return
         self.last_at = time.monotonic()

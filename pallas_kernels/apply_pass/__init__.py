@@ -140,16 +140,19 @@ def apply_pass(
             f"total must have at least first + {rows.kept} entries, got {total.shape} and first = {first}."
         )
     if theta is None and update_dtype is None:
-        raise ValueError("without theta there is only an update: give update_dtype.")
+        raise ValueError(
+            "theta is None, so only an update can be returned. Give update_dtype, or pass the parameters as theta."
+        )
     if age is None and staleness_power:
-        raise ValueError(f"staleness_power = {staleness_power} needs the ages.")
+        raise ValueError(f"staleness_power = {staleness_power} needs the ages. Pass them as age=.")
     shape = jnp.shape(g if theta is None else theta)
     theta = jnp.zeros((0,), jnp.float32) if theta is None else jnp.asarray(theta)
     if theta.size:
         check_entries("theta", theta, rows)
     if next_k is not None and np.shape(next_k) != (2,):
         raise ValueError(
-            f"next_k must be int32 (2,), of a full row and of the last, got the shape {np.shape(next_k)}."
+            "next_k must be int32 (2,), the entries to keep in a full row and in the last row, got the shape "
+            f"{np.shape(next_k)}."
         )
     arrays = [
         reference.pack_scalars(scalars, next_k),

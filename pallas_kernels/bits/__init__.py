@@ -42,7 +42,7 @@ def pack_rows(
     mask = jnp.asarray(mask)
     if mask.dtype != jnp.bool_ and not jnp.issubdtype(mask.dtype, jnp.integer):
         raise TypeError(
-            f"mask must be bool or an integer array, got {mask.dtype}. Compare it with what is set."
+            f"mask must be bool or an integer array, got {mask.dtype}. Convert it by a comparison, such as mask != 0."
         )
     return _dispatch.run(
         "pack_rows",

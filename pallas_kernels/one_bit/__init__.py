@@ -41,7 +41,10 @@ def encode(
     """Adds the rotated gradient to the residual in place and quantizes it to signs, moving 12 bytes per entry."""
     rows, row = residual.shape
     if not rows or rows != -(-g.size // row):
-        raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
+        raise ValueError(
+            f"the residual has shape {residual.shape}, which does not fit a gradient of {g.size} entries. Give it as many "
+            "rows as the flattened gradient fills."
+        )
     plain = functools.partial(reference.encode, k=k, with_first=with_first)
     kernel = (
         _make_in_place_kernel("encode", (rows * row,), rows, k)

@@ -65,7 +65,10 @@ def encode(
     """Adds the rotated gradient to the residual in place and quantizes it to signs, moving 12 bytes per entry."""
     rows, row = residual.shape
     if rows != -(-g.size // row):
-        raise ValueError(f"the residual must have the rows of {g.size} entries, got {residual.shape}.")
+        raise ValueError(
+            f"the residual has shape {residual.shape}, which does not fit a gradient of {g.size} entries. Give it as many "
+            "rows as the flattened gradient fills."
+        )
 
     def plain(residual, g, rates, step, k, finite):
         x = _zero_nonfinite(g.astype(jnp.float32), finite)

@@ -59,14 +59,18 @@ def select_rows(
     if not jnp.issubdtype(x.dtype, jnp.floating):
         raise TypeError(f"x must be a floating-point array, got {x.dtype}.")
     if (first_row is None) != (num_rows is None):
-        raise ValueError(f"first_row and num_rows go together, got {first_row} and {num_rows}.")
+        raise ValueError(
+            f"first_row and num_rows go together, got {first_row} and {num_rows}. Give both or neither."
+        )
     if not jnp.issubdtype(jnp.result_type(k), jnp.integer):
         raise TypeError(f"k must be an integer or integers, got {jnp.result_type(k)}.")
     window = [] if first_row is None else [jnp.asarray(first_row, jnp.int32)]
     given_k = not isinstance(k, numbers.Integral)
     if given_k:
         if k_last is not None:
-            raise ValueError("k_last goes with an int k. Give one k for each row of the result.")
+            raise ValueError(
+                "k_last cannot be combined with an array k. Leave k_last out, and put the last row's count into k."
+            )
         rows = Rows(x.size, block, block)
         each = rows.count if num_rows is None else num_rows
         window.append(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (each,)))

@@ -213,22 +213,20 @@ def _end_of_text(files: Mapping[str, bytes], vocabulary: Mapping[str, int], sour
         try:
             end = token_string(json.loads(files.get(name, b"{}")).get("eos_token"))
         except (ValueError, AttributeError) as error:
-            raise ValueError(
-                f"{name} of {source} must be a JSON object, got something else. Save it again."
-            ) from error
+            raise ValueError(f"{name} of {source} is not a JSON object. Save the tokenizer again.") from error
         if end is not None:
             if end not in vocabulary:
                 raise ValueError(
-                    f"the end-of-text token must be in the vocabulary, got {end!r} in {name} of {source}, which has no "
-                    "such token. The files come from two tokenizers: take all from the same one."
+                    f"the end-of-text token {end!r}, which {name} of {source} names, is not in the vocabulary. The files "
+                    "come from two tokenizers: take all from the same one."
                 )
             return end
     for token in ENDS:
         if token in vocabulary:
             return token
     raise ValueError(
-        f"a tokenizer must have a token that ends a document, got none of {', '.join(ENDS)} in {source}. Name it as "
-        f'"eos_token" in a {CONFIG} next to it.'
+        f'the tokenizer {source} has no token that ends a document, such as {", ".join(ENDS)}. Name it as "eos_token" in '
+        f"a {CONFIG} next to it."
     )
 
 
@@ -287,7 +285,8 @@ def from_hub(name: str) -> FastTokenizer:
             cause = _hub.describe_error(error)
             if file == FILE or not (cause == "HTTP status 404" or _hub.is_known_to_lack(name, file)):
                 raise ValueError(
-                    f"tokenizer {name!r} must be on the hub or in its cache, got {cause} for its {file}. {_hub.ADVICE}"
+                    f"the file {file} of the tokenizer {name!r} could not be fetched from the hub or its cache: {cause}. "
+                    f"{_hub.ADVICE}"
                 ) from error
     if TOOL_USE in files:
         files[TEMPLATE] = _merge_template_files(files[TEMPLATE], files.pop(TOOL_USE))
@@ -321,7 +320,7 @@ def _json_from_vocab_and_merges(vocabulary: pathlib.Path, merges: pathlib.Path) 
         tokenizer = _make_bpe(library, library.models.BPE.from_file(str(vocabulary), str(merges)))
     except Exception as error:
         raise ValueError(
-            f"{vocabulary} and {merges} must be the files of a GPT-2 tokenizer, got {error}. Download both again."
+            f"{vocabulary} and {merges} cannot be read as a GPT-2 tokenizer: {error}. Download both again."
         ) from error
     tokenizer.add_special_tokens([ENDS[0]])
     return tokenizer.to_str()

@@ -34,7 +34,7 @@ def _read_json(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes())) if path.is_file() else {}
     except (ValueError, TypeError) as error:
-        raise ValueError(f"{path} must hold a JSON object, got: {error}. Save the model again.") from error
+        raise ValueError(f"{path} cannot be read as a JSON object: {error}. Save the model again.") from error
 
 
 def _write_json(path: Path, values: dict[str, Any]) -> None:

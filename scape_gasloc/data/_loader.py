@@ -178,7 +178,8 @@ class BatchLoader(Iterator[Batch]):
         step, saved = state.get("step"), state.get("data")
         if not isinstance(step, int) or step < 0 or not isinstance(saved, dict):
             raise ValueError(
-                f"a data position has a step >= 0, got {step!r}, and its data, got {saved!r}. Pass what get_state returned."
+                f"the loader's saved position is malformed: its step is {step!r}, and its data are {saved!r}. Pass what "
+                "get_state returned."
             )
         if saved != self._identity:
             names = sorted(saved.keys() | self._identity.keys())
@@ -319,8 +320,7 @@ def _validate_mixture(tokens: TokenFile | Mixture, vocab_size: int | None) -> Mi
     text = mixture([tokens]) if isinstance(tokens, TokenFile) else tokens
     if vocab_size is not None and text.vocab_size > vocab_size:
         raise ValueError(
-            f"the model's vocabulary must cover that of the tokens, got {vocab_size} ids in the model and "
-            f"{text.vocab_size} in {text} (tokenizer {text.tokenizer_name!r}). "
-            "Use a model with at least that vocabulary, or tokens made for this model."
+            f"the model's vocabulary has only {vocab_size} ids, but the tokens in {text} need {text.vocab_size} (tokenizer "
+            f"{text.tokenizer_name!r}). Use a model with at least that vocabulary, or tokens made for this model."
         )
     return text

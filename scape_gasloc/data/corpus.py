@@ -126,8 +126,8 @@ def source_files(folder: pathlib.Path) -> list[tuple[str, pathlib.Path]]:
                 sources.append((path.relative_to(folder).as_posix(), path))
     if not sources:
         raise ValueError(
-            f"the corpus needs at least one *.py file below {folder}, got none. This Python comes without "
-            "its library's sources (zipped or stripped): use another Python, or token files of your own."
+            f"there is no *.py file below {folder}, from which the built-in corpus is made. This Python comes without its "
+            "library's sources (zipped or stripped): use another Python, or token files of your own."
         )
     return sorted(sources)
 

@@ -64,7 +64,7 @@ def open_documents(tokens: TokenFile, path: str | os.PathLike[str] | None = None
             f"the header of {path} is damaged, or its {size} bytes are not those of {count} documents. {again}"
         )
     if tokens_digest.hex() != tokens.header.checksum:
-        raise ValueError(f"{path} must be the index of {tokens.path}, got that of other tokens. {again}")
+        raise ValueError(f"{path} is an index of other tokens than those in {tokens.path}. {again}")
     starts = np.asarray(np.memmap(path, "<u8", "r", offset=HEADER_BYTES, shape=(count + 1,)))
     checksum = hashlib.blake2b(digest_size=16)
     for first in range(0, count + 1, 2**20):

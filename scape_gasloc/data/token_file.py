@@ -146,9 +146,7 @@ def write_tokens(
             file.write(payload)
             count += ids.size
         if count == 0:
-            raise ValueError(
-                f"a token file needs at least one token, got none for {path}. Check that the corpus has text."
-            )
+            raise ValueError(f"there are no tokens to write to {path}. Check that the corpus has text.")
         header = TokenHeader(tokenizer_name, vocab_size, count, stored, digest.hexdigest())
         file.seek(0)
         file.write(header.pack())
@@ -249,7 +247,7 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
     again = "Write the file again."
     if len(block) < TOKENS_OFFSET:
         raise ValueError(
-            f"a token file has {TOKENS_OFFSET} bytes of header, got {len(block)} bytes in {path}. {again}"
+            f"{path} is truncated: it has {len(block)} bytes, but a token file's header alone has {TOKENS_OFFSET}. {again}"
         )
     body, (crc,) = block[: -_CRC.size], _CRC.unpack(block[-_CRC.size :])
     _, version, item_bytes, vocab_size, count, digest, name = _HEADER.unpack_from(body)
@@ -263,8 +261,8 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
     valid = item_bytes in (2, 4) and count >= 1 and 1 <= vocab_size <= _MAX_VOCAB
     if not valid or item_bytes < token_dtype(vocab_size).itemsize:
         raise ValueError(
-            f"a token file has at least one id of 2 or 4 bytes that holds its vocabulary, got {count} ids of "
-            f"{item_bytes} bytes for {vocab_size} ids in {path}. {again}"
+            f"the header of {path} is not valid: it lists {count} tokens of {item_bytes} bytes for a vocabulary of "
+            f"{vocab_size} ids. {again}"
         )
     dtype = np.dtype(f"<u{item_bytes}")
     return TokenHeader(name.rstrip(b"\0").decode(errors="replace"), vocab_size, count, dtype, digest.hex())

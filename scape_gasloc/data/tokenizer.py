@@ -181,12 +181,13 @@ def _load_from_manifest(folder: pathlib.Path) -> Tokenizer:
         name, size = recorded["name"], recorded["vocab_size"]
     except (ValueError, KeyError, TypeError) as error:
         raise ValueError(
-            f"{folder / 'manifest.json'} must name a tokenizer, got {error!r}. Prepare the folder again."
+            f"the tokenizer's name cannot be read from {folder / 'manifest.json'}: {error!r}. Prepare the folder again."
         ) from error
     tokenizer: Tokenizer = ByteTokenizer() if name == "byte" else _fast_tokenizer.load(folder)
     if (tokenizer.name, tokenizer.vocab_size) != (name, size):
         raise ValueError(
-            f"the tokens of {folder} were made with tokenizer {name!r} of {size} ids, got {tokenizer.name!r} of "
-            f"{tokenizer.vocab_size} next to them. Restore that tokenizer's files, or prepare the folder again."
+            f"the tokens of {folder} were made with tokenizer {name!r} of {size} ids, but the tokenizer next to them is "
+            f"{tokenizer.name!r} of {tokenizer.vocab_size} ids. Restore that tokenizer's files, or prepare the folder "
+            "again."
         )
     return tokenizer

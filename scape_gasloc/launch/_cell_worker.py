@@ -44,7 +44,8 @@ def encode(value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     raise TypeError(
-        f"a value must be made of arrays, numbers and strings, got {type(value).__name__}. Fetch a part of it."
+        f"a {type(value).__name__} cannot be fetched from a worker. Fetch only arrays, numbers, strings and containers of "
+        "them."
     )
 
 

@@ -130,7 +130,7 @@ class Cluster:
             self._running = False
             if isinstance(error, RuntimeError):
                 raise
-            raise ValueError(f"command must be a program that runs, got {command[0]!r}: {error}") from None
+            raise ValueError(f"the program {command[0]!r} could not be started: {error}") from None
 
     def send(self, text: str, worker: int | None = None) -> None:
         """Writes a line to the input of one worker, or of all that have not ended."""
@@ -162,7 +162,7 @@ class Cluster:
           Exception: what `on_line` raised, after which all workers are ended.
         """
         if not self._running and self._code is None and self._problem is None:
-            raise ValueError("a command must have been started before the wait for its end. Call start.")
+            raise ValueError("there is no command to wait for. Call start first.")
         with self._ended:
             if not self._ended.wait_for(
                 lambda: self._problem is not None or self._code is not None, timeout_secs
@@ -245,7 +245,7 @@ def _validate_command(command: Any, environment: Any) -> None:
             f"command must be a list of strings, got {command!r}. Give the program and each argument by itself."
         )
     if not command:
-        raise ValueError("command must name a program, got nothing. Give the program and its arguments.")
+        raise ValueError("command is empty. Give the program and its arguments.")
     for name, value in environment.items():
         if not (isinstance(name, str) and isinstance(value, str)):
             raise ValueError(

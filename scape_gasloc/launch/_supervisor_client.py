@@ -108,7 +108,8 @@ class SupervisorClient:
         self._errors.close()
         if answer["answer"] == "netem":
             raise ValueError(
-                f"a latency needs the kernel's netem or /dev/net/tun, got neither ({answer['text']}). Leave it out."
+                f"this machine cannot emulate a latency, since it has neither netem nor /dev/net/tun ({answer['text']}). "
+                "Leave the latency out."
             )
         return answer["text"]
 

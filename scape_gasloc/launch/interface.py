@@ -34,7 +34,8 @@ def sent(interface: str = LINK) -> Callable[[], Sent]:
     """
     if interface not in interfaces():
         raise ValueError(
-            f"bytes are counted on {interface}, got {', '.join(interfaces()) or 'no interface'}. Start by "
+            f"the network interface {interface} is missing, so its bytes cannot be counted (found: "
+            f"{', '.join(interfaces()) or 'no interface'}). Start by "
             + here("scape-gasloc launch on Linux, which gives each worker one.")
         )
     return lambda: interfaces()[interface]

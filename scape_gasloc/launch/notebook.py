@@ -107,7 +107,7 @@ class CellWorkers:
     def _send_command(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
         if self._ended:
             raise ValueError(
-                f"the workers must run, but {self._ended}. Start new ones: group = notebook.start(...)."
+                f"the workers are no longer running: {self._ended}. Start new ones: group = notebook.start(...)."
             )
         self._number += 1
         self.cluster.send(json.dumps({"number": self._number, **command}))
@@ -221,7 +221,5 @@ def load_ipython_extension(shell: Any) -> None:
 def _workers_magic(line: str, cell: str) -> None:
     """Runs the cell in every worker: %%workers [SECONDS]"""
     if _running is None:
-        raise ValueError(
-            "workers must run before a cell does. Call scape_gasloc.launch.notebook.start(4) first."
-        )
+        raise ValueError("no workers are running. Call scape_gasloc.launch.notebook.start(4) first.")
     _running.run(cell, float(line) if line.strip() else None)

@@ -151,7 +151,7 @@ class Workers:
                 continue
             if self._answers[worker].empty():
                 raise RuntimeError(
-                    f"worker {worker} must answer, but the workers ended with exit code {code}. {self.cluster.failure}\n"
-                    + "\n".join(self._printed)
+                    f"worker {worker} did not answer, because the workers ended with exit code {code}. "
+                    f"{self.cluster.failure}\n" + "\n".join(self._printed)
                 )
         raise TimeoutError(f"worker {worker} did not answer within {self._timeout_secs:g} s.")

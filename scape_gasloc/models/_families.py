@@ -63,14 +63,12 @@ def _validate_field_names(cls: type[Any], values: dict[str, Any], where: str) ->
             near = difflib.get_close_matches(key, known, n=1)
             hint = f"Did you mean {near[0]!r}?" if near else f"Known keys: {known}."
             raise ValueError(
-                f"{where} must hold only fields of {cls.__name__}, got the unknown key {key!r}. {hint}"
+                f"{where} has the unknown key {key!r}, which is not a field of {cls.__name__}. {hint}"
             )
     required = [f.name for f in fields if f.default is f.default_factory is dataclasses.MISSING]
     missing = [name for name in required if name not in values]
     if missing:
-        raise ValueError(
-            f"{where} must give every required field of {cls.__name__}, got none for {missing}. Add them."
-        )
+        raise ValueError(f"{where} lacks the required fields {missing} of {cls.__name__}. Add them.")
     return values
 
 

@@ -59,8 +59,8 @@ def param_specs(config: Config, division: Partitioning) -> Any:
     tensor = dict(division.sizes).get(division.heads or "", 1)
     if config.kv_heads % tensor or config.n_heads % tensor:
         raise ValueError(
-            f"heads must be divisible by the devices along {division.heads!r}, {tensor}, got {config.n_heads} heads and "
-            f"{config.kv_heads} of keys and values. Use fewer there, and more along {division.width!r}."
+            f"{config.n_heads} heads and {config.kv_heads} key/value heads cannot be sharded over the {tensor} devices "
+            f"along {division.heads!r}. Put fewer devices on that axis, and more along {division.width!r}."
         )
     return jax.tree.map_with_path(lambda p, x: division.spec(path_name(p), x.shape), abstract_params(config))
 
@@ -113,8 +113,8 @@ def merge(config: Config, params: Params) -> Decoder:
         problems += [f"{path} has shape {shapes[path]}, not {expected[path]}" for path in wrong]
         more = f" and {len(problems) - 4} more" if len(problems) > 4 else ""
         raise ValueError(
-            f"params must fit the {config.family} config, got: {'; '.join(problems[:4])}{more}. "
-            "Use params and config of one model."
+            f"params do not fit the {config.family} config: {'; '.join(problems[:4])}{more}. Use the config that the "
+            "parameters were made for."
         )
     return nnx.merge(graphdef, params)
 

@@ -127,7 +127,7 @@ def read_hf_config(folder: str | os.PathLike[str], **settings: Any) -> Config:
     try:
         hf = json.loads(path.read_bytes())  # also with a byte order mark, which an editor may have added
     except ValueError as error:
-        raise ValueError(f"{path} must be JSON, got: {error}. Repair it, or download it again.") from error
+        raise ValueError(f"{path} is not valid JSON: {error}. Repair it, or download it again.") from error
     if not isinstance(hf, dict):
         raise ValueError(f"{path} must be a JSON object, got a {type(hf).__name__}. Download it again.")
     return config_from_hf(hf, settings)
@@ -147,7 +147,7 @@ def import_hf(folder: str | os.PathLike[str], **settings: Any) -> tuple[Config, 
             tensors.update(safetensors.numpy.load_file(file))
         except safetensors.SafetensorError as error:
             raise ValueError(
-                f"{file} must be a whole safetensors file, got: {error}. Save it again."
+                f"{file} is not a complete safetensors file: {error}. Download or save it again."
             ) from error
     if isinstance(config, GPTConfig):  # files of the bare GPT2Model have no prefix
         prefixes = ("transformer.", "lm_head.")
@@ -167,7 +167,7 @@ def _weight_files(folder: Path) -> list[Path]:
             files = sorted({folder / name for name in json.loads(index.read_bytes())["weight_map"].values()})
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(
-                f"{index} must name the file of each tensor in its weight_map, got {error!r}. Save the model again."
+                f"the weight_map of {index} cannot be read: {error!r}. Save the model again."
             ) from error
         missing = [file.name for file in files if not file.is_file()]
         if missing:
@@ -188,17 +188,16 @@ def _check_head(config: Config, tensors: dict[str, np.ndarray]) -> None:
     if not config.tied_head:
         if head is None:
             raise ValueError(
-                "with tie_word_embeddings false the file must hold lm_head.weight, got none. "
-                "Set tie_word_embeddings to true in config.json if the head is the embedding, or save the head."
+                "tie_word_embeddings is false, but the model has no lm_head.weight. Set tie_word_embeddings to true in "
+                "config.json if the head is the embedding, or save the head."
             )
         return
     if head is not None:
         embedding = tensors.get(_tensor_name_map(config)[0][0], head)  # a missing one is reported later
         if head.shape != embedding.shape or not np.array_equal(head, embedding):
             raise ValueError(
-                "with tie_word_embeddings true the file must hold no lm_head.weight that differs from the embedding, got "
-                f"one of shape {head.shape}. Set tie_word_embeddings to false in config.json to use it, or remove the "
-                "tensor."
+                f"tie_word_embeddings is true, but the model has an lm_head.weight of shape {head.shape} that differs from "
+                "the embedding. Set tie_word_embeddings to false in config.json to use it, or remove the tensor."
             )
         del tensors["lm_head.weight"]
 
@@ -215,14 +214,15 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
             array = tensors.pop(name.format(layer), None)
             if array is None:
                 raise ValueError(
-                    f"the model lacks the tensor {name.format(layer)}, which config.json calls for."
+                    f"the model lacks the tensor {name.format(layer)}, which config.json calls for. Download or save the "
+                    "model again."
                 )
             array = array.T if transposed else array
             if array.shape != wanted:
                 stored, expected = (array.shape[::-1], wanted[::-1]) if transposed else (array.shape, wanted)
                 raise ValueError(
-                    f"{name.format(layer)} must have shape {expected} by config.json, got {stored}. "
-                    "Config and tensors are of different models."
+                    f"{name.format(layer)} has shape {stored}, but config.json calls for {expected}. Take the config and "
+                    "the tensors from the same model."
                 )
             layers.append(array.astype(np.float32))
         stacked = np.stack(layers) if per_layer else layers[0]
@@ -234,7 +234,7 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
             node[last] = jnp.asarray(piece)
     if tensors:
         raise ValueError(
-            f"the file must hold only tensors of a {config.family} decoder with {config.n_layers} layers, got also "
-            f"{sorted(tensors)[:4]}. The model has parts that this package does not implement."
+            f"the model has the tensors {sorted(tensors)[:4]}, which a {config.family} decoder with {config.n_layers} "
+            "layers does not. Check that config.json belongs to it; if so, this architecture is not supported."
         )
     return params

@@ -138,8 +138,8 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
         return dataclasses.replace(config, sliding_window=settings.get("sliding_window", _window_from_hf(hf)))
     if (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
         raise ValueError(
-            f"a Llama's config.json must have no sliding_window below max_position_embeddings, got {window}, which "
-            "transformers ignores for a Llama. Set model_type to 'mistral' to use the window, or remove it."
+            f"config.json has a sliding_window of {window}, which transformers ignores for a Llama. Set model_type to "
+            "'mistral' to use the window, or remove it."
         )
     return config
 
@@ -186,7 +186,7 @@ def _map_hf_fields(hf: dict[str, Any], keys: dict[str, str], defaults: dict[str,
     missing = [key for key in keys if key not in hf and key not in defaults]
     if missing:
         raise ValueError(
-            f"config.json of a {hf['model_type']} model must have {missing}, got none. The file is incomplete."
+            f"config.json of this {hf['model_type']} model lacks {missing}. Add them, or download the file again."
         )
     return {field: hf.get(key, defaults.get(key)) for key, field in keys.items()}
 
@@ -207,8 +207,8 @@ def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
     thetas += [hf["rope_theta"]] if hf.get("rope_theta") is not None else []
     if any(d != scalings[0] for d in scalings) or any(t != thetas[0] for t in thetas):
         raise ValueError(
-            f"config.json must give one rotary setting, got rope_theta {thetas} and scalings {scalings}. "
-            "Remove the wrong one."
+            f"config.json has conflicting rotary settings: rope_theta {thetas} and scalings {scalings}. Remove the wrong "
+            "one."
         )
     theta = float(thetas[0]) if thetas else 10000.0
     scaling = scalings[0] if scalings else {}

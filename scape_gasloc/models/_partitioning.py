@@ -63,8 +63,8 @@ class Partitioning:
         mesh_axes = [self.mesh_axis(axis) for axis in logical]
         if mesh_axes[0] is not None and mesh_axes[0] == mesh_axes[1]:
             raise ValueError(
-                f"{logical[0]} and {logical[1]} must go to different axes of the mesh, got {mesh_axes[0]!r} for both in "
-                f"{path!r}. Use another one, or None, for one of them."
+                f"{logical[0]} and {logical[1]} of {path!r} are both sharded over the mesh axis {mesh_axes[0]!r}. Map one "
+                "of them to another axis, or to None."
             )
         sizes, entries = dict(self.sizes), list[Any](mesh_axes)
         if "vocab" in logical:
@@ -78,8 +78,8 @@ class Partitioning:
             shards = math.prod(sizes[axis] for axis in ((entry,) if isinstance(entry, str) else entry or ()))
             if n % shards:
                 raise ValueError(
-                    f"{name} must be divisible by the devices along {entry!r}, {shards}, got {n} in {path!r}. Use a mesh "
-                    "that divides it."
+                    f"{name} of {path!r} has size {n}, which is not divisible by the {shards} devices along {entry!r}. Use "
+                    "a mesh that divides it."
                 )
         return PartitionSpec(*[None] * (len(shape) - 2), *entries)
 

@@ -68,7 +68,9 @@ def ppermute(
             f"in one phase a worker sends at most once and receives at most once, got {table.tolist()}. Use several phases."
         )
     if (source == destination).any():
-        raise ValueError(f"a message must go to another worker, got {table.tolist()}. Leave that pair out.")
+        raise ValueError(
+            f"a pair in {table.tolist()} has the same worker as sender and receiver. Leave that pair out."
+        )
     return links.phase(ready, source, destination, message_bytes)
 
 

@@ -59,8 +59,8 @@ class BinFile:
             return ids
         if (wrong := np.flatnonzero(~(np.abs(ids) < 2**31) | (ids != np.floor(ids)))).size:
             raise ValueError(
-                f"{self.path} must hold token ids, got the number {ids[wrong[0]]} at position {start + wrong[0]:,}. Name "
-                "the files of a text."
+                f"{self.path} has the number {ids[wrong[0]]} at position {start + wrong[0]:,}, which is not a token id. "
+                "Choose only token files by --files."
             )
         return ids.astype(np.int64)
 

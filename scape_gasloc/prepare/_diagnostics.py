@@ -107,12 +107,11 @@ def data_error(
     total, faults, left_out = sum(documents.values()), _count_faults(notes), told(notes.as_json())
     if total == 0:
         return ValueError(
-            f"{settings.source} must have at least one document with text, got none{left_out and ': ' + left_out}. "
-            f"{_advice(settings, source, notes)}"
+            f"{settings.source} has no document with text{left_out and ': ' + left_out}. {_advice(settings, source, notes)}"
         )
     if faults > total:
         return ValueError(
-            f"most of {settings.source} must be text that can be read, got {total} documents and left out {faults}: "
+            f"most of {settings.source} cannot be read as text: {total} documents were kept and {faults} left out: "
             f"{left_out}. {_advice(settings, source, notes)}"
         )
     if all(documents.values()):

@@ -58,8 +58,8 @@ def previous_request(out: pathlib.Path) -> dict[str, Any] | None:
     files = [name for name in _DATA_FILES if (out / name).exists()]
     if files:
         raise ValueError(
-            f"{out} must not hold token files of unknown origin, got {', '.join(files)} without a {MANIFEST}. Use "
-            "another --out, or --restart to delete them."
+            f"{out} already has {', '.join(files)}, but no {MANIFEST} that says how they were made. Use another --out, or "
+            "--restart to delete them."
         )
     return None
 
@@ -75,8 +75,8 @@ def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -
                 changed.append(f"{name} was {was}, is {is_}")
     if changed:
         raise ValueError(
-            f"{out} must be empty or of the same text and settings, got those of another call: {'; '.join(changed)}. "
-            "Use another --out, or --restart to delete its data."
+            f"{out} already has data from another text or other settings: {'; '.join(changed)}. Use another --out, or "
+            "--restart to delete its data."
         )
 
 

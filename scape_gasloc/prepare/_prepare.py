@@ -210,7 +210,7 @@ def _train_tokenizer(
     size = settings.tokenizer.removeprefix("train:")
     if not size.isdecimal():
         raise ValueError(
-            f"a trained tokenizer must have a number of ids, got {settings.tokenizer!r}. Use train:32000."
+            f"--tokenizer {settings.tokenizer!r} does not give the size of the vocabulary to train. Use train:32000."
         )
     encoder = Encoder(ByteTokenizer(), *settings.for_encoder)
 

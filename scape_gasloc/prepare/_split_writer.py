@@ -25,8 +25,8 @@ class _Appender:
         if payload_bytes and size < header_bytes + payload_bytes:
             self._file.close()
             raise ValueError(
-                f"{path} must have the {header_bytes + payload_bytes} bytes written before, got {size}. Start again with "
-                "--restart."
+                f"{path} has {size} bytes, but {header_bytes + payload_bytes} were written to it before the interruption. "
+                "Start again with --restart."
             )
         self._file.truncate(header_bytes + payload_bytes)
         self._file.seek(header_bytes)

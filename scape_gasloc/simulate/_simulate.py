@@ -194,7 +194,7 @@ def compare(
         missing = [key for key in _CELL if key not in cell]
         if missing:
             raise ValueError(
-                f"a cell must hold {', '.join(_CELL)}, lacks {', '.join(missing)}: {dict(cell)}."
+                f"the measurement {dict(cell)} lacks {', '.join(missing)}. Give each one the keys {', '.join(_CELL)}."
             )
         for key in _CELL[1:]:
             if isinstance(cell[key], bool) or not isinstance(cell[key], numbers.Real):
@@ -210,8 +210,8 @@ def compare(
         steps = round(ratio)
         if steps < 1 or abs(ratio / steps - 1) > 0.1:
             raise ValueError(
-                f"{method.name} sends {sent:,} bytes an exchange, which must be a whole number of the cell's "
-                f"bytes_per_step, got {measured_bytes:,.0f}. Give the parameters and workers that were measured."
+                f"{method.name} sends {sent:,} bytes per exchange, which is not a multiple of the measured bytes_per_step, "
+                f"{measured_bytes:,.0f}. Give the parameters and workers that were measured."
             )
         link = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
         timed = _with_timings(cell, machine)

@@ -45,8 +45,8 @@ def check_column(schema: Any, column: str, source: str) -> str:
         # Strings in chosen are mere answers.
         likely = [*filter(_chats.may_hold_documents, [*chats, *(x for x in texts if x != "chosen")]), "NAME"]
         raise ValueError(
-            f"the text must be in a column of strings, got no such column {column!r} in {source}, which has "
-            f"{', '.join(schema.names)}. {_chats.ADVICE.format(likely[0])}"
+            f"{source} has no column of strings named {column!r}. Its columns are {', '.join(schema.names)}. "
+            f"{_chats.ADVICE.format(likely[0])}"
         )
     return name
 

@@ -86,8 +86,7 @@ def cells(file: TextIO, name: str, table: Table, limit: int) -> Iterator[tuple[i
     for number, (lines, _, row, problem) in enumerate(read_rows(file, table.dialect, limit + ROW_SLACK)):
         if problem == "open":
             raise Unreadable(
-                f"each quote that opens a cell must be closed, got one in line {lines[0]} of {name} that is not. Close "
-                "it there."
+                f"a quote that opens a cell in line {lines[0]} of {name} is never closed. Close it there."
             )
         if problem == "broken":  # A quote that is not closed takes the next rows with it.
             yield from ((line, None) for line in lines)

@@ -194,9 +194,7 @@ def check_text(path: pathlib.Path) -> None:
     with catch_corruption(), _raw_files.open_decompressed(path) as (file, _):
         kind = _raw_files.binary_format(file.read(512))
         if kind:
-            raise Unreadable(
-                f"a source must be text, got {path}, which is {kind}. Save what is in it as text or CSV."
-            )
+            raise Unreadable(f"{path} is {kind}, not text. Save what is in it as text or CSV.")
 
 
 def is_text_name(name: str) -> bool:

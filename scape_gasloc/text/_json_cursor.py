@@ -135,6 +135,4 @@ class Cursor:
 
     def _syntax_error(self, problem: str, at: int | None = None) -> Unreadable:
         line = self._passed_lines + self._text.count("\n", 0, self._at if at is None else at) + 1
-        return Unreadable(
-            f"{self.name} must be valid JSON, which it is not in line {line}: {problem}. Repair it there."
-        )
+        return Unreadable(f"{self.name} is not valid JSON in line {line}: {problem}. Repair it there.")

@@ -238,9 +238,8 @@ def _unknown_encoding_message(name: str, line: int, data: bytes) -> str:
             readings[reading] = encoding
     choices = (f"\n  --encoding {codec}: {shown.decode(codec, 'replace')}" for codec in readings.values())
     return (
-        f"text must be in UTF-8, UTF-16 or UTF-32, got other bytes in line {line} of {name}. Add the encoding in which this "
-        "reads right, or another one (--encoding utf-8 replaces what it cannot read):"
-        f"{''.join(itertools.islice(choices, _SHOWN_READINGS))}"
+        f"line {line} of {name} is not in UTF-8, UTF-16 or UTF-32. Add the --encoding that shows it correctly below, or "
+        f"another one (--encoding utf-8 replaces what it cannot read):{''.join(itertools.islice(choices, _SHOWN_READINGS))}"
     )
 
 

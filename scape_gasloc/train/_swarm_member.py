@@ -76,6 +76,7 @@ class MemberRounds(Rounds):
         return min(super().steps_ahead(step), length - step % length)
 
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
+        """Reads from this member's slot of the data at the current step, which jumps when the member catches up."""
         position = first_batch(self._swarm.slot, loader.batches_per_epoch) + self._step
         if loader.step != position:
             loader.set_state(loader.get_state() | {"step": position})

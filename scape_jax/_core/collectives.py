@@ -45,8 +45,8 @@ def check_local(updates: Grads, axis_name: AxisName) -> None:
     for leaf in jax.tree.leaves(updates):
         if not axes & jax.typeof(leaf).manual_axis_type.varying:
             raise ValueError(
-                f"gradients must be local to each worker, got gradients already summed over {axis_name!r} (shard_map with "
-                "check_vma=True does that for replicated parameters). Take them with respect to "
+                f"the gradients are already summed over {axis_name!r}, but the optimizer needs each worker's local ones. "
+                "shard_map with check_vma=True sums those of replicated parameters. Take them with respect to "
                 f"jax.lax.pcast(params, {axis_name!r}, to='varying'), or use check_vma=False."
             )
 

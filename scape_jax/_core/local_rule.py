@@ -60,7 +60,8 @@ def make_local_rule(
             is_valid = ok
         if differs := describe_mismatch((steps, new), (updates, local)):
             raise ValueError(
-                f"step must return a tree like the gradients, and the fields {names} as it got them: {differs}."
+                f"the method's step returned other structures or shapes than it got: {differs}. Return a tree like the "
+                f"gradients, and keep the types of the fields {names}."
             )
         write = depend_on(steps, is_valid)
         new = jax.tree.map(

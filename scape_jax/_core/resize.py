@@ -85,15 +85,15 @@ def _check_global(node: PyTree) -> None:
     """Raises ValueError unless `node` is a step's global state, with a leading worker axis on its per-worker fields."""
     if np.ndim(node.stats.skipped if is_communicating_state(node) else node.count):
         raise ValueError(
-            f"opt_state must be that of a step, got a {type(node).__name__} from inside a round, with an axis of its "
-            "workers before all others. gasloc_jax.Round.resize converts the state of a round."
+            f"this {type(node).__name__} comes from inside a round, which resize_workers cannot convert. Pass the round's "
+            "whole state to gasloc_jax.Round.resize."
         )
     per_worker = named_leaves({name: getattr(node, name) for name in node.per_worker})
     counts = {name: x.shape[0] if np.ndim(x) else 0 for name, x in per_worker}
     if 0 in counts.values() or len(set(counts.values())) > 1:
         raise ValueError(
-            f"opt_state must be that of all workers, got a {type(node).__name__} whose {next(iter(counts))!r} has no axis "
-            "of workers. Pass the state as init of make_train_step made it, not one worker's shard."
+            f"the field {next(iter(counts))!r} of this {type(node).__name__} has no axis of workers. Pass the state as "
+            "init of make_train_step made it, not one worker's shard."
         )
 
 

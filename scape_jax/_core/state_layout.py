@@ -49,19 +49,20 @@ class StateLayout:
         """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""
         if tree_signature(state) == self._signature:
             return
-        rule = f"opt_state must be this step's own, for its optimizer, its model and its {self._num_workers} workers"
+        rule = f"opt_state does not fit this step of {self._num_workers} workers"
         if isinstance(state, OverlapState):
             raise ValueError(
-                f"{rule}, got that of a step with overlap=True. Call that step's flush, and then pass opt_state.optimizer."
+                f"{rule}. It belongs to a step with overlap=True. Call that step's flush, and then pass "
+                "opt_state.optimizer."
             )
         if _is_round_state(state):
             raise ValueError(
-                f"{rule}, got the state of a round, a {type(state).__name__}. Give that to the round that made it; its "
-                "mean_params(state) are parameters for init."
+                f"{rule}. It is the state of a round, a {type(state).__name__}. Give it to the round that made it, or pass "
+                "that round's mean_params(state) to this step's init."
             )
         differs = describe_mismatch(state, self.like)
         if jax.tree.structure(state) != jax.tree.structure(self.like):
-            raise ValueError(f"{rule}, got one of another optimizer or model: {differs}. {_ADVICE}")
+            raise ValueError(f"{rule}. It belongs to another optimizer or model: {differs}. {_ADVICE}")
         pairs = zip(jax.tree.leaves(state), jax.tree.leaves(self.like), strict=True)
         shapes = [(np.shape(x), y.shape) for x, y in pairs]
         per_worker_shapes = [
@@ -69,21 +70,21 @@ class StateLayout:
         ]
         if all(len(actual) == len(expected) + 1 for actual, expected in shapes):
             raise ValueError(
-                f"{rule}, got one from inside a round, with an axis of its workers before all others: {differs}. "
-                "Give the whole state to the round that made it."
+                f"{rule}. It comes from inside a round, and has an extra leading axis: {differs}. Give the whole state to "
+                "the round that made it."
             )
         if per_worker_shapes and all(actual == expected[1:] for actual, expected in per_worker_shapes):
             raise ValueError(
-                f"{rule}, got one worker's shard, without the axis of workers: {differs}. Inside shard_map each worker's "
+                f"{rule}. It is one worker's shard, without the axis of workers: {differs}. Inside shard_map each worker's "
                 "shard keeps that axis, with size 1."
             )
         counts = {actual[0] if actual else 0 for actual, _ in per_worker_shapes}
         if len(counts) == 1 and (count := counts.pop()) != self._num_workers:
             raise ValueError(
-                f"{rule}, got one of {count} workers: {differs}. scape_jax.resize_workers(opt_state, {self._num_workers}) "
-                "converts it without losing its residuals."
+                f"{rule}. It was made for {count} workers: {differs}. scape_jax.resize_workers(opt_state, "
+                f"{self._num_workers}) converts it without losing its residuals."
             )
-        raise ValueError(f"{rule}, got one of another model or of other settings: {differs}. {_ADVICE}")
+        raise ValueError(f"{rule}. It belongs to another model or other settings: {differs}. {_ADVICE}")
 
 
 def fill_missing_memory(state: OptState, like: PyTree) -> OptState:
@@ -142,7 +143,7 @@ def check_local_state(state: OptState, init: Callable[[Any], Any], updates: Grad
     like = jax.eval_shape(init, updates)
     if tree_signature(state) != tree_signature(like):
         raise ValueError(
-            "an optimizer's state must be this worker's shard of the state for this model and this number of workers, got "
-            f"another one: {describe_mismatch(state, like)}. Shard it by scape_jax.state_specs(opt_state), and "
-            "convert a state of another number of workers by scape_jax.resize_workers."
+            "the optimizer's state is not one worker's shard for this model and this number of workers: "
+            f"{describe_mismatch(state, like)}. Shard it by scape_jax.state_specs(opt_state), and convert a state of "
+            "another number of workers by scape_jax.resize_workers."
         )

@@ -93,7 +93,8 @@ class LossCall:
             )
         if not self.loss.has_aux and isinstance(result, tuple):
             raise TypeError(
-                "loss_fn must return the loss alone, got a tuple. With has_aux=True it returns (loss, auxiliary values)."
+                "loss_fn returned a tuple instead of the loss alone. If that is (loss, auxiliary values), pass "
+                "has_aux=True."
             )
         loss, aux = result if self.loss.has_aux else (result, None)
         if not arrays.state:
@@ -132,8 +133,8 @@ class LossCall:
                 continue
             return weight_fn(*(given[p] for p in places))
         raise TypeError(
-            f"batch_weight must take the arguments of the loss function that hold the batch, {self.batch_places}, or "
-            f"any of them under the names that they have there, got a function of {signature}."
+            f"batch_weight has the signature {signature}, which does not fit the batch arguments of the loss function, "
+            f"{self.batch_places}. Let it take all of them in order, or some of them by the same names."
         )
 
     def _in_leaf_order(self, arrays: Arrays) -> list[Any]:
@@ -162,15 +163,15 @@ def _trainable_indices(model: Model, indices: Any, values: list[Any], wrt: Filte
     treedef = jax.tree.structure(model, is_leaf=is_nnx_object)
     if len(objects) < treedef.num_leaves:
         raise ValueError(
-            "what is differentiated must be modules, or arrays without a filter, got arrays beside a module or a filter. "
-            "Make the arrays nnx.Params."
+            "the differentiated arguments mix plain arrays with a module or a filter. Make the arrays nnx.Params."
         )
     states = treedef.flatten_up_to(indices)
     trained = [nnx().filter_state(state, nnx().Param if wrt is None else wrt) for state in states]
     if not jax.tree.leaves(trained):
         found = sorted({type(x).__name__ for state in states for _, x in nnx().to_flat_state(state)})
         raise ValueError(
-            f"argnums must select parameters of the model, got {wrt!r}, which selects none. It has {', '.join(found)}."
+            f"the filter {wrt!r} in argnums selects no parameters of the model. Select among its variable types: "
+            f"{', '.join(found)}."
         )
     return treedef.unflatten(trained)
 
@@ -199,8 +200,9 @@ def _find_batch_axes(
         axes = {i: range(values[i].ndim)[given[i] if values[i].ndim > 1 else 0] for i in found}
     except (ValueError, TypeError, IndexError) as error:
         raise ValueError(
-            "batch_axis must be an axis of the batch's arrays, or a tree of such that is like the batch (a tuple, if "
-            f"several arguments hold it), got {loss.batch_axis!r} for {jax.tree.map(lambda i: values[i].shape, batch)}."
+            f"batch_axis={loss.batch_axis!r} does not fit a batch of the shapes "
+            f"{jax.tree.map(lambda i: values[i].shape, batch)}. Give one axis that all its arrays have, or a tree of axes "
+            "like the batch, which is a tuple if several arguments hold it."
         ) from error
     rows = {i: values[i].shape[axis] for i, axis in axes.items()}
     # Keys belong to the batch only if there is one for each row.
@@ -208,8 +210,8 @@ def _find_batch_axes(
     rows = {i: n for i, n in rows.items() if n in counts}
     if not rows:
         raise ValueError(
-            "the batch must be an argument of the loss function, so that each worker gets its own rows, got no array "
-            "beside the parameters. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
+            "the loss function has no array argument beside the parameters, so there is no batch to divide among the "
+            "workers. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
         )
     if len(counts) > 1:
         first = next(iter(rows))

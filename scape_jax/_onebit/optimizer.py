@@ -95,12 +95,12 @@ def scale_by_onebit(
     check_static_number("revision", revision)
     if revision not in (1, 2):
         raise ValueError(
-            f"revision must be 1 or 2, got {revision!r}. Leave it out unless the first release began the run."
+            f"revision must be 1 or 2, got {revision!r}. Leave it out, unless you resume a run from the first release."
         )
     check_integer("linger", linger, 0, "0 disables it; 3 suits density 0.25.")
     if linger and revision == 1:
         raise ValueError(
-            "linger needs revision 2, got 1, in which all parameters move. Leave one of the two out."
+            "linger does not work with revision=1, which updates all parameters in every step. Leave one of the two out."
         )
     check_implementation(implementation, row, revision)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)

@@ -172,15 +172,15 @@ class ShardMapDispatcher:
             return False
         if None in found:
             raise ValueError(
-                "all gradients must come from scape_jax.value_and_grad, got some that do not. Give the others to another "
-                "optimizer, by optax.partition."
+                "only some of the gradients come from scape_jax.value_and_grad. Give the others to another optimizer, by "
+                "optax.partition."
             )
         if found != {self.workers}:
             axes = (found - {self.workers}).pop()
             assert axes
             raise ValueError(
-                f"the optimizer must have the axis_name of scape_jax.value_and_grad, got {self.axis_name!r}. Build it with "
-                f"axis_name={axes[0] if len(axes) == 1 else axes!r}."
+                f"the optimizer's axis_name is {self.axis_name!r}, which differs from that of scape_jax.value_and_grad. "
+                f"Build it with axis_name={axes[0] if len(axes) == 1 else axes!r}."
             )
         return True
 

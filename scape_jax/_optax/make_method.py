@@ -93,7 +93,8 @@ def make_method(
         )
     if learning_rate is None and has_weight_decay(weight_decay):
         raise ValueError(
-            f"weight_decay needs a learning_rate, got {weight_decay} without one. Leave it to the optimizer."
+            f"weight_decay={weight_decay} needs a learning_rate. Give one, or apply the decay in a later transformation of "
+            "the chain."
         )
 
     def wire(params: Params, *, num_workers: int, step: int | None = None) -> WireBytes:

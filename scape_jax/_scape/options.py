@@ -110,12 +110,15 @@ class ScapeOptions(Exchange):
             )
         if self.rule == "replay_adam" and self.bias_correction != "both":
             raise ValueError(
-                f"bias_correction is 'both' in Adam, got {self.bias_correction!r} with rule='replay_adam'. Leave it out."
+                "rule='replay_adam' always corrects both moments, so it excludes "
+                f"bias_correction={self.bias_correction!r}. Leave it out."
             )
         if self.sharded:
             check.check_payload_dtype(self.copy_dtype, "sharded")
         elif self.working_dtype is not None:
-            raise ValueError(f"working_dtype goes with sharded=True, got {self.working_dtype}. Leave it out.")
+            raise ValueError(
+                f"working_dtype {self.working_dtype} has no effect without sharded=True. Leave it out."
+            )
         if self.implementation in ("pallas", "triton"):
             if reason := self.no_kernel():
                 raise NotImplementedError(

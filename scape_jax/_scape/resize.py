@@ -41,8 +41,9 @@ def resize_scape_state(
             return shards
         if block_size is None:
             raise ValueError(
-                f"the workers must be as many as before, {shards.shape[0]}, with block_size='leaf', got {num_workers}: rows "
-                "depend on their number. Continue with as many, or start from the parameters alone."
+                f"a state with block_size='leaf' cannot be resized from {shards.shape[0]} to {num_workers} workers, since "
+                "its rows depend on their number. Keep the number of workers, or start a new optimizer state from the "
+                "parameters."
             )
         owned_rows = math.ceil(math.ceil(size / block_size) / num_workers)
         return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)

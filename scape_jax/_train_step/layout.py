@@ -147,9 +147,9 @@ class StepLayout:
         )
         if not communicating_states(state.like):
             raise ValueError(
-                "tx must exchange gradients between workers, got a transformation that does not. Use scape_jax.scape "
-                "or another of its optimizers, or chain scape_jax.all_reduce_gradients(axis_name) before it. For local "
-                "steps and gossip use gasloc_jax.make_round or gasloc_jax.with_gossip."
+                "tx does not exchange gradients between workers. Use scape_jax.scape or another of its optimizers, or "
+                "chain scape_jax.all_reduce_gradients(axis_name) before it. For local steps and gossip use "
+                "gasloc_jax.make_round or gasloc_jax.with_gossip."
             )
         check_wrappers(state.like, self.workers, self.axis_name)
         return state

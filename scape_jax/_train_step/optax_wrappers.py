@@ -140,8 +140,8 @@ def recover_optimizer(
                     )
         elif replica is not None:
             raise ValueError(
-                "with param_specs every wrapper around the optimizer must pass on the extra arguments of update, as "
-                "optax.chain and optax.partition do, got one that does not. Leave it out."
+                "a wrapper around the optimizer drops the extra arguments of update, which param_specs needs. Leave it "
+                "out; optax.chain and optax.partition pass them on."
             )
 
     trace(inspect_calls)

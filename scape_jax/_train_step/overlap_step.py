@@ -99,8 +99,8 @@ class OverlappedStep(TrainStep):
         layout, optimizer = super()._validate_against_layout(params, opt_state.optimizer)
         if tree_signature(opt_state.gradients) != tree_signature(self._like.gradients):
             raise ValueError(
-                f"opt_state must have the gradients of {self.num_workers} workers, got others: "
-                f"{describe_mismatch(opt_state, self._like)}. scape_jax.resize_workers converts it."
+                f"the pending gradients in opt_state do not fit this step of {self.num_workers} workers: "
+                f"{describe_mismatch(opt_state, self._like)}. Convert the state by scape_jax.resize_workers."
             )
         return layout, opt_state._replace(optimizer=optimizer)
 

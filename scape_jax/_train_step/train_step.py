@@ -339,7 +339,7 @@ class TrainStep:
         layout = self._layout or self._layout_for(params)
         if not layout.matches_params(params):
             raise ValueError(
-                "params must be of the model that this step began with, got those of another: "
+                "params belong to another model than the one that this step was initialized with: "
                 f"{describe_mismatch(params, layout.params_like)}. Make a step for each model."
             )
         return layout, layout.state.migrate_and_check(opt_state)

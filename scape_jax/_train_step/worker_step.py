@@ -208,7 +208,7 @@ def changes_if(ok: jax.Array, changes: Changes, rest: PyTree) -> Changes:
 def join_metrics(aux: dict[str, jax.Array], metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
     if taken := sorted(aux.keys() & {*metrics, "wire_bytes"}):
         raise ValueError(
-            f"auxiliary values must not have the names of the step's own metrics, got {taken[0]!r}. Give it another name."
+            f"the auxiliary value {taken[0]!r} has the name of one of the step's own metrics. Give it another name."
         )
     return aux | metrics
 

@@ -254,7 +254,7 @@ def disturbed(settings: Settings, folder: pathlib.Path, console: Console) -> tup
     with Group(folder, arguments, settings.processes, environment) as group:
         codes = group.codes(settings.start_secs + steps)
         if codes != [0] * settings.processes:
-            raise RuntimeError(f"the run must end with 0, got {codes}:\n{group.told(0)[-3000:]}")
+            raise RuntimeError(f"the run failed with the exit codes {codes}:\n{group.told(0)[-3000:]}")
         check_resumed_step(faults, group)
     return faults, steps
 
@@ -265,7 +265,9 @@ def undisturbed(settings: Settings, folder: pathlib.Path, steps: int) -> dict[in
     with Group(folder, arguments, settings.processes, environment_of(settings)) as group:
         codes = group.codes(settings.start_secs + steps)
         if codes != [0] * settings.processes:
-            raise RuntimeError(f"the undisturbed run must end with 0, got {codes}:\n{group.told(0)[-3000:]}")
+            raise RuntimeError(
+                f"the undisturbed run failed with the exit codes {codes}:\n{group.told(0)[-3000:]}"
+            )
     return losses(folder / "run")
 
 

@@ -88,7 +88,9 @@ class Friends:
             failed = [name for name, process in self._members.items() if process.poll()]
             if failed or time.monotonic() > until:
                 name = (failed or list(self._members))[0]
-                raise RuntimeError(f"{name} must train to the end, and printed:\n{self.told(name)[-3000:]}")
+                raise RuntimeError(
+                    f"{name} did not train to the end, and printed:\n{self.told(name)[-3000:]}"
+                )
             time.sleep(0.2)
 
     def rows(self) -> list[Row]:

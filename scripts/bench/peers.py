@@ -262,7 +262,9 @@ def main(settings: Settings) -> dict[str, Any]:
     chosen = [(part, name) for part, name in names if any(word in name for word in settings.cases or [""])]
     idle = [word for word in settings.cases if all(word not in name for _, name in names)]
     if idle or not chosen:
-        raise SystemExit(f"cases must be parts of {[name for _, name in names]}, got {idle}.")
+        raise SystemExit(
+            f"--cases {idle} match no case. Give parts of these names: {[name for _, name in names]}."
+        )
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
     packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES.get(part, ())}]

@@ -299,7 +299,7 @@ def parsed(text: str) -> Rule:
     for pair in filter(None, text.split(",")):
         name, _, value = pair.partition("=")
         if name not in kinds:
-            raise SystemExit(f"a rule has the settings {', '.join(kinds)}; got {name}.")
+            raise SystemExit(f"there is no setting {name}. A rule has the settings {', '.join(kinds)}.")
         choices = get_args(kinds[name])
         kind = type(choices[0]) if choices else kinds[name]
         try:

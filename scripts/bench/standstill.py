@@ -138,7 +138,7 @@ def main(settings: Settings) -> bool:
     failed = 0
     with start(settings, "undisturbed") as group:
         if any(group.codes(settings.end_secs)):
-            raise ValueError(f"the undisturbed run must end with 0, got:\n{group.told(0)[-2000:]}")
+            raise ValueError(f"the undisturbed run failed:\n{group.told(0)[-2000:]}")
     with concurrent.futures.ThreadPoolExecutor(settings.at_once) as pool:
         runs = {pool.submit(strike, settings, phase): phase for phase in settings.phases}
         for run in concurrent.futures.as_completed(runs):

@@ -58,7 +58,7 @@ def peaks(work: pathlib.Path, members: int, rounds: int, *flags: str) -> list[in
             folder.mkdir(parents=True)
         for group in [stack.enter_context(Group(folder, tuple(words), 1)) for folder in folders]:
             if group.codes(300.0 + 30 * rounds) != [0]:
-                raise RuntimeError(f"a run must end with 0, and printed:\n{group.told(0)[-3000:]}")
+                raise RuntimeError(f"a run failed, and printed:\n{group.told(0)[-3000:]}")
     found = ([x["memory_bytes"] for x in metrics.read(folder / "run") if "loss" in x] for folder in folders)
     return max(found, key=max)
 

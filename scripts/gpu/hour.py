@@ -187,7 +187,7 @@ def earlier(path: Path, task: dict[str, Any]) -> dict[str, Any]:
     except (ValueError, KeyError, TypeError):
         other = ["it is no file of this command"]
     if other:
-        raise ValueError(f"{path} must hold results of this task, but {'; '.join(other)}. Use another --out.")
+        raise ValueError(f"{path} holds results of another task: {'; '.join(other)}. Use another --out.")
     return result
 
 

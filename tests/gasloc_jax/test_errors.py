@@ -69,12 +69,12 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "payload_dtype must be jnp.float32, jnp.bfloat16, jnp.int8, .. got dtype('float16'). Use one":
         lambda: gj.gasloc(payload_dtype="float16"),
     "payload_dtype must be jnp.float32, .. got 'fp8'. Use one": lambda: gj.gasloc(payload_dtype="fp8"),
-    "payload_block_size must be left out with a codec, got 64":
+    "payload_block_size 64 cannot change a codec":
         lambda: gj.diloco(payload_dtype=gj.make_payload("int4"), payload_block_size=64),
     "payload_block_size must be a whole number >= 1, got 0. Typical: 256.": lambda: gj.gasloc(payload_block_size=0),
-    "payload_dtype must not be int2 where workers send .. with random_pairs: .. gasloc_jax.diloco":
+    "payload_dtype int2 is too coarse .. with random_pairs: .. gasloc_jax.diloco":
         lambda: gj.gasloc(payload_dtype="int2"),
-    "payload_dtype must not be int2 where workers send .. with complete":
+    "payload_dtype int2 is too coarse .. with complete":
         lambda: gj.noloco(payload_dtype="int2", topology=gj.complete()),
     "axis_name must name an axis .. got 'worker', which is not bound here. .. gasloc_jax.make_round":
         lambda: gj.gasloc(axis_name="worker").init(make_params()),
@@ -156,9 +156,9 @@ def with_one(bad: float) -> dict[str, np.ndarray]:
 @rows({
     "fragments must be at most the layers, got 4 .. 3 layers of 'layers/bias'. Use fragments <= 3":
         lambda: round_of(fragments=4).init(make_params()),
-    "parameters must be finite at the start, got NaN or infinity in 'layers/kernel'. Check":
+    "'layers/kernel' contains NaN or infinity. Check":
         lambda: round_of().init(with_one(NAN)),
-    "parameters must be finite at the start, got NaN or infinity": lambda: round_of().init(with_one(-INF)),
+    "contains NaN or infinity": lambda: round_of().init(with_one(-INF)),
 })  # fmt: skip
 def test_invalid_parameters_are_refused(text, call):
     with raises(ValueError, text):
@@ -193,7 +193,7 @@ def test_workers_that_start_from_different_weights_are_refused():
 
 
 @rows({
-    "must be of the 4 workers of this round .. shape (8,) .. round.init(":
+    "must be of the this round has 4 workers .. shape (8,) .. round.init(":
         lambda: round_of(num_workers=8).abstract_state(make_params()),
     "of the optimizers and the model .. 'inner/0/count' is unexpected":
         lambda: round_of(inner=optax.adam(0.1)).abstract_state(make_params()),
@@ -219,7 +219,7 @@ def test_state_of_another_round_is_refused(text, call):
     ):
         with raises(ValueError, text):
             use()
-    if "4 workers of this round" not in text:  # to convert these is what resize is for
+    if "this round has 4 workers" not in text:  # to convert these is what resize is for
         with pytest.raises(ValueError):
             round.resize(other)
 
@@ -239,8 +239,8 @@ def test_halves_out_of_turn_are_refused(delay, first, second):
     batches = np.ones((2, 2), np.float32)
     halves = {"local": lambda s: round.local(s, batches, 2)[0], "exchange": round.exchange}
     state = round.init({"w": jnp.ones(2)})
-    turn = f"halves of this round are {first} and then {second}, got a state"
-    with raises(ValueError, turn + " before the first. Call them in turn"):
+    turn = f"halves of this round are {first} and then {second}, but this state is from"
+    with raises(ValueError, turn + " before the first. Call each once"):
         halves[second](state)
     state = halves[first](state)
     for call in (halves[first], lambda s: round(s, batches, 2)):
@@ -257,7 +257,7 @@ def test_halves_out_of_turn_are_refused(delay, first, second):
     "local_steps must be a whole number >= 1, got 1.5": lambda: run(1.5),
     "local_steps must be a whole number >= 1, got -2": lambda: run([1, 2, -2, 3]),
     "one for each of the 4 workers, got 3 numbers. Give each worker its own": lambda: run([1, 2, 3]),
-    "local_steps must be at most the 3 steps that batches hold, got 4. Give more": lambda: run([1, 2, 3, 4]),
+    "local_steps is 4, but the batches hold only 3 steps. Give more": lambda: run([1, 2, 3, 4]),
     "local_steps must be above the delay of 2 steps, got 2. Use a smaller": lambda: run([3, 3, 2, 3], delay=2),
     "local_steps must be 1 for this outer optimizer, got 2. For more use local_dadam":
         lambda: run(2, outer=gj.dadam(axis_name="worker")),

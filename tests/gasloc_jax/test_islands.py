@@ -171,7 +171,7 @@ def test_island_residuals_have_a_fragment_axis():
 def test_an_island_whose_devices_go_apart_is_refused():
     """AdamW on each device's own rows would leave four different models on one worker, silently."""
     round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02), island_size=2)
-    with pytest.raises(ValueError, match=r"combine the gradients of its island over axis 'data'.*scape"):
+    with pytest.raises(ValueError, match=r"average its gradients over the island's axis 'data'.*scape"):
         run(round, 2)
 
 
@@ -187,7 +187,7 @@ def test_a_local_step_that_waits_for_other_workers_is_refused():
 def test_an_outer_optimizer_that_does_not_exchange_is_refused():
     hidden = optax.chain(gj.gasloc(axis_name=None))
     round = make_round(hidden, 2, optax.sgd(0.1))
-    with pytest.raises(ValueError, match="must exchange over the workers' axis 'worker'"):
+    with pytest.raises(ValueError, match="does not exchange over the workers' axis 'worker'"):
         run(round, 2)
 
 

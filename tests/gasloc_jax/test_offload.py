@@ -52,5 +52,5 @@ def test_offloading_is_bit_exact_and_uses_host_memory(fragments):
 
 
 def test_a_delay_needs_the_outer_state_at_once():
-    with pytest.raises(ValueError, match="delay must be 0 with offload"):
+    with pytest.raises(ValueError, match="does not work with offload"):
         make_round(delay=1, offload=True)

@@ -134,7 +134,7 @@ def test_custom_gradients_work_with_model_state():
     )
     run_round = make_round(local_step, 1)
     state = run_round.init(Net(nnx.Rngs(0)))
-    with pytest.raises(ValueError, match="value_and_grad must be left out for a model with state"):
+    with pytest.raises(ValueError, match="value_and_grad does not work for a model with state"):
         run_round(state, batches_of(1), STEPS)
-    with pytest.raises(ValueError, match="value_and_grad must be left out with accumulate"):
+    with pytest.raises(ValueError, match="value_and_grad cannot be combined with accumulate"):
         gasloc_jax.make_local_step(loss_fn, optax.sgd(0.1), value_and_grad=lambda f: f, accumulate=2)

@@ -238,5 +238,5 @@ def test_reduce_on_plateau_sees_the_island_mean_loss():
     for shard in state.inner[1].best_value.addressable_shards:
         assert shard.data.tolist() == np.asarray(metrics["loss"])[shard.index].tolist()
     alone = round_of(None, optax.chain(optax.sgd(0.1), plateau), mesh)
-    with raises(ValueError, "must combine the gradients of its island"):
+    with raises(ValueError, "does not average its gradients"):
         alone(alone.init(W), batches, 1)

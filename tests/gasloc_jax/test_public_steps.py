@@ -80,7 +80,7 @@ def test_flax_mnist():
     script = Script(
         module.train_step, (model, optimizer, metrics), images, r"0/.*(kernel|bias|scale)", in_place
     )
-    with pytest.raises(TypeError, match="Put it before the batch"):
+    with pytest.raises(TypeError, match="Move that argument before the batch"):
         by_gossip(dataclasses.replace(script, batch=lambda i: (*images(i), nnx.Rngs(0))))
     script.step = lambda model, optimizer, metrics, rngs, batch: module.train_step(
         model, optimizer, metrics, batch, rngs

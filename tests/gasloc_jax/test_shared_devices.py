@@ -108,7 +108,7 @@ def test_a_hundred_workers_mix_by_the_matrix_of_the_round():
     ("inner", "island", "message"),
     [
         (scape_jax.adamw(0.1, axis_name="worker"), 1, "must not communicate over the workers' axis"),
-        (optax.adamw(0.1), 2, "must combine the gradients of its island"),
+        (optax.adamw(0.1), 2, "does not average its gradients"),
     ],
 )
 def test_what_a_cluster_refuses_is_refused(inner, island, message):

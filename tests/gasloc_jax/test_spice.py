@@ -144,7 +144,7 @@ def test_resizing_keeps_the_residual():
         (lambda: gj.gasloc(payload_density=0), r"payload_density must be in \(0, 1\], got 0"),
         (lambda: gj.gasloc(payload_density=float("nan")), "payload_density must be in"),
         (lambda: gj.gasloc(payload_density=0.1, payload_decay=1.5), "payload_decay must be"),
-        (lambda: spice(gj.complete(), payload_dtype="int4"), "the values are parameters"),
+        (lambda: spice(gj.complete(), payload_dtype="int4"), "too coarse for the parameters"),
         (lambda: gj.random_ring(peers=3), "peers must be even"),
         (lambda: gj.random_ring(peers=0), "random_pairs has one"),
     ],

@@ -347,7 +347,7 @@ def test_an_onlooker_gets_the_mean_model(member, address):
         assert [x.name for x in onlooker.members()] == ["a", "b"] and onlooker.about() == {"model": "toy"}
         serve = lambda: [(m.is_asked("params"), m.train()) for m in (a, b)]  # noqa: E731
         (mean, senders), _ = at_once(lambda: onlooker.mean_params(make_params()), serve)
-        with pytest.raises(ValueError, match=r"the swarm's model of 67 numbers .* got 3 numbers"):
+        with pytest.raises(ValueError, match=r"a model of 67 numbers .* has 3 numbers"):
             onlooker.mean_params({"w": jnp.ones(3)})
     assert len(senders) == len(a.swarm.members()) == 2
     assert_close(mean, jax.tree.map(lambda x, y: (x + y) / 2, a.params, b.params))

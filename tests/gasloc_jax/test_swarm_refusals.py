@@ -33,7 +33,7 @@ PASSWORD = "correct horse battery"
         ({"join": "example.invalid:7447"}, "join must be on loopback without a password"),
         ({"listen": "tcp/0.0.0.0:7447"}, "listen must be on loopback without a password"),
         ({"listen": "[::]:7447"}, "listen must be on loopback without a password"),
-        ({"join": "0.0.0.0:7447", "password": PASSWORD}, "join must name a member's machine"),
+        ({"join": "0.0.0.0:7447", "password": PASSWORD}, "a wildcard address"),
         ({"join": "127.0.0.1"}, "join must be HOST:PORT"),
         ({"join": "udp/127.0.0.1:7447"}, "join must be HOST:PORT"),
         ({"join": "127.0.0.1:7447#iface=eth0"}, "join must be HOST:PORT"),
@@ -56,11 +56,11 @@ def test_invalid_settings_are_refused(settings, message):
 @pytest.mark.parametrize(
     "outer, options, message",
     [
-        (gj.noloco(), {}, "outer must be gasloc, diloco"),
-        (gj.local_dadam(), {}, "outer must be gasloc, diloco"),
-        (optax.chain(gj.gasloc()), {}, "one that optax wraps"),
-        (gj.diloco(payload_dtype="int1"), {}, "payload_dtype must not be int1 in a swarm"),
-        (gj.gasloc(topology=gj.mixing_matrix([[1.0]])), {}, "any number of members"),
+        (gj.noloco(), {}, "supports only gasloc, diloco"),
+        (gj.local_dadam(), {}, "supports only gasloc, diloco"),
+        (optax.chain(gj.gasloc()), {}, "without an optax wrapper"),
+        (gj.diloco(payload_dtype="int1"), {}, "payload_dtype int1 does not work in a swarm"),
+        (gj.gasloc(topology=gj.mixing_matrix([[1.0]])), {}, "has a fixed size"),
         (gj.gasloc(), {"delay": 1}, "delay must be 0 in a swarm"),
     ],
 )
@@ -73,7 +73,7 @@ def test_round_after_leaving_the_swarm_is_refused(member):
     a = member().start()
     assert a.swarm.status.addresses[0].startswith("tcp/127.0.0.1:")
     a.swarm.close()
-    with pytest.raises(ValueError, match="must have joined"):
+    with pytest.raises(ValueError, match="has not joined"):
         a.round(a.state, make_batches(1, H), H)
 
 

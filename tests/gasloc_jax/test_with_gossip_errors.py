@@ -50,23 +50,23 @@ def started():
 @rows({
     "local_steps must be a whole number >= 1, got 0. It is the number of calls": lambda: gj.with_gossip(add, MEAN, 0),
     "local_steps must be 1 for this outer optimizer, got 2": lambda: gj.with_gossip(add, gj.dadam(axis_name="data"), 2),
-    "outer must exchange over the workers' axis, got an optimizer without an axis_name. Write":
+    "has no axis_name, so it would exchange nothing. Write":
         lambda: wrapped(outer=gj.gasloc()).init(W),
-    "without an axis_name": lambda: wrapped(outer=optax.chain(gj.gasloc())).init(W),
+    "has no axis_name": lambda: wrapped(outer=optax.chain(gj.gasloc())).init(W),
     "must name axes of the mesh, got 'worker'; the mesh has ('data',)":
         lambda: wrapped(outer=gj.gasloc(axis_name="worker")).init(W),
     "no state yet. Call state = step.init(state) first": lambda: wrapped()(W, X),
-    "first 1 argument(s) must be what step.init or the last call returned": lambda: started()[0](W, X),
-    "init must get the state of one worker, got that of all": lambda: wrapped().init(started()[1]),
+    "first 1 argument(s) are not what step.init or the last call returned": lambda: started()[0](W, X),
+    "already holds all workers": lambda: wrapped().init(started()[1]),
     "mean must get a state of the 2 workers, got shape (3,) in argument '0/w'": lambda: started()[0].mean({"w": np.ones(3)}),
     "got another one: '0' has shape (2,) and not (2, 2)": lambda: started()[0](started()[1]._replace(inner=W), X),
-    "got another one: it lacks '0'": lambda: started()[0](started()[1]._replace(inner={"v": W}), X),
+    "began with: it lacks '0'": lambda: started()[0](started()[1]._replace(inner={"v": W}), X),
     "divisible by the 2 devices along ('data',), got 3 in argument '1'": lambda: started()[0](started()[1], X[:3]),
     "must be called outside of jit and scan": lambda: jax.jit(started()[0])(started()[1], X),
     "wrt must name the part .. got 'weights'; it has ['w']": lambda: wrapped(wrt="weights").init({"w": W}),
-    "must hold floating-point parameters, got a dict without any": lambda: wrapped().init({"count": 0}),
-    "must be finite at the start": lambda: wrapped().init(W + np.nan),
-    "inner one alone, got one with an outer optimizer of gasloc_jax in it. Take that out":
+    "a dict, has no floating-point parameters": lambda: wrapped().init({"count": 0}),
+    "contains NaN or infinity": lambda: wrapped().init(W + np.nan),
+    "contains an outer optimizer of gasloc_jax. Take that out":
         lambda: wrapped().init(W, optax.chain(optax.sgd(0.1), gj.gasloc()).init(W)),
 })  # fmt: skip
 def test_invalid_values_are_refused(text, call):
@@ -77,9 +77,9 @@ def test_invalid_values_are_refused(text, call):
 @rows({
     "step must be your training step, .. got a GradientTransformationExtraArgs": lambda: wrapped(optax.sgd(0.1)),
     "outer must be an optax transformation, got gasloc, uncalled": lambda: wrapped(outer=gj.gasloc),
-    "init must get the step's arguments before the batch, got none": lambda: wrapped().init(),
+    "init got no arguments": lambda: wrapped().init(),
     "must consist of arrays, got 'relu' in argument '0/kind'": lambda: wrapped().init({"w": W, "kind": "relu"}),
-    "got a Rngs among its other arguments. Put it before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
+    "got a Rngs of flax.nnx that is not part of its state. Move that argument before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
 })  # fmt: skip
 def test_invalid_types_are_refused(text, call):
     with raises(TypeError, text):
@@ -103,7 +103,7 @@ def test_the_state_of_all_says_where_the_model_is():
 
 @pytest.mark.parametrize("wrap", [lambda step: step, pytest.param(jax.jit, marks=long)])
 def test_a_step_that_averages_by_itself_is_refused(wrap):
-    with raises(ValueError, "must not communicate over the workers' axis 'data', .. Remove its pmean"):
+    with raises(ValueError, "communicates over the workers' axis 'data', .. Remove its pmean"):
         call(wrap(lambda w, x: w + jax.lax.pmean(x.mean(), "data")), X)
 
 
@@ -142,14 +142,12 @@ def test_a_state_whose_parameters_have_another_name():
 @long
 def test_parameters_sharded_over_workers_are_resharded():
     with jax.set_mesh(mesh_of(data=2, model=2)):
-        with raises(ValueError, "its own copy of the state, got argument '0/w' split .. over another axis"):
+        with raises(ValueError, "argument '0/w' is sharded .. its own copy .. over another axis"):
             wrapped().init({"w": jax.device_put(W, P("data"))})
-        with raises(ValueError, "its own copy of the state, got argument '0' split"):
+        with raises(ValueError, "argument '0' is sharded .. its own copy"):
             call(jax.jit(add, in_shardings=(P("data"), None)), X)
         by_its_jit = jax.jit(add, in_shardings=(P("model"), P("data")))
-        with raises(
-            ValueError, "must be sharded as the step's jit expects, got argument '0' .. jax.device_put before"
-        ):
+        with raises(ValueError, "the step's jit expects argument '0' .. jax.device_put before"):
             call(by_its_jit, X)
         w = call(by_its_jit, X, state=jax.device_put(W, P("model"))).inner
         assert w.tolist() == [[1.5, 1.5]] * 2 and w.addressable_data(0).shape == (1, 1)

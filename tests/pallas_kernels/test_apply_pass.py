@@ -251,7 +251,7 @@ def test_empty_input_gives_empty_output():
     ("change", "message"),
     [
         ({"theta": np.zeros(69, np.float32)}, "theta must be floating-point with 70 entries"),
-        ({"theta": None}, "give update_dtype"),
+        ({"theta": None}, "Give update_dtype"),
         ({"total": np.zeros(9, np.float32)}, r"total must have at least first \+ 10 entries"),
         ({"staleness_power": 1.0}, "needs the ages"),
         ({"age": np.zeros(70, np.int32)}, "age must be uint8 with 70 entries"),

@@ -285,7 +285,7 @@ def test_wrong_arguments_are_named():
         select.select_rows(x, 33, block=32)
     with pytest.raises(ValueError, match="k_last must be from 0 to k = 2, got 3"):
         select.select_rows(x, 2, k_last=3)
-    with pytest.raises(ValueError, match="k_last goes with an int k"):
+    with pytest.raises(ValueError, match="k_last cannot be combined"):
         select.select_rows(x, np.array([2], np.int32), k_last=1)
     with pytest.raises(ValueError, match="first_row and num_rows go together"):
         select.select_rows(x, 2, first_row=0)

@@ -117,7 +117,7 @@ def test_batch_axis_may_be_another_axis():
         np.testing.assert_allclose(grad_fn(*args)[0][1], loss_fn(*args)[1], atol=1e-5)
         with pytest.raises(ValueError, match=r"equally many rows.* batch_axis="):
             ours(loss_fn)(*args)
-        with pytest.raises(ValueError, match=r"batch_axis must be .* got 2 for .*\(12, 8\)"):
+        with pytest.raises(ValueError, match=r"batch_axis=2 does not fit .*\(12, 8\)"):
             ours(loss_fn, batch_axis=2)(*args)
 
 

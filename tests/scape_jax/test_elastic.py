@@ -169,7 +169,7 @@ def test_invalid_worker_counts_are_refused():
         scape_jax.resize_workers((), 2, selection="row")
     tx = scape(selection="leaf")
     _, state = trained(tx, 2, steps=1)
-    with pytest.raises(ValueError, match="as many as before, 2, with block_size='leaf', got 4"):
+    with pytest.raises(ValueError, match="block_size='leaf' cannot be resized from 2 to 4"):
         scape_jax.resize_workers(state, 4, block_size="leaf")
     assert_bit_equal(
         jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK, selection="leaf")), state

@@ -69,12 +69,12 @@ BAD_SCAPE = [
     ),
     ({"payload_dtype": "fp32"}, "payload_dtype must be jnp.float32 or jnp.bfloat16, got 'fp32'."),
     ({"sharded": "int8"}, "sharded must be jnp.float32 or jnp.bfloat16, got dtype('int8')."),
-    ({"working_dtype": "float32"}, "working_dtype goes with sharded=True, got float32. Leave it out."),
+    ({"working_dtype": "float32"}, "working_dtype float32 has no effect without sharded=True. Leave it out."),
     (
         {"rule": "replay", "staleness_power": 1.0},
         "staleness_power and clip_order='paper' are for rule='paper'",
     ),
-    ({"rule": "replay_adam", "bias_correction": "none"}, "bias_correction is 'both' in Adam, got 'none'"),
+    ({"rule": "replay_adam", "bias_correction": "none"}, "bias_correction 'none' does not work"),
 ]
 NO_KERNEL = [
     ({"block_size": 96}, "there is no kernel for block_size=96, no power of two up to 8192. Use None."),
@@ -123,7 +123,7 @@ BAD_OTHERS = {
         ({"block_size": 16}, "block_size must be a whole number >= 32, got 16"),
         ({"momentum": -0.1}, "momentum must be a finite number >= 0, got -0.1"),
         ({"density_warmup_steps": -1}, "density_warmup_steps must be a whole number >= 0, got -1"),
-        ({"revision": 1, "linger": 3}, "linger needs revision 2, got 1"),
+        ({"revision": 1, "linger": 3}, "linger does not work with revision=1"),
         ({"linger": -1}, "linger must be"),
         ({"revision": 3}, "revision must be 1 or 2, got 3. Leave it out unless"),
     ],
@@ -185,7 +185,9 @@ def test_unbound_axis_is_refused(make):
 
 @pytest.mark.parametrize("tx", [optax.adamw(1e-3), scape_jax.scale_by_adams()], ids=["adamw", "adams"])
 def test_transformation_that_exchanges_nothing_is_refused(tx):
-    with raises(ValueError, "tx must exchange gradients between workers", "does not", "all_reduce_gradients"):
+    with raises(
+        ValueError, "tx does not exchange gradients between workers", "does not", "all_reduce_gradients"
+    ):
         step_of(tx).init(make_params())
 
 
@@ -331,14 +333,14 @@ FOREIGN = {
     ),
     "other shapes": (
         lambda state: state._replace(h=state.h | {"odd": SHAPE((4, 64, 5))}),
-        ("another model or of other settings", "'h/odd' has shape (4, 64, 5)"),
+        ("another model or other settings", "'h/odd' has shape (4, 64, 5)"),
     ),
     "one worker's shard": (one_workers, ("without the axis of workers",)),
     "inside a round": (
         lambda state: reshaped(state, lambda s: (2, *s)),
         ("from inside a round", "'count' has shape (2,)"),
     ),
-    "nothing": (lambda _: None, ("got one of another optimizer", "it lacks 'count'", "init(params)")),
+    "nothing": (lambda _: None, ("belongs to another optimizer", "it lacks 'count'", "init(params)")),
 }
 
 
@@ -348,7 +350,7 @@ def test_state_of_another_step_is_refused(name):
     step, state = own_step()
     params, state, batch = make_params(), make(state), {"x": np.ones((8, 2))}
     for call in (step.__call__, step.compile_ahead, step.lower, lambda _, state, __: step.telemetry(state)):
-        with raises(ValueError, "opt_state must be this step's own", "4 workers", *parts):
+        with raises(ValueError, "opt_state does not fit this step", "4 workers", *parts):
             call(params, state, batch)
 
 
@@ -357,7 +359,9 @@ def test_state_of_other_workers_is_refused(make):
     """Else the residuals of half of the workers would be dropped."""
     tx, params = make(axis_name="data"), {"w": jnp.ones((32, 32))}
     state = scape_jax.make_train_step(never_traced, tx, make_mesh(8)).abstract_state(params)
-    with raises(ValueError, "its 4 workers, got one of 8 workers", "(8, ", "resize_workers(opt_state, 4)"):
+    with raises(
+        ValueError, "of 4 workers. It was made for 8 workers", "(8, ", "resize_workers(opt_state, 4)"
+    ):
         step_of(tx)(params, state, np.ones((8, 2)))
     # In a shard_map of one's own two of them come to each worker.
     state = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
@@ -369,7 +373,7 @@ def test_state_of_other_workers_is_refused(make):
         out_specs=(whole, specs),
         check_vma=False,
     )
-    with raises(ValueError, "must be this worker's shard", "and not (1, ", "state_specs", "resize_workers"):
+    with raises(ValueError, "is not one worker's shard", "and not (1, ", "state_specs", "resize_workers"):
         jax.eval_shape(update, params, state, params)
 
 
@@ -377,7 +381,7 @@ def test_state_of_other_workers_is_refused(make):
 def test_state_of_another_model_without_the_step_is_refused(make):
     """One row of moments would be broadcast to all rows of a gradient."""
     tx, small, params = make(1e-3), {"w": jnp.ones((1, 32))}, {"w": jnp.ones((32, 32))}
-    with raises(ValueError, "must be this worker's shard", "/w' has shape (", "32)"):
+    with raises(ValueError, "is not one worker's shard", "/w' has shape (", "32)"):
         jax.eval_shape(tx.update, params, jax.eval_shape(tx.init, small), params)
 
 
@@ -387,15 +391,15 @@ def test_parameters_of_another_model_are_refused():
         ({"w": jnp.ones(2)}, "it lacks 'layer/"),
         (make_params() | {"odd": jnp.ones(2)}, "'odd'"),
     ):
-        with raises(ValueError, "params must be of the model that this step began with", found):
+        with raises(ValueError, "params belong to another model", found):
             step(params, state, {"x": np.ones((8, 2))})
 
 
 def test_states_that_cannot_be_resized_are_refused():
     _, state = own_step()
-    with raises(ValueError, "a ScaleByScapeState from inside a round", "Round.resize"):
+    with raises(ValueError, "ScaleByScapeState comes from inside a round", "Round.resize"):
         scape_jax.resize_workers(reshaped(state, lambda s: (2, *s)), 2)
-    with raises(ValueError, "a ScaleByScapeState whose 'h/", "has no axis of workers"):
+    with raises(ValueError, "the field 'h/", "has no axis of workers"):
         scape_jax.resize_workers(one_workers(state), 2)
 
 

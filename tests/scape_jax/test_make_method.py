@@ -97,5 +97,5 @@ def test_malformed_method_is_refused():
         make(optax.TraceState)
     with pytest.raises(ValueError, match="weight_decay needs a learning_rate"):
         make(weight_decay=0.1)
-    with pytest.raises(ValueError, match=r"step must return .* lacks '1/q'"):
+    with pytest.raises(ValueError, match=r"step returned .* lacks '1/q'"):
         jax.eval_shape(make().update, jnp.ones(3), make().init(jnp.ones(3)))

@@ -245,5 +245,5 @@ def test_batch_weight_receives_none_arguments(name):
         if name in WEIGHTS:
             assert_as_jax(loss_fn, W, BATCH["x"], None, BATCH["mask"])
         else:
-            with pytest.raises(TypeError, match=r"batch_weight must take .* \[1, 3\]"):
+            with pytest.raises(TypeError, match=r"batch_weight has the signature .* \[1, 3\]"):
                 ours(loss_fn)(W, BATCH["x"], None, BATCH["mask"])

@@ -192,5 +192,5 @@ def test_what_wrt_leaves_out_is_neither_sent_nor_stored_nor_changed():
 
 def test_wrt_that_selects_nothing_is_refused():
     step = scape_jax.make_train_step(loss_fn, sgd("data"), mesh_of(1), wrt=nnx.LoRAParam)
-    with pytest.raises(ValueError, match=r"wrt must select parameters.*selects none.*BatchStat, Param"):
+    with pytest.raises(ValueError, match=r"selects no parameters.*BatchStat, Param"):
         step.init(Net(nnx.Rngs(0)))

@@ -196,10 +196,10 @@ def test_settings_that_cannot_work_are_refused():
         scape_jax.make_train_step(lambda p, x: jnp.sum(p["w"]), tx, mesh, param_specs=specs).init(params)
 
     for specs, message in [
-        ({"w": P("data")}, "must name axes inside a worker, .*got 'data' for 'w'"),
+        ({"w": P("data")}, "shards 'w' over 'data', which is not an axis inside"),
         ({"w": P(("fsdp", "tensor"))}, "6 is not divisible by 4"),
         ({"w": P("fsdp", "fsdp")}, "must name each axis once"),
-        ({"v": P()}, "got one of another structure"),
+        ({"v": P()}, "does not have the tree structure"),
     ]:
         with pytest.raises(ValueError, match=message):
             start(specs)

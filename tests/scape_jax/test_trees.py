@@ -120,9 +120,9 @@ X = jnp.ones((2, 2))
 WRONG = {
     "a name of ours": (
         lambda m, b: (m["w"].sum(), {"loss": 1.0}),
-        "names of the step's own metrics, got 'loss'",
+        "'loss' has the name of one of the step's own metrics",
     ),
-    "an array": (lambda m, b: (m["w"].sum(), {"logits": b}), "must be scalars or state.*(2, 2) for 'logits'"),
+    "an array": (lambda m, b: (m["w"].sum(), {"logits": b}), "'logits' has the shape (2, 2)"),
     "no dict": (lambda m, b: (m["w"].sum(), b), 'return loss, {"accuracy": accuracy}'),
     "no auxiliary value": (lambda m, b: m["w"].sum(), "must return (loss, a dict by name)"),
 }
@@ -138,7 +138,7 @@ def test_wrong_auxiliary_values_are_refused(name):
 
 def test_a_tuple_without_has_aux_is_refused():
     step, params = step_of(lambda m, b: (m["w"].sum(), {})), {"w": X}
-    with pytest.raises(TypeError, match="got a tuple"):
+    with pytest.raises(TypeError, match="returned a tuple"):
         step(params, step.init(params), X)
 
 
@@ -151,5 +151,5 @@ def test_state_of_another_shape_is_refused():
 
 @pytest.mark.parametrize("wrt", ["weights", lambda path, x: True])
 def test_wrt_that_names_no_entry_is_refused(wrt):
-    with pytest.raises(ValueError, match=r"wrt must name the entry.*a dict with \['params', 'seen'\]"):
+    with pytest.raises(ValueError, match=r"names no entry.*a dict with \['params', 'seen'\]"):
         step_of(masked, wrt=wrt).init({"params": X, "seen": X})

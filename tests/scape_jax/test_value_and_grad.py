@@ -254,7 +254,7 @@ def test_arguments_that_are_no_batch_are_distinguished_by_the_advice():
 
 
 BAD_CALLS = {
-    "the batch must be an argument": lambda: ours(lambda p: tree_loss(p, batch_of(0)))(tree()),
+    "no array argument beside": lambda: ours(lambda p: tree_loss(p, batch_of(0)))(tree()),
     "divisible by workers": lambda: ours(tree_loss)(tree(), batch_of(0, rows=6)),
     r"the mesh has \('data',\)": lambda: ours(tree_loss, axis_name="batch")(tree(), batch_of(0)),
     "has_aux=True": lambda: ours(lambda p, b: (tree_loss(p, b), 1))(tree(), batch_of(0)),

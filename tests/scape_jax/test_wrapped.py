@@ -112,7 +112,7 @@ def test_wrapper_that_drops_extra_arguments_is_refused():
     tx = optax.GradientTransformation(
         inner.init, lambda grads, state, params: inner.update(grads, state, params)
     )
-    with pytest.raises(ValueError, match="must pass on the extra arguments"):
+    with pytest.raises(ValueError, match="drops the extra arguments"):
         scape_jax.make_train_step(tree_loss, tx, mesh_of(data=2, model=2), param_specs=SPECS).init(tree())
     scape_jax.make_train_step(tree_loss, tx, mesh_of()).abstract_state(tree())
 

@@ -74,7 +74,7 @@ class Study(Generic[Point]):
         if unknown := sorted(set(names) - set(tables)):
             raise ValueError(f"tables must be among {', '.join(tables)}, got {', '.join(unknown)}.")
         if not self.seeds:
-            raise ValueError("seeds must be at least one, got none.")
+            raise ValueError("no seeds were given. Give at least one.")
         base = dataclasses.replace(base, seed=self.seeds[0])
         for name in names:
             write_table(self.journal.parent, name, list(tables[name](self, base)))

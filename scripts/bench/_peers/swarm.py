@@ -72,7 +72,7 @@ def make_step(task: Task) -> Callable[[], Timed]:
         trim()
         secs = swarm.last.wait_secs if task.form == "transfer" else time.perf_counter() - began
         if swarm.round > 1 and not swarm.last.on_time:
-            raise RuntimeError(f"the peer's proposal must be mixed, got {swarm.last}.")
+            raise RuntimeError(f"the peer's proposal was not mixed. The last exchange was {swarm.last}.")
         _meet(link)
         return Timed(secs, float(np.mean(metrics["loss"])))
 

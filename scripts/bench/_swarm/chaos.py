@@ -300,5 +300,5 @@ def undisturbed(work: pathlib.Path, local_steps: int, seed: int, environment: di
     words = (*arguments(steps, seed, MEMBERS), f"--run.folder={folder.absolute()}", "--checkpoint.every=0")
     with Group(work, (*words, "--log.every=1000"), 1, environment) as group:
         if group.codes(600.0 + steps) != [0]:
-            raise RuntimeError(f"the undisturbed run must end with 0:\n{group.told(0)[-3000:]}")
+            raise RuntimeError(f"the undisturbed run failed:\n{group.told(0)[-3000:]}")
     return json.loads((folder / SUMMARY_FILE).read_text())["validation_loss"]

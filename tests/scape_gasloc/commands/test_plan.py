@@ -210,7 +210,7 @@ GIVEN = '{"settings": {"million": 0.1, "workers": 4}, "cells": '
     ("text", "message"),
     [
         ("{}", "lacks settings with million > 0 and workers >= 2, or cells"),
-        (GIVEN + '[{"method": "adams"}]}', "a cell must hold method"),
+        (GIVEN + '[{"method": "adams"}]}', "the keys method"),
         (b"\xff\xfe", "which is no JSON"),
         (
             GIVEN

@@ -204,7 +204,7 @@ def test_several_processes_prepare_at_once(many, tmp_path):
 def test_no_sources_leave_no_cache(tmp_path):
     (tmp_path / "empty").mkdir()
     (tmp_path / "empty" / "zipped.pyc").write_bytes(b"x")
-    with pytest.raises(ValueError, match=f"at least one .*below {tmp_path / 'empty'}, got none"):
+    with pytest.raises(ValueError, match=f"no .* file below {tmp_path / 'empty'},"):
         prepare_stdlib(tmp_path / "cache", folder=tmp_path / "empty")
     assert not (tmp_path / "cache").exists()
 
@@ -212,7 +212,7 @@ def test_no_sources_leave_no_cache(tmp_path):
 def test_only_empty_sources_leave_no_cache(tmp_path):
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "a.py").write_text("\n")
-    with pytest.raises(ValueError, match="at least one token"):
+    with pytest.raises(ValueError, match="no tokens to write"):
         prepare_stdlib(tmp_path / "cache", folder=tmp_path / "lib")
     assert [path for path in (tmp_path / "cache").rglob("*") if path.is_file()] == []
 

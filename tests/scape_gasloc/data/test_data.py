@@ -212,7 +212,7 @@ def test_a_position_of_other_data_or_settings_is_refused(tokens_24, tmp_path):
         with pytest.raises(ValueError, match=r"checksum was .*count was 97, is 98"):
             other.set_state(state)
         assert other.step == 0
-        with pytest.raises(ValueError, match="step >= 0, got -1"):
+        with pytest.raises(ValueError, match="its step is -1"):
             other.set_state(other.get_state() | {"step": -1})
 
 
@@ -241,7 +241,7 @@ def test_a_wrong_id_stops_the_loader(tmp_path):
         ({"seed": -1}, "seed=-1"),
         ({"start_step": -1}, "start_step=-1"),
         ({"prefetch_batches": -1}, "got -1 and 1"),
-        ({"vocab_size": 96}, "96 ids in the model and 97 in"),
+        ({"vocab_size": 96}, "only 96 ids, .* need 97"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(tokens_24, changes, message):
@@ -262,7 +262,7 @@ def test_a_model_with_a_larger_vocabulary_is_fine(tokens_24):
     with loader_of(tokens_24, vocab_size=97) as loader:
         take(loader, 1)
     assert len(eval_batches(tokens_24, 4, LENGTH, vocab_size=128)) == 6
-    with pytest.raises(ValueError, match="96 ids in the model and 97 in"):
+    with pytest.raises(ValueError, match="only 96 ids, .* need 97"):
         eval_batches(tokens_24, 4, LENGTH, vocab_size=96)
 
 

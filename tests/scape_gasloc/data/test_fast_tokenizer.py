@@ -199,7 +199,9 @@ def test_a_name_is_looked_up_in_the_hubs_cache(tmp_path, monkeypatch):
     """As the hub's own library lays it out; without a network here."""
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    with pytest.raises(ValueError, match=r"'gpt2' must be on the hub or in its cache, got .* give a folder"):
+    with pytest.raises(
+        ValueError, match=r"'gpt2' could not be fetched from the hub or its cache: .* give a folder"
+    ):
         get_tokenizer("gpt2")
     model = tmp_path / "models--some--model"
     (model / "refs").mkdir(parents=True)
@@ -216,8 +218,8 @@ def test_a_folder_without_a_tokenizer_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"tokenizer_config.json": b'{"eos_token": "<bye>"}'}, "must be in the vocabulary, got '<bye>'"),
-        ({"tokenizer_config.json": b"[]"}, "tokenizer_config.json of .* must be a JSON object"),
+        ({"tokenizer_config.json": b'{"eos_token": "<bye>"}'}, "'<bye>', .* is not in the vocabulary"),
+        ({"tokenizer_config.json": b"[]"}, "tokenizer_config.json of .* is not a JSON object"),
         ({"tokenizer.json": b"{}"}, "must hold the tokenizer.json of a fast tokenizer"),
     ],
 )
@@ -235,7 +237,9 @@ def test_a_vocabulary_other_than_the_manifests_is_an_error(tmp_path):
     (tmp_path / "manifest.json").write_text(json.dumps({"tokenizer": told}))
     assert get_tokenizer(tmp_path).name == GPT2.name
     TOKENIZERS["llama3"].save(tmp_path)
-    with pytest.raises(ValueError, match=f"were made with tokenizer '{GPT2.name}' of 700 ids, got 'bpe-700-"):
+    with pytest.raises(
+        ValueError, match=f"were made with tokenizer '{GPT2.name}' of 700 ids, but .* is 'bpe-700-"
+    ):
         get_tokenizer(tmp_path)
     (tmp_path / "manifest.json").write_text(json.dumps({"tokenizer": {"name": "byte", "vocab_size": 257}}))
     assert get_tokenizer(tmp_path) == ByteTokenizer()

@@ -37,7 +37,7 @@ def test_tokens_round_trip(tmp_path_factory, data, vocab_size):
     path = tmp_path_factory.mktemp("t") / "a.tokens"
     expected = [id for chunk in chunks for id in chunk]
     if not expected:
-        with pytest.raises(ValueError, match="at least one token"):
+        with pytest.raises(ValueError, match="no tokens to write"):
             write_tokens(path, chunks, vocab_size, "test")
         return
     written = write_tokens(path, chunks, vocab_size, "tést")
@@ -120,7 +120,7 @@ def test_chunks_must_be_sequences_of_integers(path, chunks):
 
 @pytest.mark.parametrize("chunks", [[], [[]], [[], np.zeros(0, np.int64)]])
 def test_no_tokens_leave_no_file(path, chunks):
-    with pytest.raises(ValueError, match=f"at least one token, got none for {path}"):
+    with pytest.raises(ValueError, match=f"no tokens to write to {path}"):
         write_tokens(path, chunks, 257, "test")
     assert list(path.parent.iterdir()) == []
 
@@ -212,9 +212,9 @@ def test_every_shortened_or_longer_file_is_found_without_reading_it(path):
         (8, struct.pack("<I", 2), "version must be 1, got 2"),
         (12, struct.pack("<I", 3), "3 bytes"),
         (12, struct.pack("<I", 8), "8 bytes"),
-        (16, struct.pack("<Q", 0), "for 0 ids"),
-        (16, struct.pack("<Q", 2**31 + 1), "for 2147483649 ids"),
-        (16, struct.pack("<Q", 65537), "5 ids of 2 bytes for 65537 ids"),
+        (16, struct.pack("<Q", 0), "vocabulary of 0 ids"),
+        (16, struct.pack("<Q", 2**31 + 1), "vocabulary of 2147483649 ids"),
+        (16, struct.pack("<Q", 65537), "5 tokens of 2 bytes for a vocabulary of 65537 ids"),
         (24, struct.pack("<Q", 0), "0 ids"),
         (24, struct.pack("<Q", 2**62), "must have"),
     ],

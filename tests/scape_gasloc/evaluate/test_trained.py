@@ -137,7 +137,7 @@ def test_training_starts_from_a_hugging_face_model(exported, corpus, capsys):
     # What --resume reads says the shape itself.
     assert settings.update(settings.Config(), settings.to_dict(config)).model.build() == built
     other, _ = pretrain.parse([*arguments, "--mesh.data", "1", "--model.width", "64"])
-    with pytest.raises(ValueError, match=r"params must fit the llama config, got: embed/embedding has shape"):
+    with pytest.raises(ValueError, match=r"params do not fit the llama config: embed/embedding has shape"):
         start(build(other))
 
 

@@ -117,12 +117,12 @@ def test_latency_is_applied_or_explained():
     try:
         cluster = namespaces_or_skip(latency="20ms", bandwidth="100mbit")
     except ValueError as error:
-        assert "needs the kernel's netem or /dev/net/tun" in str(error)
+        assert "neither netem nor /dev/net/tun" in str(error)
         assert not os.access("/dev/net/tun", os.W_OK)
         return
     with cluster:
         assert "20 ms one way" in cluster.note
-        with pytest.raises(ValueError, match="must be a program that runs"):
+        with pytest.raises(ValueError, match="could not be started"):
             cluster.start(["no-such-program"])
         for sender, receiver in ((0, 1), (1, 0)):
             sent, received = transfer(cluster, sender, receiver)

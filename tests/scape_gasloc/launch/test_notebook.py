@@ -76,7 +76,7 @@ def test_fetched_values_round_trip():
     assert found["a"] == value["a"] and found["b"]["c"] == np.float32(0.1)
     assert found["b"]["d"].shape == (2, 0) and found["b"]["d"].dtype == np.int8
     assert decode(encode(jnp.asarray([1.5], jnp.bfloat16))).dtype == np.float32
-    with pytest.raises(TypeError, match="arrays, numbers and strings, got object"):
+    with pytest.raises(TypeError, match="object cannot be fetched"):
         encode({"x": object()})
     assert jax.devices()[0].platform == "cpu"
 
@@ -93,7 +93,7 @@ def test_an_exception_is_shown_with_its_worker_and_line_and_all_continue(group):
         group.run("x = = 1")
     with pytest.raises(CellError, match="SystemExit"):
         group.run("raise SystemExit(3)")
-    with pytest.raises(CellError, match="must be made of arrays"):
+    with pytest.raises(CellError, match="cannot be fetched"):
         group.fetch("print")
     assert "".join(caught.value._render_traceback_()) == text.replace("\n", "")
 
@@ -117,7 +117,7 @@ def test_who_waits_in_a_collective_for_one_that_raised_is_ended(start):
     text = str(caught.value)
     assert text.startswith("worker 1 raised:") and "ValueError: bad batch" in text
     assert "worker 0 did not finish within 1 s after that" in text and "all workers were ended" in text
-    with pytest.raises(ValueError, match=r"the workers must run, but they were ended.*Start new ones"):
+    with pytest.raises(ValueError, match=r"no longer running: they were ended.*Start new ones"):
         group.run("1")
 
 
@@ -148,7 +148,7 @@ def test_the_magic_runs_in_the_workers_that_were_started(group, monkeypatch):
     notebook.load_ipython_extension(Shell())
     magic = magics["cell", "workers"]
     monkeypatch.setattr(notebook, "_running", None)
-    with pytest.raises(ValueError, match="workers must run before a cell does"):
+    with pytest.raises(ValueError, match="no workers are running"):
         magic("", "z = 1")
     monkeypatch.setattr(notebook, "_running", group)
     magic("", "z = worker + 1\n")

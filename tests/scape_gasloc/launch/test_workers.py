@@ -55,6 +55,6 @@ def test_a_worker_that_never_gets_ready_leaves_nothing_running():
 
 @pytest.mark.skipif(not interfaces(), reason="the kernel has no table of interfaces")
 def test_missing_interface_is_an_error():
-    with pytest.raises(ValueError, match=r"counted on net0, got .*lo.*\. Start by"):
+    with pytest.raises(ValueError, match=r"net0 is missing, .*lo.*\. Start by"):
         sent("net0")
     assert sent("lo")().bytes >= 0

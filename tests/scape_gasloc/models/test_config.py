@@ -95,7 +95,7 @@ def test_invalid_config_dict_is_refused(change, message):
 
 
 def test_config_from_dict_names_missing_fields():
-    with pytest.raises(ValueError, match=r"got none for \['n_layers'\]"):
+    with pytest.raises(ValueError, match=r"lacks the required fields \['n_layers'\]"):
         models.config_from_dict({"family": "gpt", **{k: v for k, v in LLAMA.items() if k != "n_layers"}})
 
 

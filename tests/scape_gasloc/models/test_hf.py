@@ -112,12 +112,12 @@ def test_untied_head_is_two_tensors(tmp_path):
 def test_tie_flag_that_contradicts_the_file_is_refused(tmp_path):
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path / "untied")
     edit_config(tmp_path / "untied", tie_word_embeddings=True)
-    with pytest.raises(ValueError, match=r"tie_word_embeddings true .* no lm_head.weight that differs"):
+    with pytest.raises(ValueError, match=r"tie_word_embeddings is true, .* lm_head.weight .* that differs"):
         models.import_hf(tmp_path / "untied")
     models.export_hf(TIED, trained(TIED)[0], tmp_path / "tied")
     edit_config(tmp_path / "tied", tie_word_embeddings=False)
     with pytest.raises(
-        ValueError, match=r"tie_word_embeddings false the file must hold lm_head.weight, got none"
+        ValueError, match=r"tie_word_embeddings is false, but the model has no lm_head.weight"
     ):
         models.import_hf(tmp_path / "tied")
 
@@ -131,7 +131,7 @@ def test_a_second_copy_of_a_tied_head_is_accepted_if_equal_and_refused_if_empty(
     assert_bit_equal(models.import_hf(tmp_path)[1], params)
     empty = np.zeros((0, 32), np.float32)
     safetensors.numpy.save_file({**tensors, "lm_head.weight": empty}, tmp_path / "model.safetensors")
-    with pytest.raises(ValueError, match=r"no lm_head.weight that differs .* shape \(0, 32\)"):
+    with pytest.raises(ValueError, match=r"lm_head.weight of shape \(0, 32\)"):
         models.import_hf(tmp_path)
 
 
@@ -220,7 +220,7 @@ def test_import_takes_the_files_that_transformers_takes(tmp_path):
     with pytest.raises(ValueError, match=f"lacks {file}, which"):
         models.import_hf(tmp_path)
     index.write_text("[]")
-    with pytest.raises(ValueError, match="must name the file of each tensor in its weight_map"):
+    with pytest.raises(ValueError, match="the weight_map of"):
         models.import_hf(tmp_path)
 
 
@@ -280,19 +280,19 @@ def test_newer_and_older_spellings_of_rope_scaling_load(tmp_path):
         ({"rope_scaling": {"rope_type": "llama3", "factor": 8.0}}, "must give exactly .* got .'factor'."),
         (
             {"rope_parameters": {"rope_type": "default", "rope_theta": 7.0}},
-            r"one rotary setting, got rope_theta",
+            r"conflicting rotary settings: rope_theta",
         ),
         ({"model_type": "mamba"}, "model types gpt2, llama, mistral, qwen2, qwen3, got 'mamba'"),
         ({"hidden_act": "gelu"}, 'hidden_act = "silu", got "gelu"'),
         ({"attention_bias": True}, "attention_bias = false, got true"),
-        ({"sliding_window": 16}, "sliding_window below max_position_embeddings, got 16"),
+        ({"sliding_window": 16}, "sliding_window of 16"),
         ({"num_attention_heads": 7, "num_key_value_heads": 2}, "n_heads 7 and n_kv_heads 2"),
         (
             {"intermediate_size": 60},
-            r"gate_proj.weight must have shape \(60, 32\) by config.json, got \(64, 32\)",
+            r"gate_proj.weight has shape \(64, 32\), but config.json calls for \(60, 32\)",
         ),
         ({"num_hidden_layers": 3}, "lacks the tensor model.layers.2.input_layernorm.weight"),
-        ({"num_hidden_layers": 1}, r"with 1 layers, got also \['model.layers.1"),
+        ({"num_hidden_layers": 1}, r"has the tensors \['model.layers.1"),
     ],
 )
 def test_unsupported_llama_config_is_refused(changes, message, tmp_path):
@@ -321,7 +321,7 @@ def test_missing_files_and_keys_are_refused(tmp_path):
     with pytest.raises(ValueError, match=r"no config.json in"):
         models.import_hf(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 5}))
-    with pytest.raises(ValueError, match=r"must have .*'hidden_size'.*got none"):
+    with pytest.raises(ValueError, match=r"lacks .*'hidden_size'"):
         models.import_hf(tmp_path)
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
     (tmp_path / "model.safetensors").unlink()
@@ -333,5 +333,5 @@ def test_settings_override_on_import_and_params_must_fit_on_export(tmp_path):
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
     config, _ = models.import_hf(tmp_path, dtype="bfloat16", remat=True)
     assert config == dataclasses.replace(LLAMA, dtype="bfloat16", remat=True)
-    with pytest.raises(ValueError, match=r"params must fit the llama config"):
+    with pytest.raises(ValueError, match=r"params do not fit the llama config"):
         models.export_hf(TIED, trained(LLAMA)[0], tmp_path)

@@ -72,7 +72,7 @@ def test_edited_config_json_loads(tmp_path):
         assert models.read_hf_config(tmp_path).sliding_window == 4096
     for text in ('{"model_type": "mistral",}', "[]"):
         path.write_text(text)
-        with pytest.raises(ValueError, match=r"config.json must be .*JSON"):
+        with pytest.raises(ValueError, match=r"config.json (is not valid|must be a) JSON"):
             models.read_hf_config(tmp_path)
 
 
@@ -130,7 +130,7 @@ def test_export_and_import_round_trip(family, own, window, tmp_path):
 @pytest.mark.parametrize(
     ("family", "called", "message"),
     [
-        ("qwen2", "mistral", "got also .*k_proj.bias"),
+        ("qwen2", "mistral", "has the tensors .*k_proj.bias"),
         ("mistral", "qwen3", "lacks the tensor .*q_norm.weight"),
     ],
 )

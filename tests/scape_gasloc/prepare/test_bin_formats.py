@@ -171,7 +171,7 @@ BROKEN = {
     "a.idx is damaged": lambda x: patch(megatron(x / "a", TRAIN).with_suffix(".idx"), 34 + 4 * 30 + 8, b"\1"),
     "a.idx is damaged: its": lambda x: patch(megatron(x / "a", TRAIN).with_suffix(".idx"), 34 + 12 * 30 + 8, b"\x09"),
     "a.idx is of a multimodal": lambda x: patch(megatron(x / "a", TRAIN).with_suffix(".idx"), 10**6, b"\1" * 30),
-    "a.bin must hold token ids, got the number 0.5": lambda x: megatron(x / "a", [[1, 0.5]] * 9, "<f4"),
+    "a.bin has the number 0.5": lambda x: megatron(x / "a", [[1, 0.5]] * 9, "<f4"),
     "a.bin has the id -100 at position 1": lambda x: megatron(x / "a", [[1, -100]] * 9, "<i4"),
 }  # fmt: skip
 

@@ -147,7 +147,9 @@ def test_a_data_set_is_streamed_and_read_on_from_any_block(tmp_path, monkeypatch
     assert len(blocks) > 6 and blocks[-1].after == (1, 20, 60)
     for i in range(0, len(blocks), 3):
         assert list(source.blocks(blocks[i].after)) == blocks[i + 1 :]
-    with pytest.raises(ValueError, match=r"no such column 'body' in .* which has text, n. Use --column text"):
+    with pytest.raises(
+        ValueError, match=r"no column of strings named 'body'. Its columns are text, n. Use --column text"
+    ):
         HubSource(str(tmp_path / "set"), "", "train", "body", "", 2**24)
 
 
@@ -211,7 +213,7 @@ def test_empty_documents_and_a_missing_column_are_reported(tmp_path):
 @pytest.mark.parametrize("data", [b"", b'{"text": ""}\n\n{"text": " "}', b"no json\n"])
 def test_empty_source_leaves_no_output(tmp_path, data):
     (tmp_path / "a.jsonl").write_bytes(data)
-    with pytest.raises(ValueError, match=r"at least one document with text, got none"):
+    with pytest.raises(ValueError, match=r"has no document with text"):
         run(tmp_path / "a.jsonl", tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
@@ -271,7 +273,7 @@ def test_a_packed_file_cut_short_is_named(tmp_path, name, monkeypatch):
 
 def test_truncated_parquet_or_missing_column_is_refused(tmp_path):
     path = write(tmp_path, "a.parquet", TEXTS)
-    with pytest.raises(ValueError, match=r"no such column 'body' in .*a.parquet, which has text, id"):
+    with pytest.raises(ValueError, match=r"a.parquet has no column .* 'body'. Its columns are text, id"):
         run(path, tmp_path / "out", column="body")
     path.write_bytes(path.read_bytes()[:-20])
     with pytest.raises(ValueError, match=r"a.parquet must be a whole parquet file"):
@@ -320,7 +322,7 @@ def test_a_folder_of_another_call_is_left_alone(tmp_path):
         run(path, out)
     assert contents(out) == before
     (out / "manifest.json").unlink()
-    with pytest.raises(ValueError, match=r"must not hold token files of unknown origin, got train.tokens"):
+    with pytest.raises(ValueError, match=r"already has train.tokens"):
         run(path, out)
     (out / "mine.txt").write_text("kept")
     run(path, out, restart=True)
@@ -430,7 +432,7 @@ def test_prepare_command_succeeds(tmp_path, capsys):
     told = capsys.readouterr().out
     assert "Left out or repaired: 1 empty (a.jsonl:61)" in told
     assert f"--data.source {tmp_path / 'out'} --model.vocab_size 257" in told
-    with pytest.raises(SystemExit, match=r"must be empty or of the same text"):
+    with pytest.raises(SystemExit, match=r"already has data from another text"):
         script.main(Settings(source=str(path), out=tmp_path / "out", tokenizer="train:300"))
 
 
@@ -477,7 +479,7 @@ def test_a_damaged_index_is_an_error(tmp_path, damage, message):
     run(write(tmp_path, "a.jsonl", TEXTS), tmp_path)
     train, validation = (open_tokens(tmp_path / f"{split}.tokens") for split in ("train", "validation"))
     index = tmp_path / "train.documents"
-    with pytest.raises(ValueError, match="got that of other tokens"):
+    with pytest.raises(ValueError, match="an index of other tokens"):
         open_documents(validation, index)
     index.write_bytes(damage(index.read_bytes()))
     with pytest.raises(ValueError, match=message):

@@ -271,7 +271,7 @@ def test_cells_are_compared_with_their_own_compute_and_link():
         (lambda: links(3, sim.Network(upload_bits=(1.0, 2.0))), "each of 3 workers, got 2 numbers"),
         (lambda: secs(collectives.ppermute, links(2), [(0, 2)], 1.0), "workers 0 to 1, got 0 to 2"),
         (lambda: secs(collectives.ppermute, links(3), [(0, 1), (2, 1)], 1.0), "receives at most once"),
-        (lambda: secs(collectives.ppermute, links(2), [(0, 0)], 1.0), "to another worker"),
+        (lambda: secs(collectives.ppermute, links(2), [(0, 0)], 1.0), "same worker as sender and receiver"),
         (lambda: sim.compare([{"method": "adams"}], PARAMS, 4), "lacks bandwidth, step_secs"),
         (lambda: sim.compare([cell("adams", step_secs=0.0)], PARAMS, 4), "step_secs of a cell must be"),
         (lambda: sim.compare([cell("adams", bytes_per_step=9e9)], PARAMS, 4), "parameters and workers that were"),

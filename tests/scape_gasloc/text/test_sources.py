@@ -103,7 +103,8 @@ def test_a_source_that_is_mostly_left_out_is_an_error(tmp_path, monkeypatch):
     path = tmp_path / "a.jsonl"
     path.write_bytes(lines(TEXTS[:6]) + b"{text}\n" * 7)
     with pytest.raises(
-        ValueError, match=r"got 6 documents and left out 7: 7 not JSON \(a.jsonl:7, .* Look at a.jsonl:7"
+        ValueError,
+        match=r"6 documents were kept and 7 left out: 7 not JSON \(a.jsonl:7, .* Look at a.jsonl:7",
     ):
         run(path, tmp_path / "out")
     assert not (tmp_path / "out").exists()
@@ -144,7 +145,7 @@ def test_an_encoding_may_be_added_on_the_way(tmp_path, monkeypatch):
     path.write_bytes(("plain text\n\n" * 200 + "café\n\n").encode("cp1252"))
     monkeypatch.setattr(_utf8, "_CHUNK_BYTES", 600)
     stopped(path, tmp_path / "out", monkeypatch, separator=r"\n\n")
-    with pytest.raises(ValueError, match=r"in line 401 of a.txt"):
+    with pytest.raises(ValueError, match=r"line 401 of a.txt"):
         run(path, tmp_path / "out", separator=r"\n\n")
     run(path, tmp_path / "out", separator=r"\n\n", encoding="cp1252")
     assert "café" in all_texts(tmp_path / "out")

@@ -113,9 +113,7 @@ def test_every_form_gives_the_documents_of_the_clean_file(tmp_path, form, monkey
 def test_other_encodings_are_refused_until_they_are_named(tmp_path, encoding, text):
     text = text.encode(encoding, "ignore").decode(encoding)
     line = next(line for line in text.split("\n") if not line.isascii())
-    with pytest.raises(
-        ValueError, match="must be in UTF-8, UTF-16 or UTF-32, got other bytes in line"
-    ) as refused:
+    with pytest.raises(ValueError, match="is not in UTF-8, UTF-16 or UTF-32") as refused:
         read(tmp_path, "a.txt", text.encode(encoding))
     assert f"--encoding {encoding}: {line}\n" in f"{refused.value}\n"
     for stored in (encoding, "utf-8", "utf-16"):  # A folder may have all of them.
@@ -129,14 +127,14 @@ def test_an_encoding_that_is_none_of_text_is_refused(tmp_path, encoding):
 
 
 REFUSED = {
-    "no such column": ("a.csv", table(names=("id", "body", "Texts")), "no column 'text', only id, body, Texts. Use"),
+    "no column of strings": ("a.csv", table(names=("id", "body", "Texts")), "no column 'text', only id, body, Texts. Use"),
     "no names": ("a.csv", table().partition("\r\n")[2], r"only 0, The tide came in before noon.* --column 2"),
-    "an open quote": ("a.csv", 'id,text\n1,"a"\n2,"b\n3,c\n', "one in line 3 of a.csv that is not"),
+    "an open quote": ("a.csv", 'id,text\n1,"a"\n2,"b\n3,c\n', "in line 3 of a.csv is never closed"),
     "no such key": ("a.json", '{"data": [{"content": "x"}]}', "text in 'text', got content in a.json. Use --column"),
     "a key that one record lacks": ("a.json", '{"data": [{"x": 1}, {"text": "a"}]}', "got columns x at a.json:1. Use"),
-    "no JSON": ("a.json", '[\n{"text": "a"},\n{text: "b"}]', "a.json must be valid JSON, which it is not in line 3"),
+    "no JSON": ("a.json", '[\n{"text": "a"},\n{text: "b"}]', "a.json is not valid JSON in line 3"),
     "a pointer": ("a.txt", "version of-git-lfs/spec/v1\noid 1\n", "Run `git lfs pull` there"),
-    "a PDF": ("a.txt", "%PDF-1.7", "a.txt, which is a PDF. Save what is in it"),
+    "a PDF": ("a.txt", "%PDF-1.7", "a.txt is a PDF, not text. Save what is in it"),
 }  # fmt: skip
 
 

@@ -121,7 +121,7 @@ def test_settings_that_do_not_divide_are_refused(corpus):
     with pytest.raises(ValueError, match=r"mesh.data x mesh.fsdp x data.accumulate = 2 x 3 x 1, got 8"):
         setup_of(corpus, mesh__data=2, mesh__fsdp=3)
     with pytest.raises(
-        ValueError, match=r"heads must be divisible by the devices along 'tensor', 4, got 4 heads and 2"
+        ValueError, match=r"4 heads and 2 key/value heads cannot be sharded over the 4 devices along 'tensor'"
     ):
         setup_of(corpus, mesh__data=2, mesh__tensor=4)
     with pytest.raises(

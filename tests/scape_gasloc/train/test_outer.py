@@ -132,7 +132,7 @@ def test_spice_takes_its_peers_and_density():
         (
             "gasloc",
             {"payload_density": 0.1, "topology": "complete", "payload_dtype": "int4"},
-            "must not be int4",
+            "int4 is too coarse",
         ),
     ],
 )

@@ -68,7 +68,7 @@ def trained(config, folder, resume=False):
     "changes, message",
     [
         ({"outer__name": "none", "outer__local_steps": 10}, "outer.name must be one of gasloc, diloco"),
-        ({"outer__name": "diloco", "outer__payload_dtype": "int1"}, "must not be int1 in a swarm"),
+        ({"outer__name": "diloco", "outer__payload_dtype": "int1"}, "int1 does not work in a swarm"),
         ({"outer__delay": 1}, "outer.delay must be left out in a swarm"),
         ({"run__rollbacks": 1}, "run.rollbacks must be left out in a swarm"),
         ({"link__bandwidth": "1gbit"}, "link.bandwidth must be left out in a swarm"),

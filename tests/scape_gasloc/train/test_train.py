@@ -406,7 +406,7 @@ def test_one_worker_sends_nothing(corpus, tmp_path):
 
 
 def test_vocabulary_too_small_for_the_data_is_refused(corpus):
-    with pytest.raises(ValueError, match=r"vocabulary must cover .* got 50 ids in the model and 61"):
+    with pytest.raises(ValueError, match=r"vocabulary has only 50 ids, .* need 61"):
         build(tiny(corpus, model__vocab_size=50))
 
 
