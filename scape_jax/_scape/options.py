@@ -110,8 +110,8 @@ class ScapeOptions(Exchange):
             )
         if self.rule == "replay_adam" and self.bias_correction != "both":
             raise ValueError(
-                "rule='replay_adam' always corrects both moments, so it excludes "
-                f"bias_correction={self.bias_correction!r}. Leave it out."
+                f"bias_correction {self.bias_correction!r} does not work with rule='replay_adam', which corrects both "
+                "moments. Leave it out."
             )
         if self.sharded:
             check.check_payload_dtype(self.copy_dtype, "sharded")

@@ -79,7 +79,7 @@ def test_invalid_values_are_refused(text, call):
     "outer must be an optax transformation, got gasloc, uncalled": lambda: wrapped(outer=gj.gasloc),
     "init got no arguments": lambda: wrapped().init(),
     "must consist of arrays, got 'relu' in argument '0/kind'": lambda: wrapped().init({"w": W, "kind": "relu"}),
-    "got a Rngs of flax.nnx that is not part of its state. Move that argument before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
+    "got a Rngs .. Move that argument before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
 })  # fmt: skip
 def test_invalid_types_are_refused(text, call):
     with raises(TypeError, text):

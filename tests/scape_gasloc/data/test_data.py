@@ -262,7 +262,7 @@ def test_a_model_with_a_larger_vocabulary_is_fine(tokens_24):
     with loader_of(tokens_24, vocab_size=97) as loader:
         take(loader, 1)
     assert len(eval_batches(tokens_24, 4, LENGTH, vocab_size=128)) == 6
-    with pytest.raises(ValueError, match="only 96 ids, .* need 97"):
+    with pytest.raises(ValueError, match=r"only 96 ids, .* need 97"):
         eval_batches(tokens_24, 4, LENGTH, vocab_size=96)
 
 
