@@ -102,6 +102,6 @@ def no_kernel(rows: Rows, *dtypes: jnp.dtype, allowed: tuple[str, ...]) -> str |
     return None
 
 
-def fits_at(first: int | jax.Array, rows: Rows, size: int) -> bool:
+def fits_at(first: int | jax.Array, rows: Rows, size: int | jax.Array) -> bool:
     """Returns whether a buffer has room for the kept entries from `first` on. The caller vouches for a traced offset."""
     return bool(0 <= (0 if isinstance(first, jax.core.Tracer) else first) <= size - rows.kept)

@@ -32,8 +32,7 @@ def resize_round_state(state: RoundState, like: RoundState, drift: Literal["merg
     """
     if state.arrival is not None or (state.anchor is not None and like.anchor is None):
         raise ValueError(
-            "a state must be between two rounds, got one between their halves. Finish the round with the workers that began "
-            "it, by its second half."
+            "a state cannot be resized between the two halves of a round. Run the second half with the old workers first."
         )
     num_workers = like.round.shape[0]
     if drift == "drop" and num_workers < state.round.shape[0]:

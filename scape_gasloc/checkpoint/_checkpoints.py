@@ -335,7 +335,7 @@ class Checkpoints:
     def _load_metadata(self, step: int | None) -> Saved:
         if not self.steps:
             raise ValueError(
-                f"a checkpoint is needed, got none in {self.folder}. Name a run that has saved one, or start without it."
+                f"there is no checkpoint in {self.folder}. Name a run that has saved one, or start a new run."
             )
         if step is not None and step not in self.steps:
             raise ValueError(
@@ -372,8 +372,8 @@ class Checkpoints:
             if others:
                 advice = f"Move that folder away to resume from step {others[-1]}."
             raise ValueError(
-                f"the checkpoint in {self.folder / str(step)} must be intact, but it cannot be read "
-                f"(nothing was loaded): {str(error).splitlines()[0][:300]}. {advice}"
+                f"the checkpoint in {self.folder / str(step)} cannot be read (nothing was loaded): "
+                f"{str(error).splitlines()[0][:300]}. {advice}"
             ) from error
 
     def close(self) -> None:

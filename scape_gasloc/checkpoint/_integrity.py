@@ -58,8 +58,8 @@ def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], 
         problems.append(f"the checkpoint of step {step} is damaged: {problem}")
     if problems:
         raise ValueError(
-            f"a whole checkpoint is needed in {folder}, got {'; '.join(problems)} (nothing was loaded). Restore these "
-            "files, or start a new run."
+            f"there is no intact checkpoint in {folder}: {'; '.join(problems)} (nothing was loaded). Restore these files, "
+            "or start a new run."
         )
     raise ValueError(
         f"there is no whole checkpoint in {folder}: the run ended before its first. Resume it: "

@@ -98,7 +98,9 @@ def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
         return ""
     path = folder / LOCK_FILE
     if path.is_symlink():
-        raise ValueError(f"{path} must be a file of its own, got a link to {path.readlink()}. Remove it.")
+        raise ValueError(
+            f"{path} is a symbolic link to {path.readlink()}, which cannot serve as the run's lock. Remove it."
+        )
     file = stack.enter_context(open(path, "a+"))
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -119,8 +121,8 @@ def _describe_process() -> str:
 
 def _already_locked_error(folder: Place, holder: str) -> ValueError:
     return ValueError(
-        f"a run's folder must be its own, but {holder or 'another process'} is training in {folder}. Wait for its end, end "
-        "it, or start a new run."
+        f"{holder or 'another process'} is training in {folder}. Wait for it to end, stop it, or start a new run in "
+        "another folder."
     )
 
 

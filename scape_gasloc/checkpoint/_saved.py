@@ -11,7 +11,7 @@ from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.checkpoint._leaves import by_path, changed, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._stored_settings import completed
+from scape_gasloc.config._stored_settings import RESUME_DEFAULTS, migrate
 
 _ITEMS = ("params", "opt_state")
 _RESUME = (
@@ -40,11 +40,11 @@ class Saved:
     def __init__(self, folder: Place, step: int, meta: Any):
         if not _is_valid_metadata(meta):
             raise ValueError(
-                f"the checkpoint in {folder / str(step)} must hold its step, config, leaves, data and totals in meta/, but "
-                "does not (nothing was loaded). It is not of a run, or of another version."
+                f"the checkpoint in {folder / str(step)} lacks its step, config, leaves, data or totals in meta/ (nothing "
+                "was loaded). Name a checkpoint that this trainer wrote, or upgrade if a later version did."
             )
         self.run, self.folder, self.step, self.meta = folder.parent, folder / str(step), step, meta
-        self.settings = completed(meta["config"])
+        self.settings = dotted(Config()) | RESUME_DEFAULTS | meta["config"] | migrate(meta["config"])
         self._name = f"the checkpoint of step {step} in {folder}"
         # The leaves under this run's paths, and the stored path of each that the checkpoint has; see `switch_bits`.
         self.leaves = {item: dict(meta["leaves"][item]) for item in _ITEMS}
@@ -106,8 +106,8 @@ class Saved:
         if lines:
             settings = changed(self.meta["config"], dotted(config), sections) or ["no setting differs"]
             raise ValueError(
-                f"{self._name} must hold the state of this {what}, but differs (nothing was loaded):{_indent_lines(lines)}\n"
-                f"settings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
+                f"{self._name} does not hold the state of this {what} (nothing was "
+                f"loaded):{_indent_lines(lines)}\nsettings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
             )
 
     def switches_bits(self, config: Config) -> bool:
@@ -185,8 +185,8 @@ class Saved:
         is_per_device = all(x.optimizer._depends_on_sharding for x in (self.config, config))
         if before != now and is_sharded and (has_residual or is_per_device):
             raise ValueError(
-                f"{', '.join(keys)} must be those of {self._name}, {before}, got {now} (nothing was loaded): with several "
-                "devices a worker its state is of their shards. Resume with these, or start from its parameters: "
+                f"{', '.join(keys)} cannot change from {before} to {now}, since the optimizer state in {self._name} is "
+                "tied to its sharding (nothing was loaded). Resume with the old values, or start from its parameters: "
                 f"--checkpoint.parameters_from {quoted(self.run)}."
             )
 
@@ -213,8 +213,8 @@ class Saved:
             return
         if not self.workers:
             raise ValueError(
-                f"checkpoint.parameters_worker must be left out, got {worker}: {self.run} was no run in rounds, so that all "
-                "its workers had the same parameters."
+                f"checkpoint.parameters_worker {worker} does not apply to {self.run}, which did not train in rounds, so "
+                "all its workers have the same parameters. Leave it out."
             )
         raise ValueError(
             f"checkpoint.parameters_worker must be in 0..{self.workers - 1}, got {worker}: {self.run} had {self.workers} "

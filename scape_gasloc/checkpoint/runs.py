@@ -151,7 +151,8 @@ def load_config(folder: str | Place) -> Config:
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    config = _stored_settings.read(folder / CONFIG_FILE)
+    file = _stored_settings.read(folder / CONFIG_FILE)
+    config = update(Config(), {**_stored_settings.RESUME_DEFAULTS, **file.values, **file.migrated})
     source = _locate_sources(folder, config.data.source)
     return update(config, {"run.folder": str(folder), "data.source": source})
 
@@ -208,6 +209,7 @@ def about(config: Config) -> dict[str, Any]:
     versions = {name: package_version(name) or "not installed" for name in _PACKAGES}
     return {
         "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
+        **_stored_settings.VERSION,
         "commit": _git_commit(),
         "versions": {"Python": platform.python_version()} | versions,
         "machine": f"{platform.platform()}, {devices}",

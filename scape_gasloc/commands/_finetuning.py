@@ -1,15 +1,16 @@
 """Completes the settings of a run that starts from a pretrained model: its tokens, dtype and automatic settings."""
 
+import dataclasses
 import json
 import os
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any
 
 from scape_gasloc._files import Place, place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.config import Config, to_dict, update
+from scape_gasloc.config import Config, dotted, preset, to_dict, update
+from scape_gasloc.config._resolution import Resolution, changes
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
@@ -23,6 +24,8 @@ from scape_gasloc.report.progress import announced
 from scape_gasloc.train import _autoconfig, preflight
 from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._memory import _on_cpu
+
+_MACHINE = "this model, text and machine"
 
 
 def _print_on_rank_zero(text: str) -> None:
@@ -44,62 +47,65 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     return update(base, {"model": to_dict(model), "data.length": length})
 
 
-def set_up_data(
-    config: Config, chosen: Collection[str] | None, processes: int, gpu: Device | None = None
-) -> Config:
-    """Tokenizes text sources before the devices start. For `finetune`, `chosen` names the user's explicit settings.
-
-    gpu: the kind of card, if the run is only planned. It then needs no text.
-    """
+def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> Resolution:
+    """Tokenizes text sources before the devices start. A run that is only planned for a `gpu` needs no text."""
+    config, picks = now.config, now.preset == "finetune"
     source = config.checkpoint.parameters_from
-    has_text = "data.source" in chosen if chosen is not None else config.data.sources != ("stdlib",)
-    if chosen is not None and not (source and (has_text or gpu)):
+    has_text = "data.source" in now.given if picks else config.data.sources != ("stdlib",)
+    if picks and not (source and (has_text or gpu)):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
     if not source:
-        return config
+        return now
     if not trained.is_hf(source):
         runs.load_config(source)  # raises a clear error if this is no run
     if has_text or not gpu:
-        config = tokenize_sources(config, source, must_exist=chosen is not None)
+        config = tokenize_sources(config, source, must_exist=picks)
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
         try:
             tokens = open_tokens(os.path.join(folder, "train.tokens"), verify=False)
             trained.check_tokens(place(source), tokens)
         except ValueError as error:
-            if chosen is not None or trained.is_hf(source):
+            if picks or trained.is_hf(source):
                 raise
             print(f"WARNING: {error}", flush=True)  # Earlier releases allowed other tokens too.
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
-    return config if chosen is None else update(config, _autoconfig.pick_workers(config, chosen, processes))
+    now = now.set(changes(now.config, config), "derived")
+    return now.derive(_autoconfig.pick_workers(config, now.given, processes) if picks else {}, _MACHINE)
 
 
-def fit_to_devices(config: Config, chosen: Collection[str] | None, gpu: Device | None = None) -> Config:
-    """Adds the settings that depend on the devices, and says what `finetune` picked."""
-    source = config.checkpoint.parameters_from
-    if chosen is None:
-        # Chats never see each other, so the settings say so.
+def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
+    """Adds the settings that depend on the tokens and the devices."""
+    config, source = now.config, now.config.checkpoint.parameters_from
+    if now.preset != "finetune":
         if not preflight.missing_data(config) and preflight.has_chats(config):
-            config = update(config, {"data.mask_documents": True})
+            now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
         is_open = source and config.model.dtype is None and config.model.build().dtype != "float32"
         widens = is_open and _on_cpu(gpu) and trained.is_hf(source)
-        return update(config, {"model.dtype": "float32"}) if widens else config
+        return now.set({"model.dtype": "float32"} if widens else {}, "derived", "a CPU")
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
     # Hosts may differ in cores and free memory.
     with announced("picking the settings", _print_on_rank_zero):
-        reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, chosen, gpu)))
-        picked: dict[str, Any] = json.loads(reply)
-    config = update(config, picked)
-    if is_first():
-        workers = {"mesh.data" if config.outer.name == "none" else "mesh.worker"}
-        workers |= {f"mesh.{x}" for x in ("data", "replicas") if getattr(config.mesh, x) > 1} - {*chosen}
-        shown = {*picked, *(workers if {"mesh.data", "mesh.worker"}.isdisjoint(chosen) else ())}
-        if not gpu:
-            print(example(tokens_here(config.data.sources[0], config.data.cache)))
-        print(_autoconfig.describe(config, shown, chosen, gpu), flush=True)
-    return config
+        reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, now.given, gpu)))
+    picked = now.derive(json.loads(reply), _MACHINE)
+    unset = dotted(preset("finetune")) | {
+        "data.global_batch": config.mesh.batch_parts * config.data.accumulate
+    }
+
+    def without(keys: Collection[str]) -> Resolution:
+        other = dataclasses.replace(now, given=now.given - {*keys}).set(
+            {key: unset[key] for key in keys}, "preset"
+        )
+        return other.derive(_autoconfig.pick_settings(other.config, other.given, gpu), _MACHINE)
+
+    if is_first() and not gpu:
+        print(example(tokens_here(config.data.sources[0], config.data.cache)))
+        for warning in picked.side_effects(without, now.typed - {"data.source"}):
+            print(f"WARNING: {warning}")
+    _print_on_rank_zero(_autoconfig.describe(picked.config, now.given, gpu))
+    return picked
 
 
 def configure_resume(config: Config, folder: Place) -> Config:

@@ -1,4 +1,4 @@
-"""Rewrites YAML-style flag values (1e3, yes, null, [a, b]) for tyro, and leaves invalid ones for it to report."""
+"""Parses flags by tyro, after rewriting YAML-style values (1e3, yes, null, [a, b]) for it."""
 
 import contextlib
 import dataclasses
@@ -8,11 +8,28 @@ import typing
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
+import tyro
 import yaml
 
+from scape_gasloc.config import Config, dotted, gathered
 from scape_gasloc.config._fields import coerce
 
 _NONE = ("none", "null", "~")
+
+
+def flag_name(word: str) -> str:
+    return word[2:].partition("=")[0].replace("-", "_") if word.startswith("--") else ""
+
+
+def parse_flags(arguments: Sequence[str], **for_help: Any) -> dict[str, Any]:
+    """Returns the dotted settings that the flags give. Whether they fit together is left to the resolver."""
+    with gathered() as problems:
+        options = (tyro.conf.FlagConversionOff,)  # flags are spelled --model.remat True or False
+        parsed = tyro.cli(
+            Config, args=respelled(Config, arguments), config=options, use_underscores=True, **for_help
+        )
+        problems.clear()
+    return {key: x for key, x in dotted(parsed).items() if key in map(flag_name, arguments)}
 
 
 def respelled(settings: type, arguments: Sequence[str]) -> list[str]:
@@ -22,7 +39,7 @@ def respelled(settings: type, arguments: Sequence[str]) -> list[str]:
     for start, end in itertools.pairwise([0, *starts, len(arguments)]):
         words = list(arguments[start:end])
         flag, equals, attached = (words[0] if words else "").partition("=")
-        name = flag[2:].replace("-", "_") if flag.startswith("--") else ""
+        name = flag_name(flag)
         # A bool outside a section is a flag without a value, and a positional argument may follow it.
         if name in hints and (hints[name] is not bool or "." in name):
             given = [attached] * bool(equals) + words[1:]

@@ -27,6 +27,4 @@ def require_same_settings(first: Config, own: Config, flags: Flags) -> None:
     """Raises ValueError if this process's flags have changed the settings, which the rendezvous could not compare."""
     by_rank = {0: first, describe(os.environ, flags).index: own}
     if found := describe_mismatches({rank: common_settings(dotted(x)) for rank, x in by_rank.items()}):
-        raise ValueError(
-            f"all processes must run the same, got differences:\n{found}\nGive all the same command."
-        )
+        raise ValueError(f"the processes differ in their settings:\n{found}\nGive all the same command.")

@@ -8,16 +8,20 @@ import contextlib
 import dataclasses
 import functools
 import io
+import shlex
 from collections.abc import Collection, Iterator, Sequence
 
-from scape_gasloc.commands import _finetuning, _settings, pretrain
+from scape_gasloc.commands import _finetuning, pretrain
+from scape_gasloc.commands._flag_values import flag_name
 from scape_gasloc.commands._plan_memory import Changes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._optimizer_section import allows_bits
+from scape_gasloc.config._resolution import as_flags
+from scape_gasloc.config._resolver import resolve
 from scape_gasloc.simulate._plan import Plan
 from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
 from scape_gasloc.train._hardware import DEVICES, Device, usable_share
-from scape_gasloc.train._memory import _needed_bytes, as_flags, what_fits
+from scape_gasloc.train._memory import _needed_bytes, what_fits
 from scape_gasloc.train._nodes import node_layout
 from scape_gasloc.train._overlap import EXTRA_STEPS
 
@@ -125,13 +129,13 @@ class Search:
             for key, x in changes.items()
             if not x == now[key] == _DEFAULTS[key] or key in _ALWAYS_GIVEN
         }
-        if self._given.config == _settings.FINETUNE:
+        if self._given.config == "finetune":
             changes = (
                 {key: now[key] for key in _PICKED}
                 | {"model.remat": self.plan.config.model.build().remat}
                 | changes
             )
-        arguments = [*_without(arguments, changes), *as_flags(changes).split()]
+        arguments = [*_without(arguments, changes), *shlex.split(as_flags(changes))]
         try:
             config = config_on(self.gpu, arguments)
         except ValueError as error:  # `train` refuses this method with the user's other settings
@@ -147,12 +151,12 @@ class Search:
 
 def config_on(gpu: Device | None, arguments: Sequence[str]) -> Config:
     """Returns the config that `train` makes of its arguments on this card."""
-    config, resumed, chosen = pretrain._parse(list(arguments))
+    request, resumed = pretrain._request(pretrain._read_arguments(list(arguments)))
     if resumed:
-        return config
+        return resolve(request).config
     gpu = gpu or DEVICES["gh200"]
     with contextlib.redirect_stdout(io.StringIO()):
-        return _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1, gpu), chosen, gpu)
+        return _finetuning.fit_to_devices(_finetuning.set_up_data(resolve(request), 1, gpu), gpu).config
 
 
 def _without(arguments: Sequence[str], keys: Collection[str]) -> list[str]:
@@ -160,7 +164,7 @@ def _without(arguments: Sequence[str], keys: Collection[str]) -> list[str]:
     kept, is_removed = [], False
     for word in arguments:
         if word.startswith("--"):
-            is_removed = not _settings.explicit_keys([word], {}).isdisjoint(keys)
+            is_removed = flag_name(word) in keys
         if not is_removed:
             kept.append(word)
     return kept

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 from scape_gasloc.config import Config, OptimizerConfig
+from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device, usable_share
-from scape_gasloc.train._memory import _BUDGET, _needed_bytes, as_flags, what_fits
+from scape_gasloc.train._memory import _BUDGET, _needed_bytes, what_fits
 
 Changes = dict[str, Any]
 _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}

@@ -65,7 +65,7 @@ class Settings:
     most_tokens: int = 1_000_000
     """Maximum number of tokens to read from that file; 0 reads all."""
     examples: int = 0
-    """Number of answered examples before each question."""
+    """Number of few-shot examples before each question."""
     limit: int | None = None
     """Maximum number of questions of each task, for a quick trial."""
     out: Path | None = None
@@ -81,19 +81,15 @@ class Settings:
 
     def check(self) -> None:
         if not self.models:
-            raise ValueError(
-                "at least one model is needed, got none. Name a run's folder such as runs/demo-1."
-            )
+            raise ValueError("no model was named. Name a run's folder such as runs/demo-1.")
         if not self.tasks and self.tokens is None:
             raise ValueError(
-                "--tasks or --tokens must say what to score, got neither. --tasks stdlib needs no network."
+                "there is nothing to score. Give --tasks or --tokens; --tasks stdlib needs no network."
             )
         if self.include is not None and not self.include.is_dir():
-            raise ValueError(
-                f"--include must be a folder of tasks, got {self.include}, which is none. Check its name."
-            )
+            raise ValueError(f"--include {self.include} is not a folder. Name a folder of lm-eval tasks.")
         if self.out is not None and self.out.is_dir():
-            raise ValueError(f"--out must be a file, got {self.out}, which is a folder. Name one in it.")
+            raise ValueError(f"--out {self.out} is a folder. Name a file in it.")
         is_limit_low = self.limit is not None and self.limit < 1
         if self.batch_tokens < 1 or self.most_tokens < 0 or self.examples < 0 or is_limit_low:
             raise ValueError(
@@ -151,7 +147,9 @@ class _Tasks:
         try:
             from lm_eval.tasks import TaskManager
         except ImportError as error:
-            raise ValueError(f"--tasks needs lm-eval, got: {error}. Install it: {install('eval')}") from None
+            raise ValueError(
+                f"--tasks needs lm-eval, which cannot be imported: {error}. Install it: {install('eval')}"
+            ) from None
         from scape_gasloc.evaluate import local_tasks
 
         # lm-eval warns of every task without examples.

@@ -49,7 +49,7 @@ class Settings:
 def main(settings: Settings) -> None:
     if trained.is_hf(settings.run):
         raise ValueError(
-            f"a run's folder is needed, got {place(settings.run)}, which is in Hugging Face format already."
+            f"{place(settings.run)} is in Hugging Face format already. Name the folder of a run to export."
         )
     check_out(settings.out, "--out")
     share_one_arena()  # so that the reading threads reuse each other's memory

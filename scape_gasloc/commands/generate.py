@@ -151,7 +151,8 @@ def _encode_chat(model: trained.Trained, prompt: str) -> list[int]:
         text = template.render([{"role": "user", "content": prompt}], answer_next=True)
     except ValueError as error:
         raise ValueError(
-            f"the chat template of {model.told} does not take a single question: {error}"
+            f"the chat template of {model.told} does not take a single question: {error}. Leave --chat out, and format the "
+            "--prompt yourself."
         ) from error
     return model._encode(text, begin=False)
 

@@ -43,7 +43,8 @@ def main(settings: Settings) -> None:
     broken = [name for name, x in named_leaves(params) if not np.isfinite(np.asarray(x)).all()]
     if broken:
         raise ValueError(
-            f"all numbers of {folder} must be finite, got others in {', '.join(broken[:4])}. Save it again."
+            f"the weights in {folder} contain NaN or infinity, in {', '.join(broken[:4])}. Download or save the model "
+            "again."
         )
     table = Table("", "", title=str(folder), show_header=False)
     table.columns[1].overflow = "fold"

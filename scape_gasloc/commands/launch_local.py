@@ -33,7 +33,10 @@ def _parse_link_flag(text: str) -> tuple[int, str]:
 def main(arguments: list[str] | None = None) -> int:
     assert __doc__
     if sys.stdout is None or sys.stderr is None:  # the next opened file would get its descriptor
-        print("error: output and errors must be open, got a closed one. Use >/dev/null.", file=sys.stderr)
+        print(
+            "error: standard output or standard error is closed. Redirect it to /dev/null instead.",
+            file=sys.stderr,
+        )
         return 2
     parser = argparse.ArgumentParser(
         description=here(__doc__),
@@ -71,9 +74,7 @@ def main(arguments: list[str] | None = None) -> int:
     with StopSignals(forward_signal) as stop:
         try:
             if not command:
-                raise ValueError(
-                    "a command must follow --, got none. Write: scape-gasloc launch --workers 4 -- COMMAND"
-                )
+                raise ValueError("no command follows --. Write: scape-gasloc launch --workers 4 -- COMMAND")
             if shutil.which(command[0]) is None:
                 raise ValueError(f"there is no program {command[0]!r} in PATH. Check its name.")
             cluster = Cluster(

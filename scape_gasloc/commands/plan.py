@@ -33,12 +33,14 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._shell_commands import here
-from scape_gasloc.commands import _finetuning, _settings, pretrain
+from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._cli import print_anywhere, program, with_paths
 from scape_gasloc.commands._flag_values import respelled
 from scape_gasloc.commands._plan_candidates import ALONE, Search
 from scape_gasloc.commands._plan_memory import Changes, advice
 from scape_gasloc.commands._plan_memory import has_room as has_room  # a released import path
+from scape_gasloc.config import _resolver
+from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
@@ -53,7 +55,7 @@ from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
-from scape_gasloc.train._memory import as_flags, estimate_memory
+from scape_gasloc.train._memory import estimate_memory
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -73,7 +75,7 @@ class Settings:
     step_secs: float | None = None
     """Measured time of one worker alone for its shard of the global batch, including the optimizer."""
     device: str = "gh200"
-    """The card: a name, a memory as in 12gb, or both as in a100-80gb. A memory alone has the speed of an rtx4090."""
+    """The GPU, by name (h100), memory (12gb) or both (a100-80gb). Without a name, an rtx4090's speed is assumed."""
     utilisation: float = UTILISATION
     """Assumed share of the device's peak performance."""
     densities: tuple[float, ...] = (0.1, 0.01)
@@ -99,7 +101,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print_anywhere()
     arguments, console = sys.argv[1:] if arguments is None else list(arguments), console_on(highlight=False)
     try:
-        options, config, added = _parse(arguments)
+        options, config, added = _parse(arguments, explains=True)
         if options.measured is not None:
             rows = measured_rows(options.measured)
             show("predicted beside measured", report.MEASURED_COLUMNS, rows, console)
@@ -230,38 +232,45 @@ def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
     return options, rest
 
 
-def _parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config, Changes]:
+def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Changes, Changes]:
+    """Returns the number of workers, and the settings that change with it. `finetune` picks its batch later."""
+    asked = _resolver.adapt(_resolver.layer(request))
+    config, now = asked.checked[0], settings.dotted(asked.checked[0])
+    if not (config.mesh.sound and config.data.sound):  # the resolver says what is wrong
+        return {}, {}
+    base = _resolver.layer(request._replace(flags={})).checked[0]
+    key, other = ("mesh.data", "mesh.worker")[:: 1 if config.outer.name == "none" else -1]
+    workers = options.workers or max(now[key], options.nodes or 1)
+    wanted: Changes = {key: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
+    # The workers of a configuration without rounds would each become an island of that size.
+    adds_rounds = key == "mesh.worker" and base.outer.name == "none"
+    wanted[other] = 1 if options.workers and adds_rounds and other not in request.flags else now[other]
+    shards = max(1, workers * wanted[other] * config.mesh.replicas * config.mesh.fsdp)
+    shards *= max(1, config.data.accumulate) if "data.accumulate" in request.flags else 1
+    if (rows := -(-config.data.global_batch // shards)) > 0 and not asked.picks_batch:
+        wanted["data.global_batch"] = rows * shards
+        if "data.accumulate" not in request.flags:
+            wanted["data.accumulate"] = largest_divisor(rows, base.data.accumulate)
+    return {key: workers}, {name: value for name, value in wanted.items() if value != now[name]}
+
+
+def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, settings.Config, Changes]:
     """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
     options, rest = _split_arguments(arguments)
-    gpu, added = _gpu_spec(options) or DEVICES["gh200"], Changes()
-
-    def worker_flags(base: settings.Config, flags: list[str]) -> list[str]:
-        """Returns flags that set the worker count and fit the batch to it, unless `finetune` has yet to pick the batch."""
-        now, chosen = lambda key: _settings.peek_setting(base, flags, key), _settings.explicit_keys(flags, {})
-        key, other = ("mesh.data", "mesh.worker")[:: 1 if now("outer.name") == "none" else -1]
-        workers = options.workers or max(now(key), options.nodes or 1)
-        wanted = {key: workers, "mesh.platform": now("mesh.platform").replace("cpu", "auto")}
-        # The workers of a configuration without rounds would each become an island of that size.
-        adds_rounds = key == "mesh.worker" and base.outer.name == "none"
-        is_island = options.workers and adds_rounds and other not in chosen
-        wanted[other] = 1 if is_island else now(other)
-        shards = max(1, workers * wanted[other] * now("mesh.replicas") * now("mesh.fsdp"))
-        shards *= max(1, now("data.accumulate")) if "data.accumulate" in chosen else 1
-        rows = -(-now("data.global_batch") // shards)
-        if rows > 0 and now("data.global_batch") != _settings._PLACEHOLDER_BATCH:
-            wanted["data.global_batch"] = rows * shards
-        if "data.accumulate" not in chosen:
-            wanted["data.accumulate"] = largest_divisor(max(rows, 1), base.data.accumulate)
-        added.update({name: value for name, value in wanted.items() if value != now(name)})
-        return as_flags({key: workers} | added).split()  # or `finetune` would count the GPUs of this machine
-
-    config, resumed, chosen = pretrain._parse(rest, worker_flags)
+    request, resumed = pretrain._request(pretrain._read_arguments(rest))
+    gpu, (workers, added) = _gpu_spec(options) or DEVICES["gh200"], _worker_flags(options, request)
+    # Without the workers, `finetune` would count the GPUs of this machine.
+    request = request._replace(flags={**request.flags, **workers, **added})
+    now = _resolver.resolve(request)
     is_old = gpu.capability < MIN_CAPABILITY
-    if is_old and config.optimizer.implementation != "xla":  # No kernel runs there.
-        added |= {} if config.optimizer.implementation == "auto" else {"optimizer.implementation": "xla"}
-        config = settings.update(config, {"optimizer.implementation": "xla"})
+    if is_old and (implementation := now.config.optimizer.implementation) != "xla":
+        added |= {} if implementation == "auto" else {"optimizer.implementation": "xla"}
+        now = now.set({"optimizer.implementation": "xla"}, "derived", "a card on which no kernel runs")
     if not resumed:
-        config = _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1, gpu), chosen, gpu)
+        now = _finetuning.fit_to_devices(_finetuning.set_up_data(now, 1, gpu), gpu)
+    if explains:
+        pretrain._explain(request, now)
+    config = now.config
     if is_old and config.model.build().dtype != "float32":
         added["model.dtype"] = "float32"
     return with_paths(options), settings.update(config, added), added
@@ -316,7 +325,7 @@ def _validate_options(options: Settings, workers: int, local_steps: int, delay: 
         )
     measured = [name for name in ("tokens_per_sec", "step_secs") if getattr(options, name) is not None]
     if len(measured) > 1:
-        raise ValueError("--tokens-per-sec and --step-secs say the same, got both. Give one.")
+        raise ValueError("--tokens-per-sec and --step-secs both set a worker's speed. Give only one.")
     for name in (*measured, "utilisation"):
         value = getattr(options, name)
         if not 0 < value < (1.0000001 if name == "utilisation" else float("inf")):
@@ -338,7 +347,7 @@ def check_folder(path: pathlib.Path) -> None:
             pass
     except OSError as error:
         raise ValueError(
-            f"--out must be a folder that can be made and written, got {path}: {error.strerror}. Use another."
+            f"the --out folder {path} cannot be created or written: {error.strerror}. Use another."
         ) from error
 
 

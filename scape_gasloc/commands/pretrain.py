@@ -25,13 +25,13 @@ run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM
 
 import argparse
 import contextlib
+import functools
 import os
 import sys
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 from rich.console import Console
@@ -44,10 +44,13 @@ from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place, place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _finetuning, _new_host, _settings
+from scape_gasloc.commands import _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
+from scape_gasloc.commands._flag_values import parse_flags
 from scape_gasloc.commands._swarm_advice import swarm_commands
+from scape_gasloc.config import _resolver, _stored_settings
 from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.config._resolution import Resolution
 from scape_gasloc.config._unused_settings import unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
@@ -77,7 +80,7 @@ class _Arguments(NamedTuple):
 
     config: str | None
     resume: str | None
-    in_file: Mapping[str, Any]
+    file: _stored_settings.SettingsFile
     flags: list[str]
 
 
@@ -91,7 +94,7 @@ def main(arguments: list[str] | None = None) -> int:
         prepare_heap()
         try:
             given = _read_arguments(rest)
-            config, resumed, chosen = _prepare_start(given, flags)
+            request, resumed = _prepare_start(given, flags)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
@@ -99,23 +102,24 @@ def main(arguments: list[str] | None = None) -> int:
             _print_error(f"error: {error}")
             call_off(flags, str(error), start_secs)
             return 2
-        picks_batch = chosen is not None and "data.global_batch" not in chosen
-        config, processes = _join(config, resumed, given, flags, start_secs)
+        request, processes = _join(request, resumed, given, flags, start_secs)
+        now = asked = _resolver.resolve(request)
         if not resumed:
-            config = _finetuning.set_up_data(config, chosen, processes)
-            if given.config not in _PAPER_RECIPES:
-                explicit = _settings.explicit_keys(given.flags, given.in_file)
-                config = lay_out_by_node(config, explicit, processes, picks_batch)
-        else:
-            config = _finetuning.configure_resume(config, resumed)
+            now = _finetuning.set_up_data(now, processes)
+            if now.preset not in _PAPER_RECIPES:
+                now = now.derive(
+                    lay_out_by_node(now.config, now.given, processes, now.picks_batch), "these nodes"
+                )
+        config = _finetuning.configure_resume(now.config, resumed) if resumed else now.config
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _silence_native_stdout()
         require_same_devices()
         if not resumed:
-            config = _finetuning.fit_to_devices(config, chosen)
+            now = _finetuning.fit_to_devices(now)
+            config = now.config
         if is_first():
-            _warn_of_unused(config, given)
+            _explain(request, now)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -138,7 +142,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise
         _print_error(f"error: {error}")
         if isinstance(error, UnlikeDevices) and not resumed:
-            _print_error(swarm_commands(_resolve(given)[0], rest, describe(os.environ, flags), picks_batch))
+            _print_error(swarm_commands(asked.config, rest, describe(os.environ, flags), asked.picks_batch))
         return EXIT_CODE if isinstance(error, Missing) else 2
     if outcome.exit_code == NOT_WRITTEN:
         _wait_for_lost_peer_report()
@@ -151,47 +155,44 @@ def main(arguments: list[str] | None = None) -> int:
     return outcome.exit_code
 
 
-def _prepare_start(
-    given: _Arguments, flags: Flags
-) -> tuple[settings.Config | None, Place | None, set[str] | None]:
-    """Calls `_resolve` and fetches the model. The settings are None on a host that lacks the run to resume."""
+def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request | None, Place | None]:
+    """Checks the settings and fetches the model. The request is None on a host that lacks the run to resume."""
     resume = given.resume
     if resume is not None and resume != _NEWEST and _new_host.lacks_run(place(resume), flags):
-        return None, place(resume), None
-    config, resumed, chosen = _resolve(given)
-    if not resumed and (source := config.checkpoint.parameters_from) and trained.is_hf(source):
+        return None, place(resume)
+    request, resumed = _request(given)
+    source = _resolver.resolve(request).config.checkpoint.parameters_from
+    if not resumed and source and trained.is_hf(source):
         # The weights are fetched before other processes wait for this one.
         if not any(trained.hf_here(source).glob("*.safetensors")):
             raise ValueError(f"there are no .safetensors files in {source}. Save the model in that format.")
-    return config, resumed, chosen
+    return request, resumed
 
 
 def _join(
-    config: settings.Config | None,
-    resumed: Place | None,
-    given: _Arguments,
-    flags: Flags,
-    secs: float,
-) -> tuple[settings.Config, int]:
+    request: _resolver.Request | None, resumed: Place | None, given: _Arguments, flags: Flags, secs: float
+) -> tuple[_resolver.Request, int]:
     """Joins the other processes. Returns the settings, from rank 0 if this host has none, and the number of processes."""
     facts: dict[str, object] = {NO_SETTINGS: True, "run.folder": resumed}
-    if config is not None:
+    if config := _resolver.resolve(request).config if request else None:
         keep_heap_for(config)  # before the threads that join the processes
         facts = settings.dotted(config)
     processes = join(flags=flags, settings=facts | {"--resume": resumed is not None}, timeout_secs=secs)
     if resumed and processes > 1:
         first = _new_host.settings_of_first(config)
         if config is None:
-            config = _resolve(given, stored=first)[0]
+            request = _request(given, stored=first)[0]
+            config = _resolver.resolve(request).config
             _new_host.require_same_settings(first, config, flags)
             keep_heap_for(config)
-    assert config is not None
-    return config, processes
+    assert request is not None
+    return request, processes
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
-    """Returns the settings, and the folder of the run to resume."""
-    return _parse(arguments)[:2]
+    """Returns the settings for these arguments of `train`, before it sees text and devices, and the run to resume."""
+    request, resumed = _request(_read_arguments(arguments))
+    return _resolver.resolve(request).config, resumed
 
 
 def _read_arguments(arguments: list[str]) -> _Arguments:
@@ -201,51 +202,43 @@ def _read_arguments(arguments: list[str]) -> _Arguments:
     first.add_argument("--config-file")
     first.add_argument("--resume", nargs="?", const=_NEWEST)
     options, flags = first.parse_known_args(arguments)
-    in_file = settings.read_values(options.config_file) if options.config_file else {}
-    return _Arguments(options.config, options.resume, in_file, flags)
+    file = (
+        _stored_settings.read(options.config_file) if options.config_file else _stored_settings.SettingsFile()
+    )
+    return _Arguments(options.config, options.resume, file, flags)
 
 
-def _parse(
-    arguments: list[str], more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: []
-) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Parses flags, plus those from `more`, into the config, the folder to resume and `finetune`'s explicit keys."""
-    return _resolve(_read_arguments(arguments), more)
-
-
-def _resolve(
-    options: _Arguments,
-    more: Callable[[settings.Config, list[str]], list[str]] = lambda base, flags: [],
-    stored: settings.Config | None = None,
-) -> tuple[settings.Config, Place | None, set[str] | None]:
-    """Computes `_parse` for arguments that are read. `stored` stands in for the settings in the folder to resume."""
-    rest, in_file = list(options.flags), options.in_file
-    folder, name = None, options.config or "demo"
-    if options.resume is not None:
-        if options.config:
+def _request(
+    given: _Arguments, stored: settings.Config | None = None
+) -> tuple[_resolver.Request, Place | None]:
+    """Parses the flags and finds the run to resume, for whose settings `stored` may stand in."""
+    folder = None
+    if given.resume is not None:
+        if given.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
-        folder = runs.latest() if options.resume == _NEWEST else place(options.resume)
-        base = stored or runs.load_config(folder)
-    else:
-        base = _settings.base_config(name, rest, in_file)
-    base = _settings.apply_file(base, in_file, rest)
-    rest += more(base, rest)
+        folder = runs.latest() if given.resume == _NEWEST else place(given.resume)
+        stored = stored or runs.load_config(folder)
+    request = _resolver.Request(
+        stored or given.config or "demo", given.file, {}, functools.cache(_finetuning.with_model)
+    )
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
-    for_help = {"prog": program(), "description": description}
-    if folder is not None:
-        return _settings.apply_flags(base, rest, **for_help), folder, None
-    picks = name == _settings.FINETUNE
-    # The model's shape comes first, so that flags can change it.
-    source = _settings.peek_setting(base, rest, "checkpoint.parameters_from")
-    config = _settings.apply_flags(_finetuning.with_model(base, source, picks), rest, **for_help)
-    chosen = _settings.explicit_keys(rest, in_file) if picks else None
-    return _settings.tune_defaults(name, config, rest, in_file), None, chosen
+    shown = _resolver.resolve(request).config if {"-h", "--help"} & {*given.flags} else settings.Config()
+    flags = parse_flags(given.flags, default=shown, prog=program(), description=description)
+    return request._replace(flags=flags), folder
 
 
-def _warn_of_unused(config: settings.Config, given: _Arguments) -> None:
-    for warning in unused_settings(config, _settings.given_keys(given.flags, given.in_file)):
-        print(f"WARNING: {warning}", flush=True)
+def _explain(request: _resolver.Request, now: Resolution) -> None:
+    """Prints what was derived and why, and warns of settings that do nothing, or more than they say."""
+    effects = _resolver.resolve(request).side_effects(
+        lambda keys: _resolver.resolve(request.without(keys)), now.typed
+    )
+    for line in (
+        *now.explain(),
+        *(f"WARNING: {x}" for x in (*effects, *unused_settings(now.config, now.typed))),
+    ):
+        print(line, flush=True)
 
 
 def _silence_native_stdout() -> None:

@@ -86,9 +86,7 @@ def main(settings: Settings) -> None:
 def be_relay(settings: Settings) -> None:
     """Relays messages between swarm members until Ctrl-C."""
     if settings.export is not None or settings.once:
-        raise ValueError(
-            "--relay must come without --export and --once, got both. Give these in a second command."
-        )
+        raise ValueError("--relay cannot be combined with --export or --once. Run those as a second command.")
     access, reported = Access(read_password(settings.password_file), settings.certificates), 0
     with relay(access, settings.address) as connections, contextlib.suppress(KeyboardInterrupt):
         print(
@@ -105,7 +103,8 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
     about = swarm.about()
     if not isinstance(about, dict) or "model" not in about:
         raise ValueError(
-            "an export needs a swarm of this trainer, got one with a custom loop. Use gasloc_jax.Onlooker.mean_params."
+            "this swarm runs a custom training loop, so its model cannot be exported here. Fetch its parameters by "
+            "gasloc_jax.Onlooker.mean_params."
         )
     model = update(Config(), {"model": about["model"], "data.length": 1}).model.build()
     wanted = about.get("tokenizer")

@@ -14,7 +14,7 @@ import json
 from pathlib import Path
 
 from scape_gasloc import models
-from scape_gasloc._files import Place, write_whole
+from scape_gasloc._files import ABOUT, Place, write_whole
 from scape_gasloc.config._fields import Settings, require, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
@@ -30,7 +30,7 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
-from scape_gasloc.config._settings_file import read_values
+from scape_gasloc.config._stored_settings import VERSION, read
 from scape_gasloc.config._swarm_section import SwarmConfig
 
 AXIS_NAME = "data"  # inside an island
@@ -81,7 +81,7 @@ class Config(Settings):
             self.swarm.check_rounds(outer, run.rollbacks)
             require(
                 not self.link.rates,
-                f"link.bandwidth must be left out in a swarm, whose links are real, got {self.link.bandwidth}.",
+                "link.bandwidth simulates a link, but a swarm's links are real. Leave it out.",
             )
         if self.mesh.sound and outer.sound and self.link.sound:
             require(
@@ -121,9 +121,9 @@ class Config(Settings):
         ignored = outer.ignored_settings()
         require(
             not ignored,
-            f"{', '.join(f'outer.{key}' for key in ignored)} must be left out without an outer optimizer, got "
-            f"{', '.join(str(getattr(outer, key)) for key in ignored)}. Set --outer.name gasloc, or go back to "
-            f"{' '.join(f'--outer.{key} {getattr(default, key)}' for key in ignored)}.",
+            f"{', '.join(f'outer.{key}' for key in ignored)} cannot be "
+            f"{', '.join(str(getattr(outer, key)) for key in ignored)} without an outer optimizer. Set --outer.name "
+            f"gasloc, or go back to {' '.join(f'--outer.{key} {getattr(default, key)}' for key in ignored)}.",
         )
         require(
             workers == 1,
@@ -140,8 +140,7 @@ class Config(Settings):
         )
         require(
             not self.optimizer.sharded,
-            f"optimizer.sharded must be left out with outer.name {outer.name}, got {self.optimizer.sharded}. It works where "
-            "all workers exchange in every step.",
+            f"optimizer.sharded does not work in rounds (outer.name {outer.name}). Leave one of the two out.",
         )
         require(
             not self.optimizer.overlap,
@@ -176,15 +175,20 @@ class Config(Settings):
         return 0 if self.outer.name != "none" and self.mesh.data == 1 else self.optimizer.bits
 
     @property
+    def _eval_rows(self) -> int:
+        return min(self.eval.batch_size or self.data.global_batch, self.data.global_batch)
+
+    @property
     def tokens_per_step(self) -> int:
         return self.data.global_batch * self.data.length
 
     def save(self, path: str | Path) -> None:
-        write_whole(Path(path), (json.dumps(to_dict(self), indent=2) + "\n").encode())
+        write_whole(Path(path), (json.dumps(to_dict(self) | {ABOUT: VERSION}, indent=2) + "\n").encode())
 
     @classmethod
     def load(cls, path: str | Place) -> Config:
-        return update(cls(), read_values(path))
+        file = read(path)
+        return update(cls(), {**file.values, **file.migrated})
 
 
 def division_of(config: Config) -> models.Division | None:

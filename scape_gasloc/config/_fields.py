@@ -9,6 +9,7 @@ import contextlib
 import contextvars
 import dataclasses
 import difflib
+import functools
 import json
 import math
 import types
@@ -24,6 +25,7 @@ T = TypeVar("T")
 _NEAR = 0.5  # similarity from which a name is offered: "sparisty" has 0.53 to "density"
 _SHOWN_CHARACTERS = 200
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
+_type_hints: Any = functools.cache(typing.get_type_hints)
 _gathered: contextvars.ContextVar[list[str] | None] = contextvars.ContextVar("gathered", default=None)
 
 
@@ -164,7 +166,7 @@ class Settings:
     sound: ClassVar[bool] = True  # set at construction: whether all values have their types, for other checks
 
     def __post_init__(self) -> None:
-        hints = typing.get_type_hints(type(self))
+        hints = _type_hints(type(self))
         with gathered():
             sound = True
             for field in dataclasses.fields(self):

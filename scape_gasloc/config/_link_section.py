@@ -44,5 +44,5 @@ class LinkConfig(Settings):
         self._require_min(0, step_secs="0 measures them.")
         require(
             bool(self.rates) or (self.latency, self.step_secs) == ("0s", 0),
-            "link.bandwidth must be given with link.latency or link.step_secs, got none. Set one such as 100mbit.",
+            "link.latency and link.step_secs need a link.bandwidth. Set one such as 100mbit.",
         )

@@ -55,7 +55,7 @@ class ModelConfig(Settings):
     remat: bool | None = None
     """Recompute activations in the backward pass instead of keeping them."""
     loss_chunk: int | None = None
-    """Number of positions whose logits exist at the same time."""
+    """Compute the loss in chunks of this many positions, which bounds the memory of the logits."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] | None = None
     """Gives a Llama preset the layers of this family, and exports it as one: qwen2 has biases for queries, keys and values,
     and qwen3 norms for queries and keys."""
@@ -82,8 +82,8 @@ class ModelConfig(Settings):
         for key, value in self._overrides().items():
             valid &= require(
                 _FIELD.get(key, key) in known,
-                f"model.{key} must be left out for {self.preset}, got {value}. A {base.family.upper()} has no such "
-                "choice; take a Llama preset for it.",
+                f"model.{key} cannot be set for {self.preset}, since a {base.family.upper()} has no such option. Leave it "
+                "out, or take a Llama preset.",
             )
             if isinstance(value, int) and not isinstance(value, bool):
                 valid &= require(value >= 1, f"model.{key} must be at least 1, got {value}. {_LEAVE_OUT}")

@@ -156,7 +156,8 @@ class OptimizerConfig(Settings):
             self._require_min(0, linger="0 disables it.")
         require(
             not (takes("linger") and self.linger) or self.revision > 1,
-            "optimizer.linger needs optimizer.revision 2, got 1, in which all parameters move. Set it to 0.",
+            "optimizer.linger needs optimizer.revision 2, since revision 1 updates all parameters in every step. Set the "
+            "linger to 0.",
         )
         self._require_min(
             0,
@@ -207,8 +208,8 @@ class OptimizerConfig(Settings):
         for key, default in (("payload_dtype", "float32"), ("dense", " ".join(OptimizerConfig.dense))):
             require(
                 getattr(self, key) == getattr(OptimizerConfig, key),
-                f"optimizer.{key} must be left out with optimizer.bits, which decides how each parameter travels, got "
-                f"{getattr(self, key)}. Use --optimizer.{key} {default}, or --optimizer.bits 0.",
+                f"optimizer.{key} cannot be {getattr(self, key)} with optimizer.bits, which decides how each parameter is "
+                f"sent. Use --optimizer.{key} {default}, or --optimizer.bits 0.",
             )
 
 

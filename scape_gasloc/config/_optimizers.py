@@ -17,6 +17,7 @@ from scape_jax._core.checks import check_hyperparameters
 
 # Updates get the size of AdamW's, so that one learning rate and one weight decay serve both (arXiv 2502.16982).
 _UPDATE_RMS = 0.2
+_signature = functools.cache(inspect.signature)
 
 
 def make_muon(
@@ -92,7 +93,7 @@ class Spec:
     needs_whole_matrices: bool = False
 
     def takes(self, argument: str) -> bool:
-        return argument in inspect.signature(self.build).parameters
+        return argument in _signature(self.build).parameters
 
 
 _topk_adamw = functools.partial(scape_jax.topk, optimizer="adamw")

@@ -41,7 +41,7 @@ class OuterConfig(Settings):
     """Outer learning rate of gasloc, diloco, noloco and local_dadam. If neither it nor the momentum is given, the command
     line picks both for gasloc and diloco, from the length and number of the rounds."""
     momentum: float | None = None
-    """Outer momentum. Unless one is picked, it is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
+    """Outer momentum. Unless given or picked, it is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"
     """Type in which values are sent. All but float32 use error feedback. int4, int2 and int1 need the complete topology."""
     fragments: int = 1
@@ -67,8 +67,8 @@ class OuterConfig(Settings):
     payload_density: float = 1.0
     """Fraction of the parameters in a message, those that have moved most. Below 1, gasloc becomes SPICE."""
     random_signs: bool | None = None
-    """Randomize the Hadamard rotation of int4, int2 and int1, so that entries that move together are not clipped. None
-    does so only for int4. Runs from version 0.3 or earlier resume without it, unless it is given."""
+    """Randomize the Hadamard rotation of int4, int2 and int1, so that entries that move together are not clipped. By default
+    it is on only for int4. Runs from version 0.3 or earlier resume without it, unless it is given."""
 
     @property
     def momentum_in_use(self) -> float:
@@ -112,8 +112,8 @@ class OuterConfig(Settings):
         if self.name in WITHOUT_STEP:
             require(
                 self._step_is_preset,
-                f"outer.learning_rate and outer.momentum must be left out for {self.name}, which takes the mix as it "
-                f"is, got {self.learning_rate} and {self.momentum}. Use gasloc or diloco for an outer step.",
+                f"outer.learning_rate and outer.momentum do not apply to {self.name}, which has no outer step. Leave them "
+                "out, or use gasloc or diloco.",
             )
         if self.name in _ALL_TO_ALL:
             require(
@@ -125,8 +125,7 @@ class OuterConfig(Settings):
         self._validate_with(gasloc_jax.gasloc, "payload_density")
         require(
             self.peers == 2 or self.topology == "random_ring",
-            f"outer.topology must be random_ring with outer.peers {self.peers}, got {self.topology}. Give it, or leave the "
-            "peers out.",
+            f"outer.peers {self.peers} needs --outer.topology random_ring. Give that, or leave outer.peers out.",
         )
         require(
             self.payload_density == 1 or self.name in ("gasloc", "none"),
@@ -135,8 +134,8 @@ class OuterConfig(Settings):
         all_meet = self.name in _ALL_TO_ALL or (self.topology == "complete" and self.payload_density == 1)
         require(
             self.payload_dtype not in FEW_BITS or (all_meet and self.name != "noloco"),
-            f"outer.payload_dtype must not be {self.payload_dtype} where workers send each other parameters, as "
-            f"{self.name} does with {self.topology or 'random_pairs'}. Use int8, or --outer.name diloco.",
+            f"outer.payload_dtype {self.payload_dtype} is too coarse for parameters, which {self.name} exchanges with "
+            f"{self.topology or 'random_pairs'}. Use int8, or --outer.name diloco.",
         )
         self._require_min(1, fragments="1 exchanges the whole model in every round.")
         require(

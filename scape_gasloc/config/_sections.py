@@ -38,7 +38,7 @@ class RunConfig(Settings):
     """End a run with exit code 75, and print its threads' stacks, if it makes no progress for this many seconds and for 20
     of its longest recent steps. 0 disables this."""
     keep_heap: bool = True
-    """On CPUs, keep freed memory for the next step instead of giving it back to the system: faster, and larger."""
+    """On CPUs, keep freed memory for the next step instead of releasing it. Steps get faster, but use more memory."""
 
     def check(self) -> None:
         self._require_min(1, steps="Give the steps to train.")
@@ -72,10 +72,10 @@ class DataConfig(Settings):
     """"stdlib" (the running Python's own sources), or a folder with train.tokens and validation.tokens. Several folders are
     mixed. A run that fine-tunes a model also takes text or chats, which it prepares with the model's tokenizer."""
     weights: tuple[float, ...] = ()
-    """Share of each of several sources, in any unit. Empty reads as much of each as it has."""
+    """Relative sampling weight of each source. By default, sources are sampled in proportion to their sizes."""
     mask_documents: bool = False
-    """Separate the documents that share a sequence: no attention across them, positions from 0 in each. Chats always
-    are."""
+    """Keep the documents in a sequence from attending to each other, and restart positions at 0 in each. This is always on
+    for chats."""
     shuffle_near: int = 0
     """Shuffle each sequence among this many neighbours, for slow disks. 0 shuffles among all."""
     cache: str = ""
@@ -95,7 +95,7 @@ class DataConfig(Settings):
     def check(self) -> None:
         require(
             bool(self.sources) and all(self.sources),
-            "data.source must be 'stdlib' or a folder of token files, got nothing. Name one.",
+            "data.source is empty. Give stdlib or a folder of token files.",
         )
         weights = self.weights
         require(
@@ -177,11 +177,11 @@ class MeshConfig(Settings):
     platform: Literal["auto", "cpu", "gpu", "tpu"] = "auto"
     """Which devices to use. auto uses what JAX finds."""
     workers_per_device: int = 0
-    """Workers that share a device. 1 gives each its own, on a CPU a virtual one; the number of workers, or more, puts all
-    on one. 0 shares devices if they are fewer than the workers."""
+    """Number of workers on each device. With 1, a CPU gets a virtual device for each worker. With 0, workers share devices
+    only if there are more workers than devices."""
     together: bool | None = None
-    """Let the workers of a device compute their gradients at once instead of in turns: for models too small to fill it.
-    That needs the activations of all. None does so for small models without rounds on a CPU."""
+    """Compute the gradients of a device's workers at once instead of one after another. That is faster for small models, but
+    holds all their activations. By default it is on for small models on a CPU, except in rounds."""
     replicas: int = 1
     """Number of devices of a worker that each hold the whole model, such as the GPUs of a node. They average their gradients
     densely, and share the sending of the worker's messages. New runs on several nodes set it unless you give a mesh."""
@@ -228,11 +228,14 @@ class EvalConfig(Settings):
     batches: int = 8
     """Maximum number of batches of held-out text per evaluation. 0 takes all of it."""
     final_batches: int = 32
-    """The same for the evaluation at the end."""
+    """Maximum number of batches in the evaluation at the end. 0 takes all of the held-out text."""
+    batch_size: int = 0
+    """Sequences in each of these batches, at most data.global_batch, which 0 stands for. It does not affect memory."""
 
     def check(self) -> None:
         hint = "0 takes all held-out text."
         self._require_min(0, every="0 evaluates only at the end.", batches=hint, final_batches=hint)
+        self._require_min(0, batch_size="0 takes data.global_batch.")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -263,8 +266,8 @@ class CheckpointConfig(Settings):
             self._require_min(0, parameters_worker="Count the workers from 0.")
             require(
                 worker < 0 or bool(self.parameters_from),
-                f"checkpoint.parameters_worker must come with checkpoint.parameters_from, got {worker} alone. Name the "
-                "run in rounds to start from.",
+                "checkpoint.parameters_worker needs checkpoint.parameters_from. Name the run from which to take worker "
+                f"{worker}.",
             )
 
 

@@ -23,6 +23,10 @@ _NO_BREAK = re.compile(r"^[ \u00a0]+|:\u00a0+", re.MULTILINE)  # spaces of web p
 
 def read_values(path: str | Place) -> dict[str, Any]:
     """Reads the settings in a .json, .yaml or .yml file."""
+    return {key: x for key, x in read_document(path).items() if key != ABOUT}
+
+
+def read_document(path: str | Place) -> dict[str, Any]:
     path = place(path)
     if not path.is_file():
         raise ValueError(f"no settings file at {path}. Give --config-file a .json or .yaml file that exists.")
@@ -34,20 +38,21 @@ def read_values(path: str | Place) -> dict[str, Any]:
     try:
         values = _parse_yaml(text) if kind in _YAML else _parse_json(text)
     except ValueError as error:
-        raise ValueError(f"{path} must be valid {kind[1:].upper()}, got {error}. Repair it there.") from None
+        raise ValueError(f"{path} is not valid {kind[1:].upper()}: {error}. Repair it there.") from None
     except RecursionError:
-        raise ValueError(f"{path} must hold sections with keys, got far deeper nesting. Repair it.") from None
+        raise ValueError(
+            f"{path} is nested too deeply. Write only sections, with their keys below them."
+        ) from None
     if values is None:
         return {}
     if not isinstance(values, dict):
         raise ValueError(
             f"{path} must hold keys and values, got {type(values).__name__}. Write section: and its keys under it."
         )
-    values.pop(ABOUT, None)
-    if _INVALID in text and _INVALID in str(values):  # harmless in a comment
+    if _INVALID in text and _INVALID in str({**values, ABOUT: None}):  # harmless in a comment
         found = _OUTSIDE_COMMENTS.search(text)
         line = text.count("\n", 0, found.end() if found else 0) + 1
-        raise ValueError(f"{path} must be in UTF-8, got other letters in line {line}. Save it as that.")
+        raise ValueError(f"line {line} of {path} is not in UTF-8. Save the file in that encoding.")
     return values
 
 
@@ -132,6 +137,6 @@ def _expand_tabs(text: str) -> str:
     if tabs and blanks:
         numbers = [text.count("\n", 0, matches[0].start()) + 1 for matches in (tabs, blanks)]
         raise ValueError(
-            f"a tab before line {numbers[0]} and blanks before line {numbers[1]}, of which it must be one"
+            f"a tab before line {numbers[0]} and blanks before line {numbers[1]}; indent with only one of the two"
         )
     return text.replace("\t", "  ")

@@ -44,13 +44,13 @@ class SwarmConfig(Settings):
     patience: float = 0.3
     """Longest wait for a peer, as a share of the time of a round's local steps."""
     wait_secs: float = 0.0
-    """Shortest wait for a peer. With a long one and without `adapt` the swarm is GASLoC as published."""
+    """Minimum timeout for a peer's proposal, in seconds. A long one with `adapt` off gives synchronous GASLoC."""
     adapt: bool = True
     """Take fewer local steps when the others would otherwise have to wait."""
     round_secs: float = 0.0
     """Shortest time of a round's local steps; a faster member sleeps."""
     join_secs: float = 30.0
-    """How long a new run tries `join`."""
+    """Seconds for which a new run tries to reach a member at `join` before it gives up."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -80,15 +80,15 @@ class SwarmConfig(Settings):
         )
         require(
             outer.payload_dtype not in FEW_BITS,
-            f"outer.payload_dtype must not be {outer.payload_dtype} in a swarm: a member that missed such an update would "
-            "differ for ever. Use int8, with an outer.payload_density for still fewer bytes.",
+            f"outer.payload_dtype {outer.payload_dtype} does not work in a swarm: a member that missed such an update "
+            "would never catch up. Use int8, with an outer.payload_density for still fewer bytes.",
         )
         for name, value, instead in (
             ("outer.delay", outer.delay, "late proposals overlap the next steps"),
             ("outer.adapt", outer.adapt, "swarm.adapt chooses the steps"),
             ("run.rollbacks", rollbacks, "a member that resumes takes the others' model"),
         ):
-            require(not value, f"{name} must be left out in a swarm, got {value}: {instead}.")
+            require(not value, f"{name} does not work in a swarm, where {instead}. Leave it out.")
 
     def arguments(self) -> dict[str, Any]:
         """Returns the keyword arguments of `gasloc_jax.Swarm`, including the password."""
@@ -111,6 +111,5 @@ def read_password(file: str | Path | None) -> str | None:
     except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
     raise ValueError(
-        f"password_file must be a text file with the password, got {file}: {reason}. Name another, or set "
-        f"{PASSWORD_VARIABLE}."
+        f"password_file {file} cannot be read: {reason}. Name a text file with the password, or set {PASSWORD_VARIABLE}."
     )

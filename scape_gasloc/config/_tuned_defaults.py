@@ -4,7 +4,6 @@ from collections.abc import Collection
 from typing import Any
 
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import update
 
 _STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of their steps
 _SHORTEST = 500  # steps; nothing shorter was measured
@@ -20,42 +19,39 @@ MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9)
 _MAX_MOMENTUM = {1: 0.3, 2: 0.5, 4: 0.7, 10: 0.8, 30: 0.9}
 
 
-def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
-    """Returns `config` with whitening and matching hyperparameters, keeping the dotted settings in `chosen`.
-
-    It stays as it is if whitening was turned off, or does not help its optimizer.
-    """
+def whitened_defaults(config: Config, chosen: Collection[str] = ()) -> dict[str, Any]:
+    """Returns whitening and matching hyperparameters, unless the user's `chosen` settings turn it off or it is no help."""
     optimizer = config.optimizer
     is_scape = optimizer.name == "scape" and optimizer.rule == "paper" and not optimizer.staleness_power
     opted_out = "optimizer.whiten" in chosen and not optimizer.whiten
     if opted_out or not (is_scape or optimizer.name == "onebit"):
-        return config
+        return {}
     values = {"optimizer.whiten": True} | ({} if is_scape else _onebit_defaults(config))
     # Rounds want other rates, and a trained model far lower ones.
     if config.outer.name == "none" and not config.checkpoint.parameters_from:
         values |= _learning_rate_defaults(config, chosen)
-    return update(config, {key: value for key, value in values.items() if key not in chosen})
+    return values
 
 
-def tune_gossip(config: Config, chosen: Collection[str] = ()) -> Config:
-    """Applies the best gossip settings to `gasloc-demo`, unless they are in `chosen` or conflict with those.
+def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
+    """Returns the best gossip settings for `gasloc-demo` that do not conflict with the user's `chosen` ones.
 
     The schedule and the rounds do not follow the inner optimizer, which each member of a swarm may choose for itself.
     """
     outer = config.outer
     if outer.name == "none":
-        return config
+        return {}
     values: dict[str, Any] = {_PEAK: 0.0028, "schedule.warmup_fraction": _WARMUP}
     values["outer.payload_dtype"] = "int8"
     if config.optimizer.name == "adamw":
         values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
-    if not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
+    if outer.name != "dadam" and not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
         values["outer.local_steps"] = _SHORT_ROUND
     # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
     is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in outer_step(config))
     if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config.swarm.is_on:
         values["outer.topology"] = "exponential"
-    return update(config, {key: value for key, value in values.items() if key not in chosen})
+    return values
 
 
 def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:

@@ -22,7 +22,7 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
-from scape_gasloc.config._tuned_defaults import tuned
+from scape_gasloc.config._tuned_defaults import whitened_defaults
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
@@ -39,12 +39,12 @@ def demo() -> Config:
 
     The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
     """
-    return tuned(_untuned_demo())
+    return _tuned(_untuned_demo())
 
 
 def scape_demo() -> Config:
     """Returns the demo with whitened SCAPE at density 0.1."""
-    return tuned(_untuned_scape_demo())
+    return _tuned(_untuned_scape_demo())
 
 
 def gasloc_demo() -> Config:
@@ -59,6 +59,10 @@ def gasloc_demo() -> Config:
         outer=OuterConfig(name="gasloc", local_steps=10),
         mesh=MeshConfig(worker=8, platform="cpu"),
     )
+
+
+def _tuned(config: Config) -> Config:
+    return update(config, whitened_defaults(config))
 
 
 def _untuned_demo() -> Config:
@@ -121,12 +125,12 @@ def llama500m() -> Config:
 
 def llama500m_whitened() -> Config:
     """Returns `llama500m` with whitened SCAPE."""
-    return tuned(_untuned_llama500m_whitened())
+    return _tuned(_untuned_llama500m_whitened())
 
 
 def llama500m_onebit() -> Config:
     """Returns `llama500m` with whitened onebit."""
-    return tuned(_untuned_llama500m_onebit())
+    return _tuned(_untuned_llama500m_onebit())
 
 
 def llama500m_compressed() -> Config:
@@ -182,7 +186,7 @@ def _gasloc_paper_config(name: str, steps: int, learning_rate: float) -> Config:
             "outer": {"name": "gasloc", "local_steps": 30, "learning_rate": outer_rate, "momentum": momentum},
             "mesh": {"worker": 8, "data": 1},
             # There are nine models to evaluate: each worker's and their mean.
-            "eval": {"every": 150, "batches": 16, "final_batches": 128},
+            "eval": {"every": 150, "batches": 16, "final_batches": 128, "batch_size": 64},
             "checkpoint.every": 150,
         },
     )
@@ -208,7 +212,9 @@ def _large_run_config(name: str, data: DataConfig) -> Config:
         optimizer=OptimizerConfig(density=0.1, b2=0.95, weight_decay=0.1),
         schedule=ScheduleConfig(learning_rate=3e-4, end_learning_rate=3e-5, warmup_fraction=0.02),
         mesh=MeshConfig(data=8),  # GPUs where there are any
-        eval=EvalConfig(every=1000, batches=32, final_batches=0),
+        eval=EvalConfig(
+            every=1000, batches=32, final_batches=0, batch_size=data.global_batch // data.accumulate
+        ),
         checkpoint=CheckpointConfig(every=1000, keep=3),
         log=LogConfig(every=20),
     )
@@ -220,7 +226,7 @@ _FINEWEB_MODELS = (llama134m, llama551m, gasloc134m, gasloc551m)
 PRESETS = {f.__name__.replace("_", "-"): f for f in (*_STARTERS, *_SCAPE_MODELS, *_FINEWEB_MODELS)}
 # These keep their papers' workers on any cluster.
 _PAPER_RECIPES = ("gpt345m", "llama500m", "llama1p8b", "gasloc134m", "gasloc551m")
-# The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
+# The configurations that are `_tuned`, as they are before that. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,
     "scape-demo": _untuned_scape_demo,
@@ -230,7 +236,11 @@ _UNTUNED = {
 
 
 def preset(name: str) -> Config:
-    """Returns the configuration with this name in `PRESETS`."""
+    """Returns the configuration with this name in `PRESETS`.
+
+    The command line derives further settings, for `gasloc-demo` even without flags. To get those of a command, pass its
+    arguments to `scape_gasloc.commands.pretrain.parse`.
+    """
     if name not in PRESETS:
         hint = did_you_mean(name, tuple(PRESETS)) or " Use one of these."
         raise ValueError(f"--config must be one of {', '.join(PRESETS)}, got {name!r}.{hint}")

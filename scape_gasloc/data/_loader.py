@@ -250,13 +250,14 @@ class EvalBatches:
     max_batches: int | None
     rows: slice
     end_of_text: int | None
+    _counted_rows: int = 0  # of each of the `max_batches`, if they are not the batches that are yielded
 
     def _windows(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Returns the file and the number of each window."""
         sizes = RowLayout(self.text.files, self.length, None).sizes(short_rows=True)
         counts = sizes
         if self.max_batches is not None:
-            total = min(sum(sizes), self.max_batches * self.global_batch)
+            total = min(sum(sizes), self.max_batches * (self._counted_rows or self.global_batch))
             ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)
             counts = np.clip(np.diff(ends, prepend=0), 1, sizes).tolist()
         starts = [np.arange(k, dtype=np.int64) * n // k for n, k in zip(sizes, counts, strict=True)]

@@ -173,7 +173,7 @@ def _initialize_jax_distributed(group: Group, timeout_secs: float) -> None:
         )
     except RuntimeError as error:
         raise Missing(
-            f"JAX must start in all {group.count} processes at {group.coordinator}, got: "
+            f"JAX could not connect its {group.count} processes at {group.coordinator}: "
             f"{str(error).splitlines()[0][:300]}. Start them again."
         ) from error
     finally:

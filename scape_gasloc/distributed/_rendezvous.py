@@ -154,7 +154,7 @@ class _RendezvousServer:
                 self._close_link(link)
             elif hello["group"] != self._group.name:
                 here, there = (x or "one without a scheduler" for x in (self._group.name, hello["group"]))
-                text = f"{self._group.coordinator} must be a port of {there} alone, but {here} is there. Set another."
+                text = f"{here} is already using {self._group.coordinator}, which {there} needs. Choose another port."
                 _send(link, {"problem": text})
                 self._close_link(link)
             else:
@@ -198,8 +198,8 @@ class _RendezvousServer:
                 facts[index] = {name: own.get(name, value) for name, value in facts[0].items()}
         found = describe_mismatches(facts)
         return found and (
-            f"all processes must run the same, got differences:\n{found}\n"
-            f"Processes: {self._format_present()}. Give all the same command, code and packages."
+            f"the processes differ:\n{found}\nProcesses: {self._format_present()}. Give all the same command, code and "
+            "packages."
         )
 
     def _format_present(self) -> str:
@@ -270,8 +270,8 @@ def _listener(group: Group) -> socket.socket:
         return socket.create_server(("", port), backlog=backlog)
     except OSError as error:
         raise ValueError(
-            f"port {port} of {group.coordinator} must be free on {socket.gethostname()} for process 0, got: "
-            f"{error.strerror}. Choose another port for all processes (JAX_COORDINATOR_PORT under a scheduler)."
+            f"process 0 cannot listen on port {port} of {group.coordinator} on {socket.gethostname()}: {error.strerror}. "
+            "Choose another port for all processes (JAX_COORDINATOR_PORT under a scheduler)."
         ) from error
 
 

@@ -134,7 +134,8 @@ def load(
     if is_hf_model:
         if worker is not None:
             raise ValueError(
-                f"a worker can be taken from a run in rounds only, got {worker} for {folder}. Leave it out."
+                f"{folder} is not a run in rounds, so it has no worker {worker} with parameters of its own. Leave the "
+                "worker out."
             )
         source, origin = str(folder), hf_here(folder)
         config, params = models.import_hf(origin)
@@ -168,9 +169,8 @@ def load(
             params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
         raise ValueError(
-            f"the model's vocabulary must cover the tokenizer's, got {config.vocab_size} ids in {folder} and "
-            f"{text_tokenizer.vocab_size} in tokenizer {text_tokenizer.name!r}. Name the tokenizer that the model was "
-            "trained with."
+            f"the model in {folder} has only {config.vocab_size} ids, but its tokenizer {text_tokenizer.name!r} has "
+            f"{text_tokenizer.vocab_size}. Name the tokenizer that the model was trained with."
         )
     config = dataclasses.replace(config, dtype=dtype) if dtype else config
     beginning = _hf_metadata.bos_tokens(origin, text_tokenizer) if origin else ()
@@ -223,9 +223,8 @@ def _try_load_tokenizer(folder: Place) -> Tokenizer | None:
 
 def _tokenizer_mismatch_error(folder: Place, of_data: str, of_model: str, why: str = "") -> ValueError:
     return ValueError(
-        f"the tokens must be those the model in {folder} was trained on, got tokenizer {of_data!r} in the data and "
-        f"{of_model!r} in the model's folder{why}. Prepare the data with the model's tokenizer, or give the text itself as "
-        "--data.source."
+        f"the data were tokenized by {of_data!r}, but the model in {folder} was trained with {of_model!r}{why}. Prepare "
+        "the data with the model's tokenizer, or give the text itself as --data.source."
     )
 
 

@@ -45,7 +45,7 @@ class Settings:
     """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same split.
     Files that are named for validation take its place. Of token files without those, the end of each is held out."""
     max_document_mb: float = 16.0
-    """Leaves out longer documents, which bounds the memory."""
+    """Leaves out documents of more than this many megabytes, which bounds the memory."""
     max_text_mb: float = math.inf
     """Stops after this much text."""
     train_text_mb: float = 200.0

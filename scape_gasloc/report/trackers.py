@@ -104,7 +104,7 @@ def missing(names: Sequence[str]) -> str | None:
             else:
                 _import_tracker(name)
         except (ImportError, AttributeError) as error:
-            return f"log.trackers: {name} must be wandb or MODULE:FUNCTION, got: {error}."
+            return f"log.trackers: {name} cannot be loaded: {error}. Give wandb, or MODULE:FUNCTION of an installed module."
     return None
 
 

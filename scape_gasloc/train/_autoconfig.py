@@ -9,7 +9,7 @@ import numpy as np
 
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc import models
-from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config import Config, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._tuned_defaults import outer_step
@@ -17,7 +17,7 @@ from scape_gasloc.data._packing import RowLayout, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.train import preflight
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, whitening_secs
-from scape_gasloc.train._memory import _on_cpu, as_flags, estimate_memory, fits_with_checkpoint
+from scape_gasloc.train._memory import _on_cpu, estimate_memory, fits_with_checkpoint
 from scape_gasloc.train._sharing import cores, count_accelerators
 from scape_jax._whiten.cost import whitening_cost
 
@@ -76,15 +76,9 @@ def _open_data_if_given(config: Config, chosen: Collection[str]) -> preflight.Da
     return preflight.open_data(config) if "data.source" in chosen else None
 
 
-def describe(config: Config, picked: Collection[str], chosen: Collection[str], gpu: Device | None) -> str:
-    """Formats the most important picked settings as the flags that would change them."""
-    data, now = _open_data_if_given(config, chosen), dotted(config)
-    shown = (
-        "mesh.data", "mesh.worker", "mesh.replicas", "optimizer.name", "schedule.learning_rate", "data.length",
-        "data.global_batch", "data.accumulate", "model.remat", "optimizer.density", "optimizer.whiten", "optimizer.bits",
-        "model.dtype", "outer.local_steps", "outer.learning_rate", "outer.momentum", "run.steps",
-    )  # fmt: skip
-    flags = as_flags({key: now[key] for key in shown if key in picked})
+def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str:
+    """Says how much of the text the run reads."""
+    data = _open_data_if_given(config, chosen)
     passes = config.run.steps * config.tokens_per_step / _epoch_tokens(config, data)
     text = f"The run reads {f'the text {passes:.1f} times' if passes >= 1 else f'{passes:.1%} of the text'}."
     if data is None:
@@ -93,9 +87,9 @@ def describe(config: Config, picked: Collection[str], chosen: Collection[str], g
         text += f" {cut:,} chats are longer than --data.length, so their later answers are learned without the beginning."
     if config.swarm.is_on:
         text += " All members of a swarm need the same --run.steps."
-    elif "run.steps" in picked and config.run.steps == _cpu_step_limit(config, gpu):
+    elif "run.steps" not in chosen and config.run.steps == _cpu_step_limit(config, gpu):
         text += " That is about half an hour's work for this CPU; a larger --run.steps reads more."
-    return f"Picked for this model, text and machine: {flags}\n{text}" if flags else text
+    return text
 
 
 def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
@@ -233,7 +227,7 @@ def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
 
 def _pick_intervals(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks how often to log, evaluate and checkpoint, and how many batches to evaluate."""
-    steps, tokens = config.run.steps, config.tokens_per_step // config.data.accumulate
+    steps, tokens = config.run.steps, config._eval_rows * config.data.length
     flops = _CORE_FLOPS * cores()
     in_a_line = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(given.gpu) else math.inf
     fewest = 16 * config.data.length  # A row of a chat may have few targets.

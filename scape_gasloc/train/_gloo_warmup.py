@@ -121,8 +121,8 @@ def _restart_all(peers: Peers, problem: str) -> None:
     """Makes all processes run their command again, up to _MAX_STARTS times; does not return."""
     if restart_count() >= _MAX_STARTS:
         raise ValueError(
-            f"the processes must reach one another at any port for their exchanges, got: {problem}. Look at the firewalls "
-            "between their hosts."
+            f"the processes cannot connect to one another for their exchanges: {problem}. Open all TCP ports between their "
+            "hosts in the firewalls."
         )
     peers.restart_all()
     threading.Event().wait()  # until the thread that listens to the others replaces this process

@@ -5,7 +5,6 @@ On GPUs it models XLA's buffers (checked by tests/gpu_compile/compile_memory.py)
 
 import dataclasses
 import math
-from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -18,6 +17,7 @@ from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device, usable_share
 from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_workers
@@ -265,10 +265,6 @@ def memory_problem(config: Config) -> str | None:
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
         lines.append(f"As it is set it needs a machine with {count} GPUs of {amount(gpu)} or more{platform}.")
     return "\n    ".join(lines)
-
-
-def as_flags(values: Mapping[str, Any]) -> str:
-    return " ".join(f"--{key} {value}" for key, value in values.items())
 
 
 def _on_cpu(gpu: Device | None) -> bool:

@@ -11,10 +11,10 @@ from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc import models
 from scape_gasloc._compat import package_version
-from scape_gasloc.config import Config, update
+from scape_gasloc.config import Config
+from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.distributed._host_collectives import of_all
-from scape_gasloc.train._memory import as_flags
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import count_accelerators
 from scape_jax._optax.node_traffic import flat_mesh_factor
@@ -30,8 +30,10 @@ def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
     return {"mesh.worker": 1, "mesh.data": nodes, "mesh.replicas": per_node}
 
 
-def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, picks_batch: bool) -> Config:
-    """Returns a new run's config with one worker per node, unless the user's `chosen` settings fix its workers.
+def lay_out_by_node(
+    config: Config, chosen: Collection[str], processes: int, picks_batch: bool
+) -> dict[str, int]:
+    """Returns a new run's settings for one worker per node, unless the user's `chosen` settings fix its workers.
 
     It uses all devices if the batch divides over them. All processes call it before `prepare_for`.
     """
@@ -43,7 +45,7 @@ def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, pic
     finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
     on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))
     if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
-        return config
+        return {}
     data = config.data
     for devices in (_count_devices(config, processes), config.mesh.devices):
         batch = devices * data.accumulate if picks_batch else data.global_batch
@@ -54,8 +56,8 @@ def lay_out_by_node(config: Config, chosen: Collection[str], processes: int, pic
             accumulate = rows // largest_divisor(rows, most)
         if devices % processes == 0 and batch % (devices * accumulate) == 0:
             layout = node_layout(nodes, devices // nodes, config.outer.name != "none")
-            return update(config, layout | {"data.global_batch": batch, "data.accumulate": accumulate})
-    return config
+            return layout | {"data.global_batch": batch, "data.accumulate": accumulate}
+    return {}
 
 
 def _count_hosts(keeps_layout: bool) -> int:

@@ -44,7 +44,7 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
         if len(devices) < count:
             raise ValueError(
                 f"mesh.workers_per_device = {mesh.workers_per_device} needs {count} devices, this process has "
-                f"{len(devices)} ({jax.default_backend()}). Use 0 to share those."
+                f"{len(devices)} ({jax.default_backend()}). Set it to 0, so that the workers share these."
             )
         shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
         return shared_mesh(shape, devices, together=vmaps_workers(config, devices[0].platform != "cpu"))

@@ -53,7 +53,7 @@ def _byte_counter(tokenizer_name: str, tokens: Path) -> TextBytes | None:
 
 def _validation_batches(setup: Setup, batches: int, process_index: int, process_count: int) -> EvalBatches:
     config = setup.config
-    return eval_batches(
+    micro_batches = eval_batches(
         setup.data.validation,
         config.data.global_batch // config.data.accumulate,
         config.data.length,
@@ -64,6 +64,7 @@ def _validation_batches(setup: Setup, batches: int, process_index: int, process_
         process_index=process_index,
         process_count=process_count,
     )
+    return dataclasses.replace(micro_batches, _counted_rows=config._eval_rows)
 
 
 def record_validation(

@@ -190,9 +190,9 @@ def open_data(config: Config) -> Data:
     vocabulary = config.model.build().vocab_size
     if train.vocab_size > vocabulary:
         raise ValueError(
-            f"the model's vocabulary must cover that of the tokens, got {vocabulary} ids in the model and "
-            f"{train.vocab_size} in {train} (tokenizer {train.tokenizer_name!r}). Set --model.vocab_size "
-            f"{train.vocab_size}, or use tokens made for this model."
+            f"the model's vocabulary has only {vocabulary} ids, but the tokens in {train} need {train.vocab_size} "
+            f"(tokenizer {train.tokenizer_name!r}). Set --model.vocab_size {train.vocab_size}, or use tokens made for this "
+            "model."
         )
     end_of_text = tokenizer_of(sources[0]).end_of_text if config.data.mask_documents else None
     return Data(train, validation, end_of_text)

@@ -18,7 +18,7 @@ from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
-from scape_gasloc.report._units import ESTIMATED, SHARE
+from scape_gasloc.report._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._nodes import flat_mesh_warning
@@ -91,10 +91,10 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
         ("inner", f"{optimizer}, {sent} inside an island"),
         ("outer", f"{outer.name}, {length}{adapted}{graph}"),
     ]
-    if picked := outer_step(config):
-        rate, momentum, rounds = outer.learning_rate, outer.momentum_in_use, -(-config.run.steps // steps)
-        why = f", as picked for {rounds:,} rounds" if [rate, momentum] == [*picked.values()] else ""
-        rows.append(("outer step", f"learning rate {rate:g}, momentum {momentum:g}{why}"))
+    if outer_step(config):
+        rows.append(
+            ("outer step", f"learning rate {outer.learning_rate:g}, momentum {outer.momentum_in_use:g}")
+        )
     rows += [("WARNING", warning) for warning in (growth_warning(config), outer.step_warning()) if warning]
     if data == 1 and config.optimizer.has_density:
         rows.append(
@@ -185,8 +185,10 @@ def _communication(logged: list[dict[str, Any]]) -> dict[str, Any]:
     """Returns the median share of communication, or {} if the run ended without a link."""
     if not logged or SHARE not in logged[-1]:
         return {}
-    timed = [record for record in logged if SHARE in record]
-    return {SHARE: statistics.median(x[SHARE] for x in timed), ESTIMATED: any(x[ESTIMATED] for x in timed)}
+    shares = {key: [x[key] for x in logged if key in x] for key in (SHARE, EXPOSED) if key in logged[-1]}
+    return {key: statistics.median(x) for key, x in shares.items()} | {
+        ESTIMATED: any(x.get(ESTIMATED) for x in logged)
+    }
 
 
 def _round_settings(config: Config) -> dict[str, Any]:

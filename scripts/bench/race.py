@@ -46,9 +46,9 @@ class Settings:
     contestants: tuple[str, ...] = dataclasses.field(
         default=plan.DEFAULT_CONTESTANTS, metadata={"choices": plan.CONTESTANTS}
     )
-    """Those to train and time, beside DDP. The last three choices are not among the defaults."""
+    """Methods to train and time, beside DDP. The last three choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
-    """Those whose dense loss is the goal, and which the contestants use."""
+    """Optimizers that the contestants use. Each one's dense loss is the goal."""
     speeds: tuple[float, ...] = (100,)
     """Rates in Mbit/s at which a worker can send and receive. The picture and tables.json show the last."""
     size: float = Run.size
@@ -60,7 +60,7 @@ class Settings:
     turns: int = 2
     """Whole runs of the fast contestants on each link. With 0 all are only tuned, which needs no idle machine."""
     most_secs: tuple[float, float] = (15.0, 15.0)
-    """When a run that need not end is cut short, on slow links and on those without a limit."""
+    """Time limits in seconds for runs that only measure a step's time: one for slow links, one for unlimited ones."""
     compiled: bool = True
     """Whether the peers use torch.compile, which needs a C++ compiler."""
     curves: bool = False

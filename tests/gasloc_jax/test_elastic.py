@@ -129,7 +129,7 @@ def test_the_same_number_of_workers_changes_nothing():
 def test_only_whole_rounds_can_be_resized():
     run = make(2, delay=1)
     state = run.exchange(run.init(params()))
-    with pytest.raises(ValueError, match="between two rounds, got one between their halves"):
+    with pytest.raises(ValueError, match="between the two halves of a round"):
         make(4, delay=1).resize(state)
 
 

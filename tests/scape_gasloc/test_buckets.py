@@ -206,7 +206,7 @@ def test_second_run_in_a_bucket_is_refused(bucket, monkeypatch):
     monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 0.2)
     monkeypatch.setattr(_run_lock, "_STALE_SECS", 2.0)
     (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")
-    refusal = r"must be its own, but process \d+ on .* is training in s3"
+    refusal = r"process \d+ on .* is training in s3"
     with runs.held(bucket), pytest.raises(ValueError, match=refusal), runs.held(bucket):
         pass
     assert bucket.names() == []

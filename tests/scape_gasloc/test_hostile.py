@@ -277,7 +277,7 @@ def test_code_in_yaml_is_refused(tag, tmp_path, hostile):
         yaml.unsafe_load(path.read_text())
     assert target.exists(), "the payload must do harm when it is loaded unsafely"
     target.unlink()
-    with pytest.raises(ValueError, match=rf"{path} must be valid YAML"):
+    with pytest.raises(ValueError, match=rf"{path} is not valid YAML"):
         settings.read_values(path)
 
 

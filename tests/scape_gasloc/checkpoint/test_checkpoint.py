@@ -159,7 +159,7 @@ def test_memory_grows_by_one_copy_and_the_second_save_by_none(tmp_path):
 def test_resuming_without_a_checkpoint_is_refused(tmp_path):
     with (
         Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"needed, got none .* Name a run that has saved one"),
+        pytest.raises(ValueError, match=r"no checkpoint in .* Name a run that has saved one"),
     ):
         checkpoints.restore(*make_state(helpers.make_mesh(2)), CONFIG)
 
@@ -259,7 +259,7 @@ def test_damaged_checkpoint_is_one_clear_error(tmp_path):
             file.write_bytes(b"damaged" * (1 + file.stat().st_size // 7))
     with (
         Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"checkpoints/10 must be intact.*resume from step 5"),
+        pytest.raises(ValueError, match=r"checkpoints/10 cannot be read.*resume from step 5"),
     ):
         checkpoints.restore(params, opt_state, CONFIG)
 

@@ -135,7 +135,7 @@ def test_nothing_is_loaded_if_all_checkpoints_are_damaged(finished, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(finished[1], folder)
     paths = [hurt(folder, step) for step in (2, 4, 6)]
-    with pytest.raises(ValueError, match="a whole checkpoint is needed") as refused:
+    with pytest.raises(ValueError, match="no intact checkpoint in") as refused:
         train(build(settings.update(config, {"run.steps": 8})), folder, resume=True, out=io.StringIO())
     assert all(str(path) in str(refused.value) for path in paths)
 
@@ -156,7 +156,7 @@ def test_two_runs_in_one_folder_are_refused(finished, tmp_path):
     shutil.copytree(finished[1], folder)
     with (
         runs.held(folder),
-        pytest.raises(ValueError, match=r"must be its own, but process \d+ on .* is training in"),
+        pytest.raises(ValueError, match=r"process \d+ on .* is training in"),
     ):
         train(build(settings.update(config, {"run.steps": 8})), folder, resume=True, out=io.StringIO())
     with runs.held(folder), pytest.raises(ValueError), runs.held(folder):

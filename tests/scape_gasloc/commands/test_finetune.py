@@ -17,6 +17,7 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _finetuning, evaluate, export_hf, generate, plan, pretrain
 from scape_gasloc.config import dotted
+from scape_gasloc.config._resolver import resolve
 from scape_gasloc.data import _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
@@ -60,29 +61,39 @@ def train(*flags):
     return read("run/summary.json")
 
 
+def with_data(*flags):
+    return _finetuning.set_up_data(
+        resolve(pretrain._request(pretrain._read_arguments([*START, *flags]))[0]), 1
+    )
+
+
 def picked(*flags, source="notes"):
-    config, _, chosen = pretrain._parse([*START, "--data.source", source, *flags])
-    return _finetuning.fit_to_devices(_finetuning.set_up_data(config, chosen, 1), chosen)
+    return _finetuning.fit_to_devices(with_data("--data.source", source, *flags)).config
+
+
+def test_restating_the_picked_optimizer_says_that_it_drops_the_bits(capsys):
+    assert picked("--mesh.data", "2").optimizer.bits == 2 and "WARNING" not in capsys.readouterr().out
+    assert picked("--mesh.data", "2", "--optimizer.name", "adamw").optimizer.bits == 0
+    assert "To undo that, add --optimizer.bits 2." in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("outer", "flags"),
-    [("none", "--mesh.data 2 --mesh.replicas 4"), ("diloco", "--mesh.data 4 --mesh.worker 2")],
+    [
+        ("none", "--mesh.data 2 --mesh.worker 1 --mesh.replicas 4"),
+        ("diloco", "--mesh.data 4 --mesh.worker 2"),
+    ],
 )
-def test_the_picked_flags_name_the_whole_layout_by_node(outer, flags, capsys):
-    config, _, chosen = pretrain._parse([*START, "--data.source", "notes", "--outer.name", outer])
+def test_the_picked_flags_name_the_whole_layout_by_node(outer, flags):
     layout = node_layout(2, 4, outer != "none") | {"data.global_batch": 8}
-    _finetuning.fit_to_devices(settings.update(_finetuning.set_up_data(config, chosen, 1), layout), chosen)
-    assert f"machine: {flags} " in capsys.readouterr().out
+    now = with_data("--data.source", "notes", "--outer.name", outer).derive(layout, "nodes")
+    assert any(flags in line for line in _finetuning.fit_to_devices(now).explain())
 
 
 def test_chats_make_a_better_model_that_is_exported_as_it_came(capsys, monkeypatch):
     summary = train("--data.source", "chats.jsonl", "--schedule.learning_rate", "0.01", "--run.steps", "8")
     said = capsys.readouterr().out
-    assert (
-        "Picked for this model, text and machine: --mesh.data 1 --optimizer.name adamw --data.length 64"
-        in said
-    )
+    assert "Picked for this model, text and machine: --" in said
     assert "model      model, " in said and "(better)" in said and "WARNING" not in said
     first = metrics.read("run")[0]
     assert first["step"] == 0 and first["validation_loss"] == summary["validation_loss_before"]

@@ -124,7 +124,7 @@ def test_a_reader_that_leaves_ends_all(trace):
 @pytest.mark.parametrize(
     ("redirection", "exit_code", "message"),
     [
-        (">&-", 2, "error: output and errors must be open, got a closed one"),
+        (">&-", 2, "error: standard output or standard error is closed"),
         ("2>&-", 2, ""),
         ("> /dev/full", 1, "error: the workers were ended: .*No space left"),
     ],
@@ -313,7 +313,7 @@ def test_jax_joins_over_the_links(trace, why_not):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([], "a command must follow --"),
+        ([], "no command follows --"),
         (["--link", "1mbit", "--", "true"], "--link must be WORKER=BANDWIDTH, got '1mbit'"),
         (["--", "no-such-program"], "no program 'no-such-program'"),
     ],

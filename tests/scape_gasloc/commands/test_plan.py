@@ -151,7 +151,7 @@ def test_a_folder_that_cannot_be_made_is_reported_before_any_work(tmp_path, caps
         arguments = f"--config tiny --workers 4 --bandwidth 1mbit --curve --curve-workers 4 --out {out}"
         assert plan.main(arguments.split()) == 2
         shown = capsys.readouterr()
-        assert f"--out must be a folder that can be made and written, got {out}: " in shown.err
+        assert f"--out folder {out} cannot be created or written: " in shown.err
         assert shown.err.count("\n") == 1 and not shown.out
     assert file.read_text() == "mine"
 
@@ -243,7 +243,7 @@ def test_a_file_that_holds_no_cells_is_named_in_a_line(text, message, tmp_path, 
         ("--workers 4 --nodes 3 --bandwidth 1gbit", "divide the 4 --workers, got 3"),
         ("--workers 0 --bandwidth 1gbit", "--workers must be at least 1, got 0"),
         ("--workers 4 --bandwidth 1gbit --device gh20", "Did you mean 'gh200'?"),
-        ("--workers 4 --bandwidth 1gbit --tokens-per-sec 3 --step-secs 1", "say the same, got both"),
+        ("--workers 4 --bandwidth 1gbit --tokens-per-sec 3 --step-secs 1", "Give only one"),
         ("--workers 4 --bandwidth 1gbit --step-secs 0", "--step-secs must be above 0, got 0.0"),
         ("--workers 4 --bandwidth 1gbit --utilisation 2", "above 0 and at most 1, got 2.0"),
         ("--workers 4 --bandwidth 1gbit --local-steps 0", "--local-steps must be at least 1, got 0"),

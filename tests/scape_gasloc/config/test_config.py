@@ -97,8 +97,8 @@ def test_settings_files_load_in_common_encodings(name, data, tmp_path):
 @pytest.mark.parametrize(
     ("name", "data", "message"),
     [
-        ("a.yaml", YAML.encode("cp1252"), "must be in UTF-8, got other letters in line 2"),
-        ("a.json", JSON.encode("cp1252"), "must be in UTF-8, got other letters in line 1"),
+        ("a.yaml", YAML.encode("cp1252"), "line 2 of .* is not in UTF-8"),
+        ("a.json", JSON.encode("cp1252"), "line 1 of .* is not in UTF-8"),
         (
             "a.yaml",
             b"run:\n  steps: 5\n  seed: 1\n  steps: 6",
@@ -172,7 +172,7 @@ def test_onebit_errors_give_advice():
         assert part in str(error.value)
     with pytest.raises(ValueError, match=r"must be 1 or 0.5 \(32 entries of a row of 64\) .*, got 0.25"):
         updated(optimizer__name="onebit", optimizer__block_size=64, optimizer__density=0.25)
-    with pytest.raises(ValueError, match=r"optimizer.linger needs optimizer.revision 2, got 1"):
+    with pytest.raises(ValueError, match=r"optimizer.linger needs optimizer.revision 2"):
         updated(optimizer__name="onebit", optimizer__density=1.0, optimizer__linger=3, optimizer__revision=1)
     assert updated(optimizer__name="onebit", optimizer__density=0.25).optimizer.density == 0.25
 
@@ -247,9 +247,7 @@ def test_bad_value_is_named_with_what_must_hold(key, value, message):
 
 
 def test_gpt_has_no_choice_of_kv_heads():
-    with pytest.raises(
-        ValueError, match=r"model.n_kv_heads must be left out for gpt345m, got 4. A GPT has no"
-    ):
+    with pytest.raises(ValueError, match=r"model.n_kv_heads cannot be set for gpt345m, since a GPT has no"):
         settings.ModelConfig(preset="gpt345m", n_kv_heads=4)
 
 
@@ -262,7 +260,7 @@ def test_unreadable_files_are_refused(tmp_path):
     with pytest.raises(ValueError, match="no settings file at"):
         settings.read_values(tmp_path / "absent.json")
     (tmp_path / "bad.json").write_text("{")
-    with pytest.raises(ValueError, match=r"bad.json must be valid JSON"):
+    with pytest.raises(ValueError, match=r"bad.json is not valid JSON"):
         settings.read_values(tmp_path / "bad.json")
     (tmp_path / "list.json").write_text(json.dumps([1]))
     with pytest.raises(ValueError, match=r"must hold keys and values"):

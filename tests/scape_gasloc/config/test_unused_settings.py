@@ -4,6 +4,7 @@ import pytest
 
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset, update
+from scape_gasloc.config._resolver import resolve
 from scape_gasloc.config._unused_settings import unused_settings
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
@@ -41,11 +42,16 @@ def test_a_setting_is_named_only_while_it_is_given_and_unused(unused, beside, cu
 
 def test_a_settings_file_counts_as_given_unless_it_is_a_runs(tmp_path, capsys):
     config, file = update(preset("tiny"), ADAMW), tmp_path / "config.json"
+
+    def explain():
+        request = pretrain._request(pretrain._read_arguments(["--config-file", str(file)]))[0]
+        pretrain._explain(request, resolve(request))
+
     config.save(file)
-    pretrain._warn_of_unused(config, pretrain._read_arguments(["--config-file", str(file)]))
+    explain()
     assert not capsys.readouterr().out
-    file.write_text('{"optimizer": {"density": 0.1}}')
-    pretrain._warn_of_unused(config, pretrain._read_arguments(["--config-file", str(file)]))
+    file.write_text('{"optimizer": {"name": "adamw", "density": 0.1}}')
+    explain()
     assert "optimizer.density has no effect" in capsys.readouterr().out
 
 

@@ -331,7 +331,7 @@ def test_a_silent_program_at_the_port_is_not_waited_for():
 def test_a_taken_port_is_named():
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ValueError, match=f"^port {port} of 127.0.0.1:{port} must be free on .*in use"):
+        with pytest.raises(ValueError, match=f"cannot listen on port {port} of 127.0.0.1:{port} on .*in use"):
             _rendezvous.rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
 
 

@@ -134,7 +134,8 @@ def test_the_libraries_warn_only_of_meshes_that_waste_the_link(tmp_path):
 def test_the_layout_follows_the_cluster_and_keeps_the_micro_batch(hosts, gpus, chosen, expected, monkeypatch):
     monkeypatch.setattr(_nodes, "of_all", lambda topic, text: [text and x for x in hosts])
     monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: gpus)
-    config = _nodes.lay_out_by_node(preset("llama500m-compressed"), chosen, len(hosts), picks_batch=False)
+    config = preset("llama500m-compressed")
+    config = update(config, _nodes.lay_out_by_node(config, chosen, len(hosts), picks_batch=False))
     assert (config.mesh.data, config.mesh.replicas, config.data.accumulate) == expected
 
 
@@ -146,7 +147,7 @@ def test_the_hosts_of_a_tpu_slice_are_no_nodes(platform, replicas, monkeypatch):
     monkeypatch.setattr(_nodes, "gpu_models", set)
     monkeypatch.setattr(_nodes, "jax", mock.Mock())  # the tests' own is held to the CPU
     config = update(preset("llama500m-compressed"), {"mesh.platform": platform})
-    assert _nodes.lay_out_by_node(config, (), 2, picks_batch=False).mesh.replicas == replicas
+    assert _nodes.lay_out_by_node(config, (), 2, picks_batch=False).get("mesh.replicas", 1) == replicas
 
 
 @pytest.mark.parametrize("other", [{"mesh.fsdp": 2}, {"outer.name": "diloco"}])

@@ -137,8 +137,8 @@ def test_length_buckets_are_few_and_pad_little():
 
 def test_wrong_settings_are_reported_before_a_model_is_read(folder, tmp_path):
     for changes, message in [
-        ({"models": ()}, "at least one model is needed"),
-        ({}, "--tasks or --tokens must say what to score"),
+        ({"models": ()}, "no model was named"),
+        ({}, "there is nothing to score"),
         ({"tasks": ("stdlib",), "limit": 0}, "must be at least 1"),
     ]:
         with pytest.raises(ValueError, match=message):

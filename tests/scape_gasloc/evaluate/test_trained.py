@@ -143,9 +143,7 @@ def test_training_starts_from_a_hugging_face_model(exported, corpus, capsys):
 
 def test_tokens_of_another_tokenizer_are_refused(exported):
     model, sharding = models.read_hf_config(exported), jax.sharding.SingleDeviceSharding(jax.devices()[0])
-    with pytest.raises(
-        ValueError, match=r"got tokenizer 'other' in the data and 'byte' in the model's folder"
-    ):
+    with pytest.raises(ValueError, match=r"tokenized by 'other', but the model"):
         trained.start_params(exported, model, "other", sharding)
 
 
@@ -167,7 +165,7 @@ def test_import_says_what_is_there_and_what_is_wrong(exported, tmp_path, capsys)
     config, params = models.import_hf(exported)
     params["final_norm"]["scale"] = params["final_norm"]["scale"].at[0].set(jnp.nan)
     models.export_hf(config, params, tmp_path)
-    with pytest.raises(ValueError, match="must be finite, got others in final_norm/scale"):
+    with pytest.raises(ValueError, match="NaN or infinity, in final_norm/scale"):
         import_hf.main(import_hf.Settings(folder=tmp_path))
 
 
@@ -178,7 +176,7 @@ def test_folders_that_hold_no_model_are_refused(run, exported, tmp_path):
     ]:
         with pytest.raises(ValueError, match=message):
             trained.load(folder)
-    with pytest.raises(ValueError, match="a worker can be taken from a run in rounds only"):
+    with pytest.raises(ValueError, match="is not a run in rounds"):
         trained.load(exported, worker=0)
     with pytest.raises(ValueError, match="--out must not be a run's folder"):
         export_hf.main(export_hf.Settings(run=run[0], out=run[0]))

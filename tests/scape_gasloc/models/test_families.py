@@ -151,7 +151,7 @@ def test_a_llama_has_the_fields_that_released_versions_compare():
     released = "vocab_size max_length n_layers width n_heads ff_width head_dim norm_eps init_std dtype attention remat "
     released += "scan_unroll loss_chunk n_kv_heads tied_head rope_theta rope_scaling"
     assert list(dataclasses.asdict(ModelConfig().build())) == released.split()
-    completed = _stored_settings.completed({"model.preset": "tiny"})
+    completed = settings.dotted(settings.Config()) | _stored_settings.migrate({"model.preset": "tiny"})
     assert settings.update(settings.Config(), completed | {"data.length": 8}).model.build() == models.preset(
         "tiny"
     )
@@ -163,7 +163,7 @@ def test_a_llama_has_the_fields_that_released_versions_compare():
         ({"sliding_window": 8}, "left out for a Llama, got 8. Add --model.family mistral"),
         ({"family": "mistral", "sliding_window": 0}, "model.sliding_window must be at least 1, got 0"),
         ({"family": "qwen"}, "model.family must be one of .* got 'qwen'. Did you mean"),
-        ({"family": "qwen2", "preset": "tiny_gpt"}, "model.family must be left out for tiny_gpt"),
+        ({"family": "qwen2", "preset": "tiny_gpt"}, "model.family cannot be set for tiny_gpt"),
         ({"family": "qwen3", "width": 30}, "^model.width must be a multiple"),
         ({"family": "qwen3", "n_kv_heads": 3}, "^model.n_kv_heads must divide"),
     ],

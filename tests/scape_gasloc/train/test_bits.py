@@ -30,8 +30,8 @@ ISLANDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2}
     [
         ("bits", 3, "must be 0, 1, 2 or 4"),
         ("name", "onebit", "needs optimizer.name adamw or adams or muon"),
-        ("payload_dtype", "bfloat16", "payload_dtype must be left out"),
-        ("dense", ["embed"], "dense must be left out"),
+        ("payload_dtype", "bfloat16", "payload_dtype cannot be"),
+        ("dense", ["embed"], "dense cannot be"),
         ("sharded", True, "sharded needs optimizer.name"),
     ],
 )
@@ -126,7 +126,7 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
 
     assert "bits is now off" in restored(optimizer={"bits": 0}).told
     if "mesh.fsdp" in more:
-        with pytest.raises(ValueError, match="its state is of their shards"):
+        with pytest.raises(ValueError, match="is tied to its sharding"):
             restored(mesh={"data": 4})
         return
     assert restored(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps

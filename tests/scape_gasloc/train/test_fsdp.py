@@ -71,9 +71,7 @@ def test_sharded_scape_with_fsdp_resumes_exactly(corpus, tmp_path):
         for one in (state, again):
             one.loader.close()
         other = setup_of(corpus, **changes | {"mesh.tensor": 1})
-        with pytest.raises(
-            ValueError, match=r"mesh.fsdp, mesh.tensor, mesh.data must be those of the checkpoint"
-        ):
+        with pytest.raises(ValueError, match=r"mesh.fsdp, mesh.tensor, mesh.data cannot change"):
             restore(other, checkpoints)
     assert_close(trained.load(folder).params, exact)
 

@@ -1,6 +1,5 @@
 """What a run's settings say of its workers: whether they can stay together."""
 
-import json
 import re
 
 import numpy as np
@@ -9,7 +8,6 @@ import pytest
 from gasloc_jax import make_payload
 from gasloc_jax.reference import Optax, Sgd
 from scape_gasloc import config as settings
-from scape_gasloc.config import _stored_settings
 from scape_gasloc.train.outer import disagreement_growth, growth_warning, make_outer
 
 
@@ -79,33 +77,10 @@ def test_an_outer_step_for_long_rounds_is_reported_in_rounds_of_one_step(name, o
     assert told in warning if told else warning is None
 
 
-@pytest.mark.parametrize("name", ["dadam", "local_dadam"])
-def test_a_stored_run_keeps_the_rule_that_its_name_meant(name, tmp_path):
-    config, path = config_of(name, 4, local_steps=1), tmp_path / "config.json"
-    nested, flat = settings.to_dict(config), settings.dotted(config)
-    for wanted in (name, "local_gossip"):
-        path.write_text(json.dumps(nested))
-        assert (
-            _stored_settings.read(path).outer.name == _stored_settings.completed(flat)["outer.name"] == wanted
-        )
-        for key in ("peers", "payload_density"):
-            nested["outer"].pop(key, None)
-            flat.pop(f"outer.{key}", None)
-
-
-@pytest.mark.parametrize(
-    ("dtype", "is_legacy", "random_signs"),
-    [("int4", True, False), ("int4", False, None), ("int2", True, None)],
-)
-def test_a_stored_run_keeps_its_rotation(dtype, is_legacy, random_signs, tmp_path):
-    config, path = config_of("diloco", 4, payload_dtype=dtype), tmp_path / "config.json"
-    nested, flat = settings.to_dict(config), settings.dotted(config)
-    if is_legacy:
-        del nested["outer"]["random_signs"], flat["outer.random_signs"]
-    path.write_text(json.dumps(nested))
-    stored = _stored_settings.read(path)
-    assert stored.outer.random_signs == _stored_settings.completed(flat)["outer.random_signs"] == random_signs
-    assert make_outer(stored).mixer.payload == make_payload(dtype, random_signs=random_signs)
+@pytest.mark.parametrize("random_signs", [False, None])
+def test_rounds_take_the_stored_rotation(random_signs):
+    stored = config_of("diloco", 4, payload_dtype="int4", random_signs=random_signs)
+    assert make_outer(stored).mixer.payload == make_payload("int4", random_signs=random_signs)
 
 
 def test_local_dadam_in_few_bits_is_plain_gossip_and_says_so():
@@ -125,7 +100,7 @@ def test_spice_takes_its_peers_and_density():
 @pytest.mark.parametrize(
     ("name", "outer", "message"),
     [
-        ("gasloc", {"peers": 4}, "outer.topology must be random_ring with outer.peers 4"),
+        ("gasloc", {"peers": 4}, "outer.peers 4 needs --outer.topology random_ring"),
         ("gasloc", {"peers": 3, "topology": "random_ring"}, "outer.peers must be even"),
         ("gasloc", {"payload_density": 2.0}, "outer.payload_density must be in"),
         ("diloco", {"payload_density": 0.1}, "SPICE is --outer.name gasloc"),

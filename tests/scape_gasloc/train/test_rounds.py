@@ -255,9 +255,7 @@ def test_a_worker_that_is_not_there_is_refused(whole, corpus):
         start(build(tiny(corpus, optimizer__name="adamw", **one)))
     with pytest.raises(ValueError, match=r"parameters_worker must be at least 0, got -1"):
         tiny(corpus, **one | {"checkpoint.parameters_worker": -1})
-    with pytest.raises(
-        ValueError, match=r"parameters_worker must come with checkpoint.parameters_from, got 0 alone"
-    ):
+    with pytest.raises(ValueError, match=r"parameters_worker needs checkpoint.parameters_from"):
         tiny(corpus, checkpoint__parameters_worker=0)
 
 
@@ -439,12 +437,12 @@ def test_every_name_makes_its_outer_optimizer(corpus, name, kind):
         ({"outer.name": "gaslok"}, r"outer.name must be one of .* Did you mean 'gasloc'"),
         ({"outer.name": "none"}, r"mesh.worker must be 1 without an outer optimizer, got 4"),
         ({"outer.name": "none", "mesh.worker": 1, "outer.adapt": True},
-         r"outer.local_steps, outer.adapt must be left out .* got 4, True. .* --outer.local_steps 10 --outer.adapt False"),
+         r"outer.local_steps, outer.adapt cannot be 4, True .* --outer.local_steps 10 --outer.adapt False"),
         ({"outer.name": "dadam"}, r"outer.local_steps must be 1 for dadam, got 4. Give --outer.local_steps 1, or"),
-        ({"outer.name": "local_sgd", "outer.momentum": 0.5}, r"must be left out for local_sgd"),
+        ({"outer.name": "local_sgd", "outer.momentum": 0.5}, r"do not apply to local_sgd"),
         (
             {"outer.name": "gasloc", "outer.payload_dtype": "int2"},
-            r"outer.payload_dtype must not be int2 where workers send each other parameters, as gasloc does with random",
+            r"outer.payload_dtype int2 is too coarse for parameters, which gasloc exchanges with random",
         ),
         ({"outer.name": "diloco", "outer.topology": "ring"}, r"outer.topology must be complete for diloco, got ring"),
         ({"outer.drift_weight": "steps", "outer.fragments": 2}, r"outer.drift_weight must be uniform"),
@@ -480,7 +478,7 @@ def test_shortened_demo_trains(corpus, tmp_path):
     )
     assert ended.returncode == 0, ended.stderr
     assert "8 islands of 1" in ended.stdout and "step 30/30" in ended.stdout
-    assert "outer step learning rate 1, momentum 0, as picked for 8 rounds" in ended.stdout
+    assert "of the rounds: --outer.learning_rate 1.0 --outer.momentum 0.0" in ended.stdout
     folder = tmp_path / "runs" / "gasloc-demo-1"
     losses = [r["validation_loss"] for r in metrics.read(folder) if "validation_loss" in r]
     assert len(losses) == 2 and losses[1] < losses[0] and (folder / "report.html").is_file()

@@ -69,9 +69,9 @@ def trained(config, folder, resume=False):
     [
         ({"outer__name": "none", "outer__local_steps": 10}, "outer.name must be one of gasloc, diloco"),
         ({"outer__name": "diloco", "outer__payload_dtype": "int1"}, "int1 does not work in a swarm"),
-        ({"outer__delay": 1}, "outer.delay must be left out in a swarm"),
-        ({"run__rollbacks": 1}, "run.rollbacks must be left out in a swarm"),
-        ({"link__bandwidth": "1gbit"}, "link.bandwidth must be left out in a swarm"),
+        ({"outer__delay": 1}, "outer.delay does not work in a swarm"),
+        ({"run__rollbacks": 1}, "run.rollbacks does not work in a swarm"),
+        ({"link__bandwidth": "1gbit"}, "link.bandwidth simulates a link"),
         ({"swarm__join": ["127.0.0.1:1", "friend"]}, "swarm.join must be HOST:PORT"),
         ({"swarm__max_age": 20}, "swarm.max_age must be at most 8"),
         ({"swarm__listen": "0.0.0.0:7447"}, r"swarm.listen must be on loopback .*--swarm.password_file"),

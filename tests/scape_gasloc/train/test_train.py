@@ -27,6 +27,7 @@ from scape_gasloc.config._optimizer_section import OptimizerName
 from scape_gasloc.evaluate import place
 from scape_gasloc.report import metrics
 from scape_gasloc.train import abstract_state, build, restore, start, train
+from scape_gasloc.train._validation import _validation_batches
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.method import DataParallel
 from scape_gasloc.train.optimizers import decay_mask, make_optimizer
@@ -247,9 +248,7 @@ def test_other_optimizer_may_start_from_the_parameters(whole):
     helpers.assert_bit_equal(state.params, saved_state(whole.setup, whole.folder, 10).params)
     assert state.step == 0 and state.source == f"step 10 of {whole.folder}"
     changes["checkpoint.parameters_worker"] = 0
-    with pytest.raises(
-        ValueError, match=r"parameters_worker must be left out, got 0: .* was no run in rounds"
-    ):
+    with pytest.raises(ValueError, match=r"parameters_worker 0 does not apply .* did not train in rounds"):
         start(build(settings.update(whole.setup.config, changes)))
 
 
@@ -587,3 +586,13 @@ def test_mixture_trains_with_document_masking(tmp_path):
         losses[masked] = [r["loss"] for r in records if "loss" in r]
     assert len(losses[True]) == 2 and losses[True] != losses[False]
     assert "0.25 " in str(setup.data.train) and "0.75 " in str(setup.data.train)
+
+
+@pytest.mark.parametrize(("batch_size", "rows"), [(0, 16), (3, 6), (100, 16)])
+def test_accumulation_and_layout_do_not_change_the_validation_tokens(corpus, batch_size, rows):
+    found = []
+    for workers, accumulate in ((2, 1), (2, 4), (4, 2)):
+        layout = {"mesh.data": workers, "data.accumulate": accumulate, "eval.batch_size": batch_size}
+        batches = _validation_batches(build(settings.update(tiny(corpus), layout)), 2, 0, 1)
+        found.append([row.tolist() for x in batches for row in x["tokens"][x["weight"].any(1)]])
+    assert found[0] == found[1] == found[2] and len(found[0]) == rows

@@ -74,7 +74,7 @@ def test_a_run_learns_and_resumes_with_other_workers_unless_they_are_sharded(tmp
     assert losses[-1] < 0.95 * losses[0]
     other = settings.update(config, {"mesh.data": 4, "run.steps": 14})
     if fsdp > 1:
-        with pytest.raises(ValueError, match="its state is of their shards"):
+        with pytest.raises(ValueError, match="is tied to its sharding"):
             losses_of(other, tmp_path / "run", resume=True)
     else:
         resumed = losses_of(other, tmp_path / "run", resume=True)

@@ -1,0 +1,129 @@
+"""Resolves a run's settings by ordered rules, which docs/training.md lists.
+
+The rules that need the text or the devices come last, in `commands/_finetuning.py` and `train/_nodes.py`.
+"""
+
+import math
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+from _scape_common.mesh.shared_mesh import largest_divisor
+from scape_gasloc.config import _tuned_defaults as tuning
+from scape_gasloc.config._config import Config
+from scape_gasloc.config._fields import dotted, gathered, update
+from scape_gasloc.config._optimizer_section import allows_bits
+from scape_gasloc.config._outer_section import PUBLISHED_STEP
+from scape_gasloc.config._resolution import Resolution, as_flags, changes
+from scape_gasloc.config._stored_settings import SettingsFile
+from scape_gasloc.config.presets import _UNTUNED, preset
+
+_DEFAULTS = dotted(Config())
+_SOURCE = "checkpoint.parameters_from"
+
+
+class Request(NamedTuple):
+    """Holds what the user asked for. `with_model` gives a config the architecture of a pretrained model."""
+
+    start: str | Config  # a preset, or the settings of the run to resume
+    file: SettingsFile
+    flags: Mapping[str, Any]
+    with_model: Callable[[Config, str, bool], Config]
+
+    def without(self, keys: Collection[str]) -> "Request":
+        values, flags = ({k: x[k] for k in x if k not in keys} for x in (self.file.values, self.flags))
+        return self._replace(
+            file=self.file if self.file.is_whole else self.file._replace(values=values), flags=flags
+        )
+
+
+def resolve(request: Request) -> Resolution:
+    """Applies all rules, and raises one ValueError that lists all problems."""
+    now = adapt(layer(request))
+    explained = [_name_cause(problem, request, now) for problem in now.checked[1]]
+    with gathered() as problems:
+        problems += explained
+    if request.file.is_whole or now.preset in ("", "finetune"):
+        return now
+    if now.preset == "gasloc-demo":
+        now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
+    # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
+    if now.config.outer.momentum is None and now.given.isdisjoint(step := tuning.outer_step(now.config)):
+        now = now.derive(step, "the length and number of the rounds")
+    if now.preset in _UNTUNED:
+        now = now.derive(
+            tuning.whitened_defaults(now.config, now.given), "this optimizer, width, batch and length"
+        )
+    return now
+
+
+def layer(request: Request) -> Resolution:
+    """Puts the defaults, the preset, the file, a pretrained model's shape and the flags on top of each other."""
+    start, file, flags, with_model = request
+    name, given = start if isinstance(start, str) else "", frozenset({*file.values, *flags})
+    base = start if isinstance(start, Config) else _UNTUNED[name]() if name in _UNTUNED else preset(name)
+    now = Resolution(name, {}, {}, given, frozenset(flags) if file.is_whole else given)
+    now = now.set(_DEFAULTS, "default").set(changes(Config(), base), "preset" if name else "file")
+    now = now.set(file.values, "file").set(file.migrated, "migrated", "a file of an earlier version")
+    if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
+        now = now.derive({"optimizer.name": "adamw"}, "bits or overlap")
+    if file.is_whole and flags.get("outer.name", "gasloc") not in tuning.PICKED_FOR:
+        step = tuning.outer_step(now.config)  # which a run's config.json does not mark as derived
+        if tuple(now.values[key] for key in step) == tuple(step.values()) != PUBLISHED_STEP:
+            now = now.set({key: _DEFAULTS[key] for key in step}, "default")
+    if name and (source := flags.get(_SOURCE, now.values[_SOURCE])) and isinstance(source, str):
+        model = update(
+            Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))}
+        )
+        now = now.set(changes(model, with_model(model, source, name == "finetune")), "derived", source)
+    return now.set(flags, "flag")
+
+
+def adapt(now: Resolution) -> Resolution:
+    """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
+    config, problems = now.checked
+    if not (now.preset and problems and all(getattr(config, x).sound for x in ("mesh", "data", "schedule"))):
+        return now
+    mesh, data, model = config.mesh, config.data, config.model.shape()
+    # In rounds, a stored run's topology or delay is part of the experiment.
+    off = [
+        "optimizer.bits",
+        *(key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"),
+    ]
+    remedies = {key: {key: _DEFAULTS[key]} for key in off}
+    remedies["mesh.worker"] = (
+        {} if "mesh.worker" in now.typed else {"mesh.worker": 1, "mesh.data": mesh.workers}
+    )
+    remedies["schedule.end_learning_rate"] = {
+        "schedule.end_learning_rate": config.schedule.learning_rate / 10
+    }
+    remedies["data.length"] = {"data.length": model.max_length} if model else {}
+    remedies["optimizer.density"] = {"optimizer.density": 1.0} if config.optimizer.name == "onebit" else {}
+    if config.outer.name == "dadam":
+        remedies["outer.local_steps"] = {"outer.local_steps": 1}
+    rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))
+    if now.picks_batch:
+        batch = math.lcm(data.global_batch, mesh.batch_parts * data.accumulate)
+        remedies["data.global_batch"] = {"data.global_batch": batch}
+    elif not rest and min(rows, data.accumulate) > 0:
+        remedies["data.global_batch"] = {"data.accumulate": largest_divisor(rows, data.accumulate)}
+    values = {k: x for text in problems for key in _blamed(text) for k, x in remedies.get(key, {}).items()}
+    values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
+    return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
+
+
+def _blamed(problem: str) -> list[str]:
+    """Returns the settings with which a problem's text begins."""
+    return re.findall(r"\w+\.\w+", re.split(r" (?!and |\w+\.\w)", problem)[0])
+
+
+def _name_cause(problem: str, request: Request, now: Resolution) -> str:
+    """Puts the user's settings that cause a problem before it, if it begins with others."""
+    if not (blamed := _blamed(problem)) or now.typed.intersection(blamed):
+        return problem
+    causes = [
+        key for key in sorted(now.typed) if problem not in adapt(layer(request.without([key]))).checked[1]
+    ]
+    flags = as_flags({key: now.values[key] for key in causes or sorted(now.typed)})
+    source = f"--config {now.preset}" if now.preset and not request.file.is_whole else "the stored run"
+    return f"{flags} does not go with the settings of {source}: {problem}" if flags else problem
