@@ -31,6 +31,7 @@ import sys
 import time
 import traceback
 import warnings
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 import jax
@@ -66,7 +67,7 @@ from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
-from scape_gasloc.train._nodes import lay_out_by_node
+from scape_gasloc.train._nodes import node_rule
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.summary import worse_warning
 
@@ -104,12 +105,12 @@ def main(arguments: list[str] | None = None) -> int:
             return 2
         request, processes = _join(request, resumed, given, flags, start_secs)
         now = asked = _resolver.resolve(request)
+        lay_out = None
         if not resumed:
             now = _finetuning.set_up_data(now, processes)
             if now.preset not in _PAPER_RECIPES:
-                now = now.derive(
-                    lay_out_by_node(now.config, now.given, processes, now.picks_batch), "these nodes"
-                )
+                lay_out = node_rule(now, processes)
+                now = lay_out(now)
         config = _finetuning.configure_resume(now.config, resumed) if resumed else now.config
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
@@ -119,7 +120,7 @@ def main(arguments: list[str] | None = None) -> int:
             now = _finetuning.fit_to_devices(now)
             config = now.config
         if is_first():
-            _explain(request, now)
+            _explain(request, now, lay_out)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -229,11 +230,16 @@ def _request(
     return request._replace(flags=flags), folder
 
 
-def _explain(request: _resolver.Request, now: Resolution) -> None:
+def _explain(
+    request: _resolver.Request, now: Resolution, lay_out: Callable[[Resolution], Resolution] | None = None
+) -> None:
     """Prints what was derived and why, and warns of settings that do nothing, or more than they say."""
-    effects = _resolver.resolve(request).side_effects(
-        lambda keys: _resolver.resolve(request.without(keys)), now.typed
-    )
+
+    def without(keys: Collection[str]) -> Resolution:
+        other = _resolver.resolve(request.without(keys))
+        return lay_out(other) if lay_out else other
+
+    effects = without(()).side_effects(without, now.typed)
     for line in (
         *now.explain(),
         *(f"WARNING: {x}" for x in (*effects, *unused_settings(now.config, now.typed))),

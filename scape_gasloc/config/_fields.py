@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Literal, TypeVar, Union
 
 from scape_gasloc import _json
-from scape_gasloc._files import expand
+from scape_gasloc._files import ABOUT, expand
 
 T = TypeVar("T")
 
@@ -257,6 +257,8 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
     with gathered():
         for key, value in values.items():
             head, _, tail = str(key).partition(".")
+            if f"{prefix}{key}" == ABOUT and isinstance(value, Mapping):  # which a saved config has
+                continue
             if head not in names:
                 hint = _suggest_key(f"{prefix}{key}", known)
                 record_problem(f"unknown setting {prefix + str(key)!r}. {hint}")

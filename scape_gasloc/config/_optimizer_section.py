@@ -156,8 +156,8 @@ class OptimizerConfig(Settings):
             self._require_min(0, linger="0 disables it.")
         require(
             not (takes("linger") and self.linger) or self.revision > 1,
-            "optimizer.linger needs optimizer.revision 2, since revision 1 updates all parameters in every step. Set the "
-            "linger to 0.",
+            "optimizer.linger needs optimizer.revision 2, since revision 1 updates all parameters in every step. Runs of "
+            "the first release have revision 1. Set the linger to 0, or start a new run with --optimizer.revision 2.",
         )
         self._require_min(
             0,

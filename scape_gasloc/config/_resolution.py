@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Literal
@@ -58,7 +59,10 @@ class Resolution:
     def explain(self) -> Iterator[str]:
         """Yields a line for each reason, with the flags that would give the derived values."""
         for why in dict.fromkeys(why for _, why in self.origins.values() if why):
-            yield f"Picked for {why}: {as_flags({k: x for k, x in self.values.items() if self.origins[k][1] == why})}"
+            yield f"Picked for {why}: {as_flags(self.picked(why))}"
+
+    def picked(self, why: str) -> dict[str, Any]:
+        return {key: x for key, x in self.values.items() if self.origins[key][1] == why}
 
     def side_effects(
         self, without: Callable[[Collection[str]], "Resolution"], keys: Collection[str]
@@ -67,13 +71,23 @@ class Resolution:
         step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
         for group in filter(None, (step, *([key] for key in sorted(keys) if key not in step))):
             try:
-                lost = changes(self.config, without(group).config)
+                lost = changes(self.config, (other := without(group)).config)
             except ValueError:  # the run needs this setting
                 continue
             others = {key: x for key, x in lost.items() if key not in group}
             # Any outer step turns the picked one off, which is as surprising next to the picked value as at it.
             if others and (others == lost or group is step):
-                yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, add {as_flags(others)}."
+                # The graph that suits the picked step can diverge with a distant one.
+                given = dotted(self.config)
+                is_near = all(
+                    math.isclose(given[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
+                )
+                why = other.origins[group[0]][
+                    1
+                ]  # the rule that is off now, whose values depend on each other
+                picked = {k: x for k, x in other.picked(why).items() if why and k not in self.given}
+                undo = f"add {as_flags(others | picked)}" if is_near else "leave the outer step to the run"
+                yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, {undo}."
 
 
 def changes(before: Config, after: Config) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 The rules that need the text or the devices come last, in `commands/_finetuning.py` and `train/_nodes.py`.
 """
 
+import dataclasses
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -20,6 +21,7 @@ from scape_gasloc.config.presets import _UNTUNED, preset
 
 _DEFAULTS = dotted(Config())
 _SOURCE = "checkpoint.parameters_from"
+_PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 
 
 class Request(NamedTuple):
@@ -40,6 +42,9 @@ class Request(NamedTuple):
 def resolve(request: Request) -> Resolution:
     """Applies all rules, and raises one ValueError that lists all problems."""
     now = adapt(layer(request))
+    if _END in request.flags and _PEAK not in now.given and [*map(_blamed, now.checked[1])] == [[_END]]:
+        tuned = resolve(request.without([_END]))  # since the rules below may raise the peak
+        now = now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
     explained = [_name_cause(problem, request, now) for problem in now.checked[1]]
     with gathered() as problems:
         problems += explained
@@ -64,7 +69,9 @@ def layer(request: Request) -> Resolution:
     base = start if isinstance(start, Config) else _UNTUNED[name]() if name in _UNTUNED else preset(name)
     now = Resolution(name, {}, {}, given, frozenset(flags) if file.is_whole else given)
     now = now.set(_DEFAULTS, "default").set(changes(Config(), base), "preset" if name else "file")
-    now = now.set(file.values, "file").set(file.migrated, "migrated", "a file of an earlier version")
+    now = now.set(file.values, "file")
+    migrated = {key: x for key, x in file.migrated.items() if x != now.values[key]}
+    now = now.set(migrated, "migrated", "a file of an earlier version")
     if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
         now = now.derive({"optimizer.name": "adamw"}, "bits or overlap")
     if file.is_whole and flags.get("outer.name", "gasloc") not in tuning.PICKED_FOR:
@@ -76,7 +83,12 @@ def layer(request: Request) -> Resolution:
             Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))}
         )
         now = now.set(changes(model, with_model(model, source, name == "finetune")), "derived", source)
-    return now.set(flags, "flag")
+    flagged = now.set(flags, "flag")
+    # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
+    faults = ({key for text in x.checked[1] for key in _blamed(text)} for x in (now, flagged))
+    return (
+        dataclasses.replace(flagged, typed=given) if file.is_whole and set.intersection(*faults) else flagged
+    )
 
 
 def adapt(now: Resolution) -> Resolution:
@@ -94,9 +106,7 @@ def adapt(now: Resolution) -> Resolution:
     remedies["mesh.worker"] = (
         {} if "mesh.worker" in now.typed else {"mesh.worker": 1, "mesh.data": mesh.workers}
     )
-    remedies["schedule.end_learning_rate"] = {
-        "schedule.end_learning_rate": config.schedule.learning_rate / 10
-    }
+    remedies[_END] = {_END: config.schedule.learning_rate / 10}
     remedies["data.length"] = {"data.length": model.max_length} if model else {}
     remedies["optimizer.density"] = {"optimizer.density": 1.0} if config.optimizer.name == "onebit" else {}
     if config.outer.name == "dadam":

@@ -58,7 +58,7 @@ def read_document(path: str | Place) -> dict[str, Any]:
 
 def _parse_json(text: str) -> Any:
     if not text.strip():
-        raise ValueError("an empty file")
+        raise ValueError("the file is empty")
     try:
         return json.loads(text, object_pairs_hook=_dict_without_duplicates)
     except json.JSONDecodeError as error:

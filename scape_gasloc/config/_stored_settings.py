@@ -47,11 +47,6 @@ def migrate(stored: Mapping[str, Any]) -> dict[str, Any]:
     if stored.get("outer.name") in ("dadam", "local_dadam") and "outer.peers" not in stored:
         migrated["outer.name"] = "local_gossip"  # these mixed after their steps
     batch, accumulate = stored.get("data.global_batch"), stored.get("data.accumulate")
-    if (
-        isinstance(batch, int)
-        and isinstance(accumulate, int)
-        and accumulate > 1
-        and "eval.batch_size" not in stored
-    ):
-        migrated["eval.batch_size"] = batch // accumulate
+    if isinstance(batch, int) and isinstance(accumulate, int) and "eval.batch_size" not in stored:
+        migrated["eval.batch_size"] = batch // accumulate if accumulate > 1 else 0
     return migrated

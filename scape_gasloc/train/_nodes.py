@@ -2,7 +2,7 @@
 
 import itertools
 import socket
-from collections.abc import Collection
+from collections.abc import Callable
 from pathlib import Path
 
 import jax
@@ -12,7 +12,7 @@ from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc import models
 from scape_gasloc._compat import package_version
 from scape_gasloc.config import Config
-from scape_gasloc.config._resolution import as_flags
+from scape_gasloc.config._resolution import Resolution, as_flags
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.distributed._host_collectives import of_all
 from scape_gasloc.train._setup import Setup
@@ -30,27 +30,38 @@ def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
     return {"mesh.worker": 1, "mesh.data": nodes, "mesh.replicas": per_node}
 
 
-def lay_out_by_node(
-    config: Config, chosen: Collection[str], processes: int, picks_batch: bool
-) -> dict[str, int]:
-    """Returns a new run's settings for one worker per node, unless the user's `chosen` settings fix its workers.
+def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolution]:
+    """Returns the rule that gives a new run one worker per node, unless the user's settings fix its workers.
 
-    It uses all devices if the batch divides over them. All processes call it before `prepare_for`.
+    All processes call this before `prepare_for`. The rule itself needs no other process.
     """
+    config = now.config
     is_per_worker = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    is_fixed = (
-        is_per_worker or config.optimizer.sharded or config.swarm.is_on or not _LAYOUT.isdisjoint(chosen)
-    )
+    is_fixed = is_per_worker or config.optimizer.sharded or config.swarm.is_on
     # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
     finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
     on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))
     if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
-        return {}
-    data = config.data
-    for devices in (_count_devices(config, processes), config.mesh.devices):
+        return lambda run: run
+    is_open = _LAYOUT.isdisjoint(now.given)
+    is_fixed_elsewhere = not all(of_all("layout", "open" if is_open else "")) and is_open
+    devices = _count_devices(config, processes)
+
+    def rule(run: Resolution) -> Resolution:
+        if is_fixed_elsewhere or not _LAYOUT.isdisjoint(run.given):
+            return run
+        return run.derive(_lay_out(run, nodes, processes, devices), "these nodes")
+
+    return rule
+
+
+def _lay_out(now: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:
+    """Returns the settings for one worker per node, on all available devices if the batch divides over them."""
+    config, data, picks_batch = now.config, now.config.data, now.picks_batch
+    for devices in (available, config.mesh.devices):
         batch = devices * data.accumulate if picks_batch else data.global_batch
         accumulate = data.accumulate
-        if "data.accumulate" not in chosen and not picks_batch:
+        if "data.accumulate" not in now.given and not picks_batch:
             # A micro-batch must not outgrow the configuration's, which fits its devices.
             rows, most = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
             accumulate = rows // largest_divisor(rows, most)

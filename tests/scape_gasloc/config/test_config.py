@@ -23,7 +23,9 @@ def test_preset_is_whole_and_survives_json(name, tmp_path):
     config = settings.preset(name)
     config.save(tmp_path / "config.json")
     assert settings.Config.load(tmp_path / "config.json") == config
-    assert len((tmp_path / "config.json").read_text().splitlines()) <= 162  # one screen
+    text = (tmp_path / "config.json").read_text()
+    assert settings.update(settings.Config(), json.loads(text)) == config
+    assert len(text.splitlines()) <= 166  # one screen
     assert config.model.build().max_length >= config.data.length
 
 
@@ -108,7 +110,7 @@ def test_settings_files_load_in_common_encodings(name, data, tmp_path):
         ("a.yaml", b"run:\n\tsteps: 5\nmodel:\n  width: 64", "a tab before line 2 and blanks before line 4"),
         ("a.yaml", b"run:\n  steps: 5\n seed: 1", "in line 3"),
         ("a.json", b'{"run":\n {"steps": 5 "seed": 1}}', "in line 2, column 14"),
-        ("a.json", b" ", "got an empty file"),
+        ("a.json", b" ", "the file is empty"),
     ],
 )
 def test_settings_file_errors_give_the_location(name, data, message, tmp_path):

@@ -24,6 +24,7 @@ def step(line):
     return outer.learning_rate, outer.momentum
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

@@ -127,6 +127,29 @@ def test_all_readers_migrate_a_file_alike(stored, lacks, expected, tmp_path):
     assert all(repeated.origins[key][0] == "migrated" for key in expected)
 
 
+@pytest.mark.parametrize(("key", "value"), [("mesh.worker", 4), ("optimizer.bits", 2), ("data.length", 8192)])
+def test_an_invalid_edit_of_a_runs_file_is_refused_and_not_undone(key, value, tmp_path):
+    values, (section, name) = settings.to_dict(settings.preset("demo")), key.split(".")
+    values[section][name] = value
+    (path := tmp_path / "config.json").write_text(json.dumps(values))
+    with pytest.raises(ValueError, match=key):
+        resolve(request_of(f"--config-file {path} --run.seed 1"))
+
+
+def test_the_final_learning_rate_is_checked_against_the_tuned_peak():
+    line = "--config gasloc-demo --schedule.end_learning_rate"
+    peak = resolve(request_of(f"{line} 0.002")).config.schedule.learning_rate
+    assert peak == resolve(request_of("--config gasloc-demo")).config.schedule.learning_rate
+    with pytest.raises(ValueError, match=str(peak)):
+        resolve(request_of(f"{line} 0.01"))
+
+
+def test_the_picked_graph_is_not_advised_for_a_distant_outer_step(capsys):
+    request = request_of("--config gasloc-demo --outer.learning_rate 0.7 --outer.momentum 0.9")
+    pretrain._explain(request, resolve(request))
+    assert "outer.topology. To undo that, leave the outer step" in capsys.readouterr().out
+
+
 def test_a_handwritten_file_is_not_migrated_and_a_later_version_is_refused(tmp_path):
     values = dict.fromkeys(settings.to_dict(settings.Config())) | {
         "optimizer": {"name": "onebit", "density": 1}

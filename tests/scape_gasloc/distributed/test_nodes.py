@@ -1,18 +1,23 @@
 """Runs on nodes of several devices: their default layout, their warnings, and what they say about their link."""
 
+import dataclasses
 import json
+import re
 from unittest import mock
 
 import pytest
 
 from scape_gasloc.checkpoint import runs
+from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset, update
+from scape_gasloc.config._resolver import resolve
 from scape_gasloc.report import metrics
 from scape_gasloc.train import _nodes
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import losses
 from tests.helpers import long
+from tests.scape_gasloc.config.test_resolver import request_of
 from tests.scape_gasloc.distributed.test_hosts import corpus, trained  # noqa: F401
 
 on_hosts = pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
@@ -134,8 +139,8 @@ def test_the_libraries_warn_only_of_meshes_that_waste_the_link(tmp_path):
 def test_the_layout_follows_the_cluster_and_keeps_the_micro_batch(hosts, gpus, chosen, expected, monkeypatch):
     monkeypatch.setattr(_nodes, "of_all", lambda topic, text: [text and x for x in hosts])
     monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: gpus)
-    config = preset("llama500m-compressed")
-    config = update(config, _nodes.lay_out_by_node(config, chosen, len(hosts), picks_batch=False))
+    now = dataclasses.replace(resolve(request_of("--config llama500m-compressed")), given=frozenset(chosen))
+    config = _nodes.node_rule(now, len(hosts))(now).config
     assert (config.mesh.data, config.mesh.replicas, config.data.accumulate) == expected
 
 
@@ -146,8 +151,23 @@ def test_the_hosts_of_a_tpu_slice_are_no_nodes(platform, replicas, monkeypatch):
     monkeypatch.setattr(_nodes, "package_version", {"libtpu": "1"}.get)
     monkeypatch.setattr(_nodes, "gpu_models", set)
     monkeypatch.setattr(_nodes, "jax", mock.Mock())  # the tests' own is held to the CPU
-    config = update(preset("llama500m-compressed"), {"mesh.platform": platform})
-    assert _nodes.lay_out_by_node(config, (), 2, picks_batch=False).get("mesh.replicas", 1) == replicas
+    now = resolve(request_of(f"--config llama500m-compressed --mesh.platform {platform}"))
+    assert _nodes.node_rule(now, 2)(now).config.mesh.replicas == replicas
+
+
+@pytest.mark.parametrize("restated", ["--mesh.data 2", "--mesh.worker 1", "--mesh.replicas 8"])
+def test_restating_a_part_of_the_layout_names_the_rest(restated, monkeypatch, capsys):
+    monkeypatch.setattr(_nodes, "of_all", lambda topic, text: [text, text and "other"])
+    monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: 16)
+
+    def start(flags):
+        now = resolve(request := request_of(f"--config llama500m-compressed {flags}"))
+        rule = _nodes.node_rule(now, 2)
+        pretrain._explain(request, rule(now), rule)
+        return rule(now).config, re.findall(r"To undo that, add (.*)\.", capsys.readouterr().out)
+
+    (advice,) = start(restated)[1]
+    assert start(f"{restated} {advice}")[0] == start("")[0]
 
 
 @pytest.mark.parametrize("other", [{"mesh.fsdp": 2}, {"outer.name": "diloco"}])
