@@ -25,6 +25,10 @@ class Recorder:
     def __init__(self, path):
         self.path = path
 
+    def record(self, test, outcome, reason):
+        with open(self.path, "a", encoding="utf-8") as file:
+            print(json.dumps([test, outcome, reason]), file=file)
+
     def pytest_runtest_logreport(self, report):
         if report.passed and report.when != "call":
             return
@@ -33,7 +37,12 @@ class Recorder:
             reason = f"expected to fail: {report.wasxfail}"
         elif report.skipped:
             reason = report.longrepr[2].removeprefix("Skipped: ")
-        with open(self.path, "a", encoding="utf-8") as file:
-            print(json.dumps([report.nodeid, report.outcome, reason]), file=file)
+        self.record(report.nodeid, report.outcome, reason)
 
     pytest_collectreport = pytest_runtest_logreport
+
+    def pytest_sessionfinish(self, session, exitstatus):
+        options = session.config.option
+        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and (options.keyword or options.markexpr):
+            session.exitstatus = pytest.ExitCode.OK
+            self.record("all", "skipped", "the flags select no test of this job")

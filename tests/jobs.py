@@ -16,6 +16,7 @@ import time
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+OUTSIDE = "outside of a test"
 MINUTES = 15  # that a job should take on two cores
 # (name, patterns of files below tests/, parts, what make installs first). A file belongs to the first row that it matches.
 # Parts take tests by turns, so files whose tests share a long compilation have rows with one part.
@@ -66,6 +67,8 @@ def list_jobs():
 
 def results_folder(flags):
     """Names a folder by the contents of all files that git does not ignore, committed or not."""
+    if not Path(".git").exists():
+        sys.exit("make test-all asks git which files belong to the project. Run git init first.")
     names = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
     digest = hashlib.sha256(flags.encode())
     for name in sorted(filter(os.path.isfile, names.split(b"\0"))):
@@ -92,11 +95,16 @@ def run_job(arguments, part, flags, log):
         if tests.get(test, [""])[0] != "failed":
             tests[test] = outcome
     if code and not any(outcome == "failed" for outcome, _ in tests.values()):
-        tests[f"make ended with {code}, outside of a test"] = ["failed", ""]
+        tests[f"make ended with {code}, {OUTSIDE}"] = ["failed", ""]
     elif not tests:  # a target without pytest, or one that finds no Python for its JAX
         absent = [line for line in log.read_text().splitlines() if "is not tested" in line]
         tests[f"make {arguments[0]}"] = ["skipped", absent[0]] if absent else ["passed", ""]
     return {"minutes": (time.monotonic() - began) / 60, "tests": tests}
+
+
+def is_done(result):
+    """Returns whether a job has a result. One that failed before its tests, as in an installation, is tried again."""
+    return result.exists() and not all(x.endswith(OUTSIDE) for x in json.loads(result.read_text())["tests"])
 
 
 def stop(job):
@@ -159,7 +167,7 @@ def main(arguments=None):
         return 0
     folder = results_folder(options.flags)
     folder.mkdir(parents=True, exist_ok=True)
-    left = [x for x in names if not options.table and (options.jobs or not (folder / f"{x}.json").exists())]
+    left = [x for x in names if not options.table and (options.jobs or not is_done(folder / f"{x}.json"))]
     for number, name in enumerate(left, 1):
         log = folder / f"{name}.log"
         print(f"job {number} of {len(left)}: {name}, with its output in {log}", flush=True)
