@@ -61,10 +61,10 @@ def _cached_fault(name: str, kernel: Function, reference: Function, sample: Samp
                     f"{subject} {fault}"  # not cached, since its cause may be a full disk or a missing file
                 )
             advice = (
-                "Start again, and the default will be" if _store(file, fault) else "implementation='xla' is"
+                ", and the default will be" if _store(file, fault) else " with implementation='xla', which is"
             )
             raise RuntimeError(
-                f"{subject} {fault}. This process can no longer use the GPU. {advice} plain JAX."
+                f"{subject} {fault}. This process can no longer use the GPU. Start again{advice} plain JAX."
             ) from error
         if not _store(file, fault):
             return fault and f"{subject} {fault}"

@@ -37,6 +37,7 @@ def test_the_site_is_complete(tmp_path):
             assert str(ROOT) not in text, page.name
 
 
+@long
 def test_the_quickstart_works(tmp_path):
     """With four steps in each run."""
     (tmp_path / "docs").symlink_to(ROOT / "docs")

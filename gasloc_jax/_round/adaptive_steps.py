@@ -112,5 +112,5 @@ def _check_secs(name: str, secs: Sequence[float], minimum: float) -> None:
     if not len(secs) or not all(math.isfinite(s) and s >= minimum for s in secs):
         bound = ">= 0" if minimum == 0 else "> 0"
         raise ValueError(
-            f"{name} must hold finite times {bound}, got {list(secs)}. Measure at least one round."
+            f"{name} must hold finite times {bound}, got {list(secs)}. Pass each worker's seconds in the last round."
         )

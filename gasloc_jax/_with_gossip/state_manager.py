@@ -257,8 +257,8 @@ class StateManager:
     def _raise_mismatch(self, differs: str | None) -> None:
         raise ValueError(
             f"the state does not fit the model, the optimizers and the {self.ops.num_workers} workers that step.init began "
-            f"with: {differs}. Go on with what the last call returned. For other workers, save step.mean of each argument, "
-            "and give these to the new step's init."
+            f"with: {differs}. Pass the state that the last call returned. To change the number of workers, give step.mean "
+            "of each argument to the new step's init."
             + (
                 ""
                 if self._slots.is_first_model

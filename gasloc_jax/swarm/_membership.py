@@ -149,7 +149,10 @@ class Membership:
         request.cancel()
         self._bytes_received += request.received
         if request.problem:
-            self._log_once(f"the {request.kind} of {request.peer.name} is refused: {request.problem}")
+            self._log_once(
+                f"the {request.kind} of {request.peer.name} is refused: {request.problem}. "
+                "If this repeats, check that member's log, version and settings."
+            )
 
     def _log_once(self, text: str) -> None:
         if text not in self._said:

@@ -359,7 +359,7 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
     try:
         content = json.loads(path.read_text())
     except (OSError, ValueError, RecursionError) as error:  # ValueError includes bytes that are no text
-        raise ValueError(f"{wanted}, which is no JSON: {error}.") from error
+        raise ValueError(f"{wanted}, which is no JSON: {error}. Run that benchmark again.") from error
     try:
         cells, task = content["cells"], content["settings"]
         million, workers = task["million"], task["workers"]

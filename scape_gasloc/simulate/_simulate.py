@@ -94,7 +94,9 @@ def simulate(
         raise ValueError(f"workers must be a whole number >= 1, got {workers!r}. One worker sends nothing.")
     repeats = (ROUNDS if method.in_rounds else _STEPS) if repeats is None else repeats
     if repeats < 1:
-        raise ValueError(f"repeats must be at least 1, got {repeats}. None takes enough for the long run.")
+        raise ValueError(
+            f"repeats must be at least 1, got {repeats}. Pass repeats=None to choose it automatically."
+        )
     links, exchange = Links(network, workers, machine), exchange_of(method, params, workers)
     if not method.in_rounds:
         if delay:

@@ -178,7 +178,7 @@ def test_errors_say_what_to_pass():
     for other in (make_mesh(4), make_mesh(4).abstract_mesh):
         with pytest.raises(ValueError, match="8 devices that are not those of the mesh"):
             traffic(compiled, other)
-    with pytest.raises(KeyError, match=r"axes \('data', 'model'\), got 'batch'"):
+    with pytest.raises(KeyError, match=r"no axis 'batch'. Use one of \('data', 'model'\)"):
         traffic(compiled)["batch"]
     with pytest.raises(ValueError, match="cannot be read"):
         hlo_parser.parse_replica_groups("replica_groups=rings(2)", 4)

@@ -72,7 +72,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "payload_block_size 64 cannot change a codec":
         lambda: gj.diloco(payload_dtype=gj.make_payload("int4"), payload_block_size=64),
     "payload_block_size must be a whole number >= 1, got 0. Typical: 256.": lambda: gj.gasloc(payload_block_size=0),
-    "payload_dtype int2 is too coarse .. with random_pairs: .. gasloc_jax.diloco":
+    "payload_dtype int2 is too coarse .. with random_pairs .. gasloc_jax.diloco":
         lambda: gj.gasloc(payload_dtype="int2"),
     "payload_dtype int2 is too coarse .. with complete":
         lambda: gj.noloco(payload_dtype="int2", topology=gj.complete()),
@@ -80,7 +80,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
         lambda: gj.gasloc(axis_name="worker").init(make_params()),
     "the outer step needs the round's anchor: call update(anchor - local, state, anchor)":
         lambda: gj.gasloc().update({"w": jnp.ones(3)}, gj.gasloc().init({"w": jnp.ones(3)})),
-    "the state must be this worker's .. embedding' has shape (9, 3) and not (7, 3)":
+    "state differs from what init makes for this worker's .. embedding' has shape (9, 3) and not (7, 3)":
         lambda: gj.gasloc().update(make_params(), gj.gasloc().init(other_model()), make_params()),
     "num_workers must be a whole number >= 1, got 0": lambda: gj.make_mesh(0),
     "island_size must divide the 8 devices, got 3. Use a divisor of 8.": lambda: gj.make_mesh(2, 3),
@@ -95,7 +95,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "delay must be a whole number >= 0, got -1. 0 applies": lambda: round_of(delay=-1),
     "drift_weight must be one of ('uniform', 'steps'), got 'both'": lambda: round_of(drift_weight="both"),
     "reference_steps must be a whole number >= 1, got None": lambda: round_of(drift_weight="steps"),
-    "drift_weight must be 'uniform' with fragments or a delay .. fragments=1 and delay=0":
+    "drift_weight='steps' does not work with fragments or a delay .. fragments=1 and delay=0":
         lambda: round_of(drift_weight="steps", reference_steps=3, delay=1),
 })  # fmt: skip
 def test_invalid_settings_are_refused(text, call):
@@ -154,7 +154,7 @@ def with_one(bad: float) -> dict[str, np.ndarray]:
 
 
 @rows({
-    "fragments must be at most the layers, got 4 .. 3 layers of 'layers/bias'. Use fragments <= 3":
+    "4 fragments are more than .. 3 layers of 'layers/bias'. Use fragments <= 3":
         lambda: round_of(fragments=4).init(make_params()),
     "'layers/kernel' contains NaN or infinity. Check":
         lambda: round_of().init(with_one(NAN)),
@@ -193,16 +193,16 @@ def test_workers_that_start_from_different_weights_are_refused():
 
 
 @rows({
-    "must be of the this round has 4 workers .. shape (8,) .. round.init(":
+    "this round has 4 workers .. shape (8,) .. round.init(":
         lambda: round_of(num_workers=8).abstract_state(make_params()),
-    "of the optimizers and the model .. 'inner/0/count' is unexpected":
+    "other optimizers or another model .. 'inner/0/count' is unexpected":
         lambda: round_of(inner=optax.adam(0.1)).abstract_state(make_params()),
-    "of the optimizers and the model .. it lacks 'outer/outer/":
+    "other optimizers or another model .. it lacks 'outer/outer/":
         lambda: round_of(gj.noloco(axis_name="worker")).abstract_state(make_params()),
-    "model that this round began with .. 'embedding' has shape (9, 3) and not (7, 3)":
+    "this round was initialized with .. 'embedding' has shape (9, 3) and not (7, 3)":
         lambda: round_of().abstract_state(other_model()),
-    "must be the RoundState .. got a tuple": lambda: round_of().abstract_state(make_params()).inner,
-    "must have an axis of its workers .. got shape (7, 3) in 'embedding' for 4 workers":
+    "takes the RoundState .. not a tuple": lambda: round_of().abstract_state(make_params()).inner,
+    "'embedding' has shape (7, 3), without a leading axis for its 4 workers":
         lambda: round_of().abstract_state(make_params())._replace(params=make_params()),
 })  # fmt: skip
 def test_state_of_another_round_is_refused(text, call):

@@ -326,6 +326,7 @@ def test_pairs_get_the_same_bits_by_an_all_reduce_as_by_messages(payload):
     assert ["collective-permute(" in text for text in programs] == [False, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("payload", "workers"),
     [("int4", 4), *(pytest.param(*x, marks=pytest.mark.long) for x in (("int8", 3), ("bfloat16", 4)))],

@@ -128,6 +128,7 @@ def test_auxiliary_values_are_averaged_over_targets(accumulate):
     assert run_round.mean_params(state)["calls"] == 2 * accumulate
 
 
+@pytest.mark.long
 def test_custom_gradients_work_with_model_state():
     local_step = gasloc_jax.make_local_step(
         loss_fn, optax.sgd(0.1), value_and_grad=lambda f: jax.value_and_grad(f)

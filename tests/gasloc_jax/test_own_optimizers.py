@@ -230,7 +230,7 @@ def test_resizing_mid_round_keeps_the_round_count():
 def test_reduce_on_plateau_sees_the_island_mean_loss():
     """It belongs to the inner optimizer, where the devices of an island must give it the same loss."""
     plateau, mesh = optax.contrib.reduce_on_plateau(), mesh_of(data=2, island=2)
-    with raises(ValueError, "must not need the loss, .. Chain that to the inner optimizer"):
+    with raises(ValueError, "has no loss to give it .. Chain that to the inner optimizer"):
         round_of(gj.gasloc(optax.chain(optax.sgd(0.7), plateau), axis_name="data")).init(W)
     batches = np.arange(16, dtype=np.float32).reshape(2, 1, 2, 4)
     run = round_of(None, optax.chain(scape_jax.adams(0.1, axis_name="island"), plateau), mesh)

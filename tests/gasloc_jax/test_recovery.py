@@ -96,7 +96,7 @@ def test_weights_restored_after_init_train_as_if_given_to_it(name):
     assert_bit_equal(*results)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("explicit", [True, False])
 def test_the_workers_of_diloco_meet_again_after_unlike_edits(explicit):
     with jax.set_mesh(mesh_of(explicit, data=2)):

@@ -63,6 +63,7 @@ def long_run() -> Run:
 # Programs and state -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_one_compile_for_fifty_rounds():
     """A weak type, a moved state, a number of steps or a graph known to Python would trace again."""
     r = long_run()
@@ -240,6 +241,7 @@ def test_bfloat16_parameters_keep_their_dtype():
     assert all(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(state.params))
 
 
+@pytest.mark.long
 def test_round_finds_the_exchange_inside_optax_wrappers():
     """inject_hyperparams, chain, masked: the round finds the exchange inside and sees the rate change."""
 

@@ -96,6 +96,7 @@ def test_a_slow_worker_computes_its_own_steps_only():
     assert np.bincount(calls).tolist() == [4, 1, 2]
 
 
+@long
 def test_a_hundred_workers_mix_by_the_matrix_of_the_round():
     step = gj.LocalStep(lambda params: (), lambda params, state, batch: (params + batch, state, {}))
     outer = gj.local_gossip(gj.random_ring(), "worker")

@@ -34,7 +34,7 @@ def warning_of(call):
     return str(caught[0].message)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "settings"),
     [("gasloc", ""), ("nesterov_gossip", ""), ("noloco", "momentum=0.9,"), ("gasloc", "optax.sgd(3.0),")],
@@ -82,6 +82,7 @@ def test_init_without_a_round_warns_only_of_unstable_steps():
         assert f"for {workers} workers" in warning_of(lambda n=workers: own_init(outer, n))
 
 
+@pytest.mark.long
 def test_swarm_members_warn_when_they_join_and_when_the_swarm_grows(member):
     a, b = member(gj.gasloc(optax.sgd(3.0))).start(), member(gj.gasloc(optax.sgd(3.0)))
     with pytest.warns(UserWarning, match="unstable for 2 workers"):
@@ -91,7 +92,7 @@ def test_swarm_members_warn_when_they_join_and_when_the_swarm_grows(member):
         a.step()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("sizes", [(2, 9, 33, 256), (*range(3, 33), 64, 65, 100, 127, 128, 129, 200, 255)])
 def test_the_guides_advise_stable_steps(sizes):
     """Each optax.sgd with a momentum, on the graph of its section, and the table of docs/gossip.md."""

@@ -80,6 +80,7 @@ def test_bytes_match_the_closed_form(member):
     until(lambda: a.swarm.status.bytes_sent == a.swarm.status.bytes_received == 3 * closed)
 
 
+@long
 def test_a_late_proposal_is_mixed_as_a_difference_of_its_round(member):
     a, b = pair(member, patience=0.0)
     a.step(), b.step()
@@ -156,6 +157,7 @@ def guest_of(member, monkeypatch, *arguments):
     return host, guest
 
 
+@long
 def test_a_model_that_aged_on_its_way_is_replaced_before_it_is_offered(member, monkeypatch):
     host, guest = guest_of(member, monkeypatch, MEAN())
     guest.step()
@@ -185,6 +187,7 @@ def test_a_guest_stays_until_it_has_had_all_and_does_not_run_ahead(
     assert guest.swarm.status.phase == "training"
 
 
+@long
 def test_a_member_whose_model_is_refused_holds_nobody_up(member):
     bad = member(name="bad").start()
     bad.train(5)
@@ -196,6 +199,7 @@ def test_a_member_whose_model_is_refused_holds_nobody_up(member):
     assert good.metrics["local_steps"] == H and good.swarm.status.phase == "training"
 
 
+@long
 def test_the_last_mean_waits_for_a_member_that_lags(member):
     a, b = pair(member, patience=0.0)
     b.train(), a.train(4), a.sees(b)
@@ -303,6 +307,7 @@ def test_a_member_that_lost_everybody_looks_where_it_knew_them(member):
     b.sees(c)
 
 
+@long
 def test_members_that_cannot_listen_meet_through_one_that_does(member, monkeypatch):
     """As behind two home routers."""
     monkeypatch.setattr(_membership, "free_address", lambda protocol: None)
@@ -326,6 +331,7 @@ def test_a_slower_member_takes_fewer_steps(member):
     assert (fast.metrics["local_steps"], slow.metrics["local_steps"]) == (H, 1)
 
 
+@long
 @pytest.mark.parametrize("inside", ["shared workers", pytest.param("scape in islands", marks=long)])
 def test_a_member_of_several_workers_offers_their_mean(member, inside):
     step, mesh = STEP, gj.shared_mesh({"worker": 2}, jax.devices()[1:2])

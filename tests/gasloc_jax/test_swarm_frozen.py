@@ -36,7 +36,7 @@ def start(member, name, base, seed=0):
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("joiner_is_first", [False, True])
 def test_the_joiner_with_another_base_is_refused_before_it_is_mixed(member, joiner_is_first):
     ada, bob = start(member, "ada", BASE), start(member, "bob", BASE[::-1])
@@ -54,7 +54,7 @@ def test_the_joiner_with_another_base_is_refused_before_it_is_mixed(member, join
     assert ada.swarm.last.on_time == () and bob.swarm.status is None
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_older", [False, True])
 def test_other_statistics_keys_precision_and_versions_are_admitted(member, monkeypatch, is_older):
     encode = Status.encode

@@ -37,7 +37,7 @@ def hears_the_steps_of(one, other):
     until(lambda: other.swarm.status.drift in [x.drift for x in one.swarm.members()])
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize(
     "inner, words",
     [
@@ -64,6 +64,7 @@ def test_a_harmful_round_is_left_out_and_the_third_ends_its_member(member, inner
     assert any(x.startswith("eve is left out") and words in x for x in ada.notes)
 
 
+@long
 def test_a_member_that_does_not_notice_is_refused_and_told(member):
     """It steps first, so it has nothing to compare with."""
     ada, eve = pair(member, optax.sgd(10.0))
@@ -114,7 +115,7 @@ def test_a_member_with_another_optimizer_and_other_data_counts_fully(member):
         assert [m.swarm.last.on_time + m.swarm.last.limited for m in (ada, eve)] == [("eve",), ("ada",)]
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_a_model_that_is_brought_counts_or_its_member_is_told(member, has_begun):
     ada = member(name="ada").start()

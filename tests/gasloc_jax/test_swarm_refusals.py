@@ -87,12 +87,13 @@ def test_a_member_that_trains_something_else_is_refused(member):
     member(name="a", terms={"tokenizer": "byte"}).start()
     wider = make_params() | {"embedding": np.zeros((8, 3), np.float32)}
     with pytest.raises(
-        ValueError, match=r"against a, tokenizer is gpt2 here and byte there; model is 70 .* 67 "
+        ValueError, match=r"those of a: tokenizer is gpt2 here and byte there; model is 70 .* 67 "
     ) as e:
         member(gj.gasloc(payload_dtype="int8"), terms={"tokenizer": "gpt2"}).start(wider)
     assert "payload is int8 in blocks of 256 here and float32 there" in str(e.value)
 
 
+@pytest.mark.long
 def test_incompatible_swarms_ignore_each_other(member):
     seat = str(free_address())
     a = member(join=[seat], listen=seat, name="a").start()

@@ -29,7 +29,7 @@ OUTERS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["gasloc", "local", "noloco", "local_dadam"])
 def test_finds_the_minimum(name):
     """Five steps of Adam inside a round, one worker."""
@@ -64,7 +64,7 @@ def test_finds_the_minimum(name):
     assert float(final["logistic"]) < logistic_minimum(losses) + 1e-3
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", OUTERS)
 def test_eight_workers_find_the_minimum_of_their_sum(name):
     """Worker i alone would go to target i; together the mean goes to the targets' mean, and all stay near it."""

@@ -83,6 +83,7 @@ def test_calls_give_the_parameters_of_rounds(name):
         assert not seen
 
 
+@long
 @pytest.mark.parametrize("explicit", [pytest.param(False, marks=long), True])
 def test_nnx_objects_change_in_place_as_in_rounds(explicit):
     """Dropout and batch statistics too: each worker draws the numbers that it draws in a round."""

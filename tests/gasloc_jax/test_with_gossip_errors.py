@@ -59,7 +59,7 @@ def started():
     "first 1 argument(s) are not what step.init or the last call returned": lambda: started()[0](W, X),
     "already holds all workers": lambda: wrapped().init(started()[1]),
     "mean must get a state of the 2 workers, got shape (3,) in argument '0/w'": lambda: started()[0].mean({"w": np.ones(3)}),
-    "got another one: '0' has shape (2,) and not (2, 2)": lambda: started()[0](started()[1]._replace(inner=W), X),
+    "began with: '0' has shape (2,) and not (2, 2)": lambda: started()[0](started()[1]._replace(inner=W), X),
     "began with: it lacks '0'": lambda: started()[0](started()[1]._replace(inner={"v": W}), X),
     "divisible by the 2 devices along ('data',), got 3 in argument '1'": lambda: started()[0](started()[1], X[:3]),
     "must be called outside of jit and scan": lambda: jax.jit(started()[0])(started()[1], X),
@@ -161,7 +161,7 @@ def test_a_state_of_other_workers_is_refused():
     with jax.set_mesh(mesh_of(data=4)):
         step = wrapped()
         step.init(W)
-        with raises(ValueError, "the 4 workers that step.init began with, .. save step.mean"):
+        with raises(ValueError, "the 4 workers that step.init began with: .. give step.mean"):
             step(saved, X)
         assert step(step.init(mean), X).inner.tolist() == [[3.0, 3.0]] * 4
 

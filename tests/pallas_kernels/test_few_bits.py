@@ -14,6 +14,7 @@ def told(x: np.ndarray, bits: int) -> np.ndarray:
     return (np.clip(np.floor(x / step), -half, half - 1) + 0.5) * step
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("bits", STEPS)
 def test_dominant_first_entry_is_sent_as_a_float(bits):
     """The others are told as if it were not there. In the last row it is one of them."""
@@ -40,6 +41,7 @@ def test_quantization_matches_numpy(bits, lost):
     assert (((arrived - x) ** 2).sum(1) / (x**2).sum(1)).mean() == pytest.approx(lost, rel=0.03)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("bits", STEPS)
 def test_zero_quantizes_to_zero(bits):
     """Also a message of zeros, which is what a missing one is."""

@@ -102,6 +102,7 @@ def test_plain_jax_runs_for_gpus_for_long_rows_and_if_asked(monkeypatch):
     assert not has_kernel()
 
 
+@pytest.mark.long
 def test_a_program_can_be_exported_and_differentiated():
     g, options = numbers(4, 64).reshape(-1), {"k": 64, "with_first": True}
     ours, wanted = (

@@ -235,6 +235,7 @@ def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkey
         assert {name: (bucket / name).read_bytes() for name in bucket.names()} == before
 
 
+@long
 def test_what_else_lies_in_the_folder_is_left_alone(bucket):
     (bucket / "big.tar").write_bytes(b"mine")
     with runs.held(bucket) as held:

@@ -68,6 +68,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mistake", marked_long(MISTAKES, "mean of pairs"))
 @pytest.mark.parametrize("harmless", marked_long(HARMLESS, "nothing", *list(HARMLESS)[2:]))
 def test_harmless_differences_do_not_hide_mistakes(harmless, mistake):
@@ -105,6 +106,7 @@ def test_unexplained_difference_is_refused(loss):
         ours(lambda w, x: (loss(x @ w), jnp.std(x @ w)), has_aux=True).check(W, X)
 
 
+@long
 def test_batch_axis_may_be_another_axis():
     def loss_fn(w, batch, first):
         out = recurrent(batch["x"] @ w + first[None])

@@ -78,6 +78,7 @@ def test_injected_hyperparameters_change_nothing():
     assert_bit_equal(got[1].inner_state.mask, wanted[1].mask)
 
 
+@pytest.mark.long
 def test_injected_learning_rate_can_be_set_from_outside():
     tx = optax.inject_hyperparams(scape_jax.scape)(0.05)
     params, state = make_params(), None
@@ -110,6 +111,7 @@ def test_injecting_a_static_number_says_what_to_do(make):
             optax.inject_hyperparams(make)(0.05, **{name: value}).init(make_params())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams])
 @pytest.mark.parametrize(
     "mask",
@@ -240,6 +242,7 @@ def test_none_and_empty_leaves_change_no_other():
     assert_bit_equal(got, plain()[0])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "tx", [SCAPE(selection="leaf"), scape_jax.topk(0.1), scape_jax.adams(0.1)], ids=["scape", "topk", "adams"]
 )
@@ -268,6 +271,7 @@ def test_scalars_and_tiny_leaves_move_as_under_adams():
 # Accumulation and safety ------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_multi_steps_averages_before_the_clip():
     """Micro-gradients [2, 0] and [0, 2] give [1, 1] clipped, not the mean of two clipped ones."""
     params = {"w": jnp.zeros(2)}

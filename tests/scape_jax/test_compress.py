@@ -152,6 +152,7 @@ def test_rows_and_columns_without_a_gradient_stay_zero():
         assert list(np.flatnonzero(~mean[0].any(0))) == [3]
 
 
+@long
 def test_gradients_of_zero_for_a_long_time_change_nothing_later():
     steps = gradients(SHAPE, 12)
     means, _ = run([0 * steps[0]] * 300 + list(steps))
@@ -263,6 +264,7 @@ def test_every_parameter_shape_is_exchanged():
     assert state_entries(like(MODEL)) == sum(x.size for x in jax.tree.leaves((state.memory, means[0])))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("shapes", "bits", "least"), [(MODEL, 2, 10), ({"embed": (256_000, 2048)}, 1, 29)])
 def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least):
     init, update = compiled(8, bits)

@@ -50,7 +50,7 @@ def assert_learns_alike(losses, dense):
     assert wanted > 0.1 and gain == pytest.approx(wanted, rel=0.06)
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize("name", CHAINS)
 def test_a_chain_learns_as_before_in_a_user_step(name):
     tx = compressed(CHAINS[name]())

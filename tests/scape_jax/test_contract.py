@@ -179,6 +179,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         assert bool(paths) == name.startswith((*with_own, "whitened", "powersgd", "compress"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["adams", "scape", "topk adams"])
 def test_chain_changes_nothing(name):
     """Alone, or between stateless neighbours in a chain: the same updates, bit for bit."""

@@ -125,7 +125,7 @@ BAD_OTHERS = {
         ({"density_warmup_steps": -1}, "density_warmup_steps must be a whole number >= 0, got -1"),
         ({"revision": 1, "linger": 3}, "linger does not work with revision=1"),
         ({"linger": -1}, "linger must be"),
-        ({"revision": 3}, "revision must be 1 or 2, got 3. Leave it out unless"),
+        ({"revision": 3}, "revision must be 1 or 2, got 3. Leave it out, unless"),
     ],
 }
 OPTIMIZERS = [scape_jax.scape, *BAD_OTHERS]
@@ -185,9 +185,7 @@ def test_unbound_axis_is_refused(make):
 
 @pytest.mark.parametrize("tx", [optax.adamw(1e-3), scape_jax.scale_by_adams()], ids=["adamw", "adams"])
 def test_transformation_that_exchanges_nothing_is_refused(tx):
-    with raises(
-        ValueError, "tx does not exchange gradients between workers", "does not", "all_reduce_gradients"
-    ):
+    with raises(ValueError, "tx does not exchange gradients between workers", "all_reduce_gradients"):
         step_of(tx).init(make_params())
 
 

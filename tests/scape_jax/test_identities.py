@@ -246,6 +246,7 @@ def test_clip_orders_agree_bit_for_bit_without_clipping() -> None:
 # ---- W workers and one
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.adams, scape_jax.adamw])
 def test_workers_and_micro_batches_are_interchangeable_for_dense_methods(make: Any) -> None:
     tx = make(ETA, weight_decay=LAM, clip_norm=0.3, axis_name="data")

@@ -184,6 +184,7 @@ def test_updates_of_one_worker_under_check_vma_equal_xla(on_gpu):
     assert_bit_equal((state.mask, state.next_mask), (want_state.mask, want_state.next_mask))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [4, 1])
 def test_a_bad_gradient_on_one_worker_changes_no_bit(on_gpu, workers):
     """In an entry that nobody keeps, of the last worker: everything stays, on all."""

@@ -49,6 +49,7 @@ def test_example_is_short_and_uses_only_public_names():
     assert not [x.attr for x in nodes if isinstance(x, ast.Attribute) and x.attr.startswith("_")]
 
 
+@long
 @pytest.mark.parametrize("where", marked_long(["own step", "ready-made", "shared"], "ready-made", "shared"))
 def test_powersgd_matches_the_paper(where):
     if where == "own step":
@@ -95,7 +96,7 @@ def test_malformed_method_is_refused():
 
     with pytest.raises(ValueError, match="fields count and stats"):
         make(optax.TraceState)
-    with pytest.raises(ValueError, match="weight_decay needs a learning_rate"):
+    with pytest.raises(ValueError, match=r"weight_decay=0\.1 needs a learning_rate"):
         make(weight_decay=0.1)
     with pytest.raises(ValueError, match=r"step returned .* lacks '1/q'"):
         jax.eval_shape(make().update, jnp.ones(3), make().init(jnp.ones(3)))

@@ -117,6 +117,7 @@ def test_run_continues_after_a_restart():
     assert_bit_equal(values(model), values(whole))
 
 
+@pytest.mark.long
 def test_model_can_be_evaluated_at_any_time():
     """Also through a view that was made before the first step, and as it was then through a copy."""
     model = Net(nnx.Rngs(0))
@@ -145,6 +146,7 @@ def test_a_skipped_step_changes_nothing():
     assert_bit_equal(values(model), before)
 
 
+@pytest.mark.long
 def test_multi_device_workers_match_single_device_workers():
     """The parameters are divided over two devices of each worker; everything else is as before."""
     ends = []

@@ -52,6 +52,7 @@ def owners_rows(x: np.ndarray) -> np.ndarray:
     return rows[: sum(ROWS.values())]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_workers", "options"),
     [

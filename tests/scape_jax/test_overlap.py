@@ -67,6 +67,7 @@ def distance(step, expected):
     return np.linalg.norm(np.asarray(params["w"]) - expected) / np.linalg.norm(expected - START)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", marked_long(["plain", "replicas", "sharded", "shared"], "sharded", "shared"))
 @pytest.mark.parametrize("tx", [DENSE, pytest.param(FUSED, marks=pytest.mark.long)])
 def test_dense_steps_follow_the_equations(tx, form):
@@ -132,6 +133,7 @@ def test_a_nonfinite_gradient_on_one_worker_costs_one_step(tx, form):
     assert optax.tree.get(state.optimizer[1], "count") == STEPS - 1
 
 
+@pytest.mark.long
 def test_model_state_and_batch_weights_are_those_of_a_step_without_overlap():
     def masked(model, batch):
         loss = jnp.sum((batch[:, 0] > 0) * (batch @ model["params"])) / masked.batch_weight(batch)

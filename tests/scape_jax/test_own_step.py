@@ -60,6 +60,7 @@ def test_pytree_model_matches_make_train_step(kind):
     assert_close((params, found), (wanted, losses), terms=STEPS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", marked_long(KINDS, "explicit"))
 def test_nnx_with_dropout_and_batch_statistics_matches_make_train_step(kind):
     wanted, losses, reference = by_make_train_step(module_loss, scape(), Module(nnx.Rngs(0)), STEPS)

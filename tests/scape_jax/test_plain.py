@@ -17,6 +17,7 @@ W, STEPS = 4, 10
 SHAPES = {"w": (24, 64)}
 
 
+@pytest.mark.long
 def test_plain_scape_matches_fast_scape():
     options = {"density": 0.1, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}
     tx = scape_jax.scape(**options, selection="leaf", block_size=64, axis_name="data")

@@ -39,7 +39,7 @@ def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
     assert more < 2.1 * few
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize("devices", [3, 1])
 def test_groups_that_share_their_code_keep_their_results(devices, monkeypatch):
     monkeypatch.setattr(layout, "MAX_GROUP_ENTRIES", 2 * 40 * 32)

@@ -81,7 +81,7 @@ def logistic_minimum(losses: Any) -> float:
     return float(f(flat))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_finds_the_minimum(name):
     tx, losses = OPTIMIZERS[name](), problems()

@@ -87,6 +87,7 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
 
 
 # LAPACK's eigenvalues are off by some 4e-7 of the largest, and the smallest is 1e-5 of it.
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("form", "least"), [(roots.inverse_root_by_newton_schulz, 0.98), (roots.inverse_root_by_eigh, 0.9)]
 )

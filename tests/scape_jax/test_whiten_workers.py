@@ -74,6 +74,7 @@ def test_the_reference_tells_workers_and_parts_apart():
         assert np.linalg.norm(other - wanted) > 0.15 * np.linalg.norm(wanted)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", marked_long(("devices", "shared", "sharded"), "shared"))
 def test_make_train_step_matches_reference(where):
     mesh = mesh_of(data=2, model=2) if where == "sharded" else mesh_of(data=2)

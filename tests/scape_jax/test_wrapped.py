@@ -86,6 +86,7 @@ SHARDED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", marked_long(SHARDED, "chain", "with another", "halves", "lamb"))
 def test_wrapped_optimizer_accepts_param_specs(name):
     (make, same, specs), mesh = SHARDED[name], mesh_of(data=2, model=2)
@@ -127,6 +128,7 @@ def test_a_plateau_is_judged_by_the_mean_loss_on_every_worker():
     assert_close(metrics["loss"], jax.jit(tree_loss)(tree(), batch_of(0)), "model")
 
 
+@pytest.mark.long
 def test_injected_hyperparameters_work_with_param_specs():
     def inject(*others):
         make = lambda rate: optax.chain(scape_jax.adams(rate, axis_name="data"), *others)  # noqa: E731

@@ -20,7 +20,7 @@ def test_both_sides_train_the_same_model():
 
 @pytest.mark.parametrize("wrong", [{"cases": ("none",)}, {"turns": 0}])
 def test_wrong_settings_start_nothing(wrong):
-    with pytest.raises(SystemExit, match=f"{next(iter(wrong))} must be"):
+    with pytest.raises(SystemExit, match=f"{next(iter(wrong))} (must be|.* match no case)"):
         peers.main(peers.Settings(**wrong))
 
 

@@ -95,6 +95,7 @@ def raced(tmp_path_factory):
     return out, timed, json.loads((out / "tables.json").read_text())
 
 
+@pytest.mark.long
 def test_whoever_is_within_twice_the_best_time_runs_to_the_end_in_each_turn(raced):
     _, timed, _ = raced
     for link, close in (

@@ -9,6 +9,7 @@ import pytest
 from scripts.bench import rules as bench
 
 
+@pytest.mark.long
 def test_dense_is_adam():
     theta = jnp.ones((2, 8))
     state, tx = bench.begin(theta, 3), optax.adamw(0.1, b2=0.95, weight_decay=0.1)

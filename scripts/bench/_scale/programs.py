@@ -41,7 +41,6 @@ def make_step(method: str, mesh: Mesh) -> Any:
     optimizers = {
         "adamw": lambda: scape_jax.adamw(1e-3, axis_name="data"),
         "scape": lambda: scape_jax.scape(1e-3, density=0.1, axis_name="data"),
-        "scape_xla": lambda: scape_jax.scape(1e-3, density=0.1, axis_name="data", implementation="xla"),
         "compress": lambda: optax.chain(scape_jax.compress("data"), optax.adamw(1e-3)),
     }
     return scape_jax.make_train_step(_loss, optimizers[method](), mesh)

@@ -71,6 +71,7 @@ def picked(*flags, source="notes"):
     return _finetuning.fit_to_devices(with_data("--data.source", source, *flags)).config
 
 
+@long
 def test_restating_the_picked_optimizer_says_that_it_drops_the_bits(capsys):
     assert picked("--mesh.data", "2").optimizer.bits == 2 and "WARNING" not in capsys.readouterr().out
     assert picked("--mesh.data", "2", "--optimizer.name", "adamw").optimizer.bits == 0
@@ -176,6 +177,7 @@ def test_the_heap_is_prepared_before_a_model_is_fetched(monkeypatch):
         pretrain.main([*START, "--data.source", "notes"])
 
 
+@long
 def test_picks_follow_text_machine_and_flags(monkeypatch):
     config = picked()
     assert (config.optimizer.name, config.data.length, config.model.dtype) == ("adamw", 64, "float32")
@@ -256,6 +258,7 @@ def test_a_folder_of_other_token_files_is_named(capsys):
         assert re.search(rf"has web\.bin(?s:.*)prepare --source {source} --out", capsys.readouterr().err)
 
 
+@long
 def test_bits_are_picked_unless_flags_or_memory_ask_for_another_method(monkeypatch):
     def method(flags=""):
         return picked("--mesh.data", "2", *flags.split()).optimizer._title
@@ -267,6 +270,7 @@ def test_bits_are_picked_unless_flags_or_memory_ask_for_another_method(monkeypat
     assert method().endswith("onebit")
 
 
+@long
 def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
     def whitens(flags=""):
         return picked("--mesh.data", "2", "--optimizer.name", "onebit", *flags.split()).optimizer.whiten
@@ -281,6 +285,7 @@ def test_onebit_is_whitened_where_that_costs_little(monkeypatch):
     assert whitens(f"{on_gpus} 512") and not whitens(f"{on_gpus} 2")
 
 
+@long
 def test_the_outer_step_suits_the_number_of_rounds():
     def step(flags):
         outer = picked("--mesh.worker", "2", "--outer.name", *flags.split()).outer

@@ -59,6 +59,7 @@ def test_a_plan_prints_every_method_and_one_to_take(capsys):
     assert "1.983" in text and "573 TFLOP/s a GPU" in text
 
 
+@pytest.mark.long
 def test_the_settings_own_method_is_planned_with_its_changes(capsys):
     """Settings of pretrain.py may follow: another density is another row of one's own."""
     arguments = (
@@ -110,6 +111,7 @@ def test_a_device_sets_compute_and_update():
     assert by_name["adamw"].update_secs == pytest.approx(28 * models.num_params(config) / 0.8 / 1.555e12)
 
 
+@pytest.mark.long
 def test_a_card_that_is_not_known_will_do_with_a_measured_speed(capsys):
     assert plan.main("--config tiny --bandwidth 1gbit --device mi300 --tokens-per-sec 9000".split()) == 0
     assert "give the memory of mi300" in capsys.readouterr().out
@@ -127,6 +129,7 @@ def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
     assert advice("400gbit")[1] == []
 
 
+@pytest.mark.long
 def test_curves_are_written(tmp_path, capsys):
     out = tmp_path / "new" / "plan"
     arguments = f"--config tiny --workers 4 --bandwidth 1mbit --curve --curve-workers 4 8 16 --out {out}"
@@ -289,7 +292,7 @@ def test_device_is_found_by_name_or_memory():
     assert mfu_per_token(model, 64, "NVIDIA L40", 1) is None
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
@@ -309,6 +312,7 @@ def test_a_run_that_does_not_fit_does_with_the_advice(arguments, advice, capsys)
     assert "It fits on" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_plan_respects_the_jax_memory_fraction(capsys, monkeypatch):
     arguments = "--config llama500m --bandwidth 1gbit --device 48gb".split()
     assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in capsys.readouterr().out

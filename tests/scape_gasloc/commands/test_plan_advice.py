@@ -32,6 +32,7 @@ def candidates_of(text):
     return made, candidates
 
 
+@long
 @pytest.mark.parametrize("seed", [pytest.param(i, marks=long if i else ()) for i in range(2 * len(RUNS))])
 def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys):
     pick = random.Random(seed).choice
@@ -53,7 +54,7 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     assert estimate_memory(config, on_gpu=True).total_bytes <= usable_share() * device_of(card).memory_bytes
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize(
     ("link", "name"),
     [

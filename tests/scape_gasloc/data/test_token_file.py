@@ -215,7 +215,7 @@ def test_every_shortened_or_longer_file_is_found_without_reading_it(path):
         (16, struct.pack("<Q", 0), "vocabulary of 0 ids"),
         (16, struct.pack("<Q", 2**31 + 1), "vocabulary of 2147483649 ids"),
         (16, struct.pack("<Q", 65537), "5 tokens of 2 bytes for a vocabulary of 65537 ids"),
-        (24, struct.pack("<Q", 0), "0 ids"),
+        (24, struct.pack("<Q", 0), "lists 0 tokens"),
         (24, struct.pack("<Q", 2**62), "must have"),
     ],
 )

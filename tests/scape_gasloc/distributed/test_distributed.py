@@ -307,7 +307,7 @@ def test_strangers_do_not_disturb():
                 link.sendall(words)
                 link.shutdown(socket.SHUT_WR)
                 answer = link.recv(4096)
-    assert b"must be a port of Slurm step 9.0 alone, but Slurm step 8.0 is there. Set another." in answer
+    assert b"Slurm step 8.0 is already using" in answer and b"which Slurm step 9.0 needs" in answer
     run(1)
     first.join(60)
     assert sorted(answers) == [[0], [0, 1]]
@@ -375,7 +375,7 @@ def test_pretrain_names_a_setting_that_differs(tmp_path):
     errors = [text for _, _, text in found]
     assert errors[0] == errors[1]
     assert (
-        "got differences:\n  optimizer.density: 0.1 in process 0, 0.2 in process 1\nProcesses: 0 on "
+        "the processes differ:\n  optimizer.density: 0.1 in process 0, 0.2 in process 1\nProcesses: 0 on "
         in errors[0]
     )
     assert not (tmp_path / "runs").exists()

@@ -186,7 +186,7 @@ def test_a_daemon_ends_with_the_command(why_not, marker):
         assert_gone(marker)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 def test_a_daemon_that_writes_without_pause_holds_up_nothing(loopback, marker):
     """Its pipe is never empty and never closed; once it is closed, `yes` ends with its next write."""
     lines = []
@@ -296,7 +296,7 @@ def test_wrong_use_is_refused(loopback):
     with Cluster(2, loopback=loopback) as cluster:
         for command, message in (
             ([], "is empty"),
-            (["/no/such/program"], "got '/no/such/program': .*No such file"),
+            (["/no/such/program"], "'/no/such/program' could not be started: .*No such file"),
             ("echo hi", "list of strings, got 'echo hi'"),
             (["echo", 3], r"list of strings, got \['echo', 3\]"),
         ):

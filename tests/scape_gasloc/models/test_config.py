@@ -83,10 +83,10 @@ def test_dict_round_trip_with_rope_scaling():
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"n_layer": 3}, "unknown key 'n_layer'. Did you mean 'n_layers'"),
+        ({"n_layer": 3}, "unknown key 'n_layer'.* Did you mean 'n_layers'"),
         ({"family": "mamba"}, r"'family' must be one of \['gpt', 'llama', 'mistral', .*\], got 'mamba'"),
         ({"rope_scaling": {"kind": "linear", "factor": 2.0}}, "kind must be 'llama3', got 'linear'"),
-        ({"rope_scaling": {"facter": 2.0}}, "unknown key 'facter'. Did you mean 'factor'"),
+        ({"rope_scaling": {"facter": 2.0}}, "unknown key 'facter'.* Did you mean 'factor'"),
     ],
 )
 def test_invalid_config_dict_is_refused(change, message):

@@ -57,6 +57,7 @@ def test_grouped_heads_equal_full_heads_with_tiled_keys_and_values(kv):
     assert_close(APPLY(config, params, tokens), APPLY(full, wide, tokens), "model")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", marked_long(FAMILIES, "gpt"))
 def test_scan_equals_a_loop_over_layers(family):
     """The scan runs every layer, in order, on its own slice; unrolling does not change the result."""
@@ -133,7 +134,7 @@ def test_bfloat16_program_multiplies_bfloat16_only():
         assert "f32" not in operands.replace("bf16", "") or "lhs_precision_type = bf16" in line, line
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["tiny", "tiny_gpt", "demo"])
 def test_initial_loss_matches_a_uniform_guess(name):
     config = models.preset(name)

@@ -13,6 +13,7 @@ from tests.scape_gasloc.models.random_models import random_params, random_tokens
 LENGTHS = (5, 1, 10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["tiny", "tiny_gpt"])
 def test_each_document_is_read_as_if_alone(name):
     config = models.preset(name)

@@ -151,7 +151,7 @@ def test_a_llama_has_the_fields_that_released_versions_compare():
     released = "vocab_size max_length n_layers width n_heads ff_width head_dim norm_eps init_std dtype attention remat "
     released += "scan_unroll loss_chunk n_kv_heads tied_head rope_theta rope_scaling"
     assert list(dataclasses.asdict(ModelConfig().build())) == released.split()
-    completed = settings.dotted(settings.Config()) | _stored_settings.migrate({"model.preset": "tiny"})
+    completed = (stored := {"model.preset": "tiny"}) | _stored_settings.migrate(stored)
     assert settings.update(settings.Config(), completed | {"data.length": 8}).model.build() == models.preset(
         "tiny"
     )

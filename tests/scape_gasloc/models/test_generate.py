@@ -30,6 +30,7 @@ def without_cache(config, params, prompt, steps):
     return tokens[len(prompt) :]
 
 
+@pytest.mark.sampled
 @CONFIGS
 def test_greedy_tokens_are_those_without_a_cache(config, monkeypatch):
     """Rows of three lengths together, up to the model's last position; the long prompt goes through in two pieces."""
@@ -56,6 +57,7 @@ def test_pieces_of_a_prompt_give_the_features_of_the_whole(config):
     np.testing.assert_allclose(np.concatenate(found, axis=1), whole, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long
 def test_generation_works_in_bfloat16_and_sharded():
     config = dataclasses.replace(LLAMA, dtype="bfloat16")
     params = random_params(config, std=0.05)
@@ -84,6 +86,7 @@ def test_sampling_draws_from_the_allowed_tokens_only():
     np.testing.assert_allclose(shares(temperature=0.5), squared / squared.sum(), atol=0.03)
 
 
+@pytest.mark.long
 def test_a_seed_repeats_and_another_differs():
     params = random_params(GPT, std=0.05)
 

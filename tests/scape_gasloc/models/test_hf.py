@@ -89,6 +89,7 @@ def test_tied_head_is_one_tensor_and_one_optimizer_entry(tmp_path):
         assert "embed" in part and "head" not in part
 
 
+@pytest.mark.long
 def test_gradient_of_a_tied_head_is_the_sum_of_both_uses():
     params, _ = trained(TIED)
     batch = {"tokens": jnp.arange(24, dtype=jnp.int32).reshape(2, 12)}

@@ -189,6 +189,7 @@ def test_folder_without_a_run_is_refused(tmp_path):
         report.read_run(tmp_path)
 
 
+@pytest.mark.long
 def test_compare_prints_one_table_and_one_picture(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
     worse = make_run(tmp_path / "worse", shift=0.5)

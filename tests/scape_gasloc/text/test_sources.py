@@ -111,7 +111,7 @@ def test_a_source_that_is_mostly_left_out_is_an_error(tmp_path, monkeypatch):
     path.write_bytes(b"{text}\n" * 999 + lines(TEXTS) * 99)  # It is not read to its end.
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 700)
     monkeypatch.setattr(_diagnostics, "_MAX_FAULTS", 200)
-    with pytest.raises(ValueError, match=r"got none: 300 not JSON"):
+    with pytest.raises(ValueError, match=r"no document with text: 300 not JSON"):
         run(path, tmp_path / "out")
 
 

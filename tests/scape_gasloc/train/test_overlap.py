@@ -175,6 +175,7 @@ def test_plan_prefers_overlap_only_where_it_shortens_the_time_to_the_loss(flags,
     assert (secs[1] < secs[0]) == is_faster
 
 
+@long
 @pytest.mark.parametrize(
     ("method", "exposed"),
     [

@@ -238,6 +238,7 @@ def test_the_mean_is_evaluated_and_taken_over(whole, corpus):
     assert last["validation_loss_worker_max"] == pytest.approx(max(losses), rel=1e-5)
 
 
+@long
 def test_one_workers_parameters_are_taken_over(whole, corpus):
     """Bit for bit, by a run that is none in rounds; a mean, or another worker's, differs."""
     source, changes = str(whole[0]), {"optimizer.name": "adamw", "checkpoint.parameters_worker": 2}

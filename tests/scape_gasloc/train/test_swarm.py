@@ -75,7 +75,10 @@ def trained(config, folder, resume=False):
         ({"swarm__join": ["127.0.0.1:1", "friend"]}, "swarm.join must be HOST:PORT"),
         ({"swarm__max_age": 20}, "swarm.max_age must be at most 8"),
         ({"swarm__listen": "0.0.0.0:7447"}, r"swarm.listen must be on loopback .*--swarm.password_file"),
-        ({"swarm__password_file": "nowhere.txt"}, "swarm.password_file must be a text file .* No such file"),
+        (
+            {"swarm__password_file": "nowhere.txt"},
+            "swarm.password_file nowhere.txt cannot be read: No such file",
+        ),
     ],
 )
 def test_settings_are_refused_before_anything_is_opened(corpus, changes, message):
@@ -96,6 +99,7 @@ def test_slots_read_different_batches(k, batches_per_epoch):
     assert firsts[0] == 0 and min(np.diff([*firsts, batches_per_epoch])) >= batches_per_epoch // 2**k
 
 
+@long
 def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
     state = start(build(member(corpus)), lambda text: None)
     ordinary = start(build(rounds(corpus)), lambda text: None)
@@ -109,6 +113,7 @@ def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
     np.testing.assert_array_equal(batch["swarm_step"][0, :, 0], [6, 7])
 
 
+@long
 def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
     """AdamW's first update of a constant gradient is the learning rate itself."""
     config = member(corpus, run__steps=1000, optimizer__weight_decay=0, optimizer__clip_norm=0)
@@ -156,7 +161,7 @@ def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
     with state.loader, contextlib.closing(state.method._swarm):
         state.method.enter(state.params, state.opt_state, lambda text: None, lambda: None)
         other = settings.update(config, {"run.steps": 12, "run.folder": "bob", "swarm.name": "bob"})
-        with pytest.raises(ValueError, match=r"against ada, run\.steps is 12 here and 10 there"):
+        with pytest.raises(ValueError, match=r"those of ada: run\.steps is 12 here and 10 there"):
             trained(other, tmp_path / "bob")
     assert not (tmp_path / "bob").exists()
 

@@ -21,6 +21,7 @@ from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 WHITEN = {"optimizer.whiten": True}
 
 
+@long
 @pytest.mark.parametrize("name", ["llama500m", "llama500m-onebit"])
 def test_the_state_of_llama500m_is_smaller_than_adamws_and_the_estimate_knows_it(name):
     config = settings.update(settings.preset(name), WHITEN)
