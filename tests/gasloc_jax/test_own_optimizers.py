@@ -220,7 +220,7 @@ def test_aliased_arrays_train_like_copies():
 def test_resizing_mid_round_keeps_the_round_count():
     two, four = round_of(), round_of(mesh=mesh_of(data=4))
     state, _ = two.local(two.init(W), BATCHES, 2)
-    with raises(ValueError, "must be between two rounds, .. Finish the round with the workers that began it"):
+    with raises(ValueError, "between the two halves of a round .. with the old workers first"):
         four.resize(state)
     state, _ = four(four.resize(jax.device_get(two.exchange(state))), np.tile(BATCHES, (2, 1, 1)), 2)
     assert state.round.tolist() == [2] * 4
