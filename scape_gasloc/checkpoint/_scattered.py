@@ -60,12 +60,13 @@ class Scattered:
 
 
 class _Transfer(NamedTuple):
-    """Says that rank `source` reads `part` for the shard `block` of rank `target`, which may be itself."""
+    """Says that rank `source` supplies `part` of the shard `block` of rank `target`, which may be itself."""
 
     source: int
     target: int
-    part: Block
+    part: Block | None  # of the saved array, or None for the source's replica of the shard, from memory
     block: Block
+    adds: bool = False
 
 
 def assemble(
@@ -80,21 +81,28 @@ def assemble(
     rank, skip = jax.process_index(), 1 if workers else 0
     read, dtype = (stored.sum_workers, np.dtype("float32")) if workers else (stored.read, leaf.dtype)
     shards = {block: np.zeros(shape_of(block), dtype) for block in blocks_of(leaf, [rank])}
+
+    def region(x: _Transfer) -> Block:
+        return x.block if x.part is None else x.part[skip:]
+
     for transfers in _schedule(_transfers(leaf, readers, workers)):
-        data = next((read(x.part) for x in transfers if x.source == rank), np.zeros(0, dtype))
+        own = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
+        data = next(own, np.zeros(0, dtype))
         if remote := [x for x in transfers if x.source != x.target]:
-            size = max(math.prod(shape_of(x.part[skip:])) for x in remote) * dtype.itemsize
-            received = permute_bytes(data, size, tuple((x.source, x.target) for x in remote)).view(dtype)
-        for source, _, part, block in (x for x in transfers if x.target == rank):
-            if source != rank:
-                data = np.resize(received, shape_of(part[skip:]))
-            if workers:
+            size = max(math.prod(shape_of(region(x))) for x in remote) * dtype.itemsize
+            with jax.set_mesh(None):  # the caller's would conflict with that of the processes
+                received = permute_bytes(data, size, tuple((x.source, x.target) for x in remote)).view(dtype)
+        for x in (x for x in transfers if x.target == rank):
+            if x.source != rank:
+                data = np.resize(received, shape_of(region(x)))
+            if workers and x.part:
                 data /= len(workers)
-                shards[block][slices_in(block, part[1:])] += data
-            elif part == block:  # the usual case needs no copy
-                shards[block] = data
+            if x.adds:
+                shards[x.block][slices_in(x.block, region(x))] += data
+            elif region(x) == x.block:  # the usual case needs no copy
+                shards[x.block] = data
             else:
-                shards[block][slices_in(block, part)] = data
+                shards[x.block][slices_in(x.block, region(x))] = data
     shards = {block: x.astype(leaf.dtype, copy=False) for block, x in shards.items()}
     return jax.make_array_from_callback(
         leaf.shape, leaf.sharding, lambda index: shards[block_of(index, leaf.shape)], dtype=leaf.dtype
@@ -104,7 +112,7 @@ def assemble(
 def _transfers(
     leaf: Any, readers: Mapping[Block, Sequence[int]], workers: range | None
 ) -> Iterator[_Transfer]:
-    """Yields the parts of all ranks' shards. Replicas get them in the same order, so that their sums round alike."""
+    """Yields the transfers that fill all ranks' shards, each after those that it depends on."""
     targets = collections.defaultdict(set)
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
         targets[block_of(index, leaf.shape)].add(device.process_index)
@@ -113,10 +121,43 @@ def _transfers(
     for block, ranks in targets.items():
         needed = ((workers.start, workers.stop), *block) if workers else block
         start, stop = np.array(needed, int).reshape(-1, 2).T
-        for i in np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1)):
-            part, sources = _intersection(saved[i], needed), readers[saved[i]]
-            for rank in sorted(ranks):
-                yield _Transfer(rank if rank in sources else sources[rank % len(sources)], rank, part, block)
+        overlapping = np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1))
+        if parts := {_intersection(saved[i], needed): readers[saved[i]] for i in overlapping}:
+            yield from (_all_reduce if workers and len(workers) > 1 else _copy)(block, sorted(ranks), parts)
+
+
+def _copy(block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]) -> Iterator[_Transfer]:
+    """Fills the replicas that can read all parts, or else the first one, and broadcasts to the others."""
+    roots = sorted(set(ranks).intersection(*parts.values())) or ranks[:1]
+    for part, sources in parts.items():
+        yield from (_Transfer(_source_for(rank, sources), rank, part, block) for rank in roots)
+    yield from _broadcast(block, roots, ranks)
+
+
+def _all_reduce(block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]) -> Iterator[_Transfer]:
+    """Lets each replica sum a share of the workers. One adds up the sums and broadcasts, so that all get the same bits."""
+    for ((start, stop), *rest), sources in parts.items():
+        sharing = sorted(set(ranks).intersection(sources)) or ranks
+        share = math.ceil((stop - start) / len(sharing))
+        for first in range(start, stop, share):
+            rank, rows = sharing[first // share % len(sharing)], (first, min(first + share, stop))
+            yield _Transfer(_source_for(rank, sources), rank, (rows, *rest), block, adds=True)
+    tree = list(_broadcast(block, ranks[:1], ranks))
+    yield from (_Transfer(x.target, x.source, None, block, adds=True) for x in reversed(tree))
+    yield from tree
+
+
+def _broadcast(block: Block, roots: list[int], ranks: list[int]) -> Iterator[_Transfer]:
+    """Sends a shard along binomial trees: the number of ranks that have it doubles in each turn."""
+    order, filled = roots + sorted(set(ranks) - set(roots)), len(roots)
+    while filled < len(order):
+        for source, target in zip(order[:filled], order[filled:], strict=False):
+            yield _Transfer(source, target, None, block)
+        filled *= 2
+
+
+def _source_for(rank: int, sources: Sequence[int]) -> int:
+    return rank if rank in sources else sources[rank % len(sources)]
 
 
 def _schedule(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
@@ -126,6 +167,8 @@ def _schedule(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
     next_receive: dict[int, int] = {}
     for x in transfers:
         turn = max(next_read.get(x.source, 0), next_receive.get(x.target, 0))
+        if x.part is None:
+            turn = max(turn, next_receive.get(x.source, 0))
         turns[turn].append(x)
         next_read[x.source] = next_receive[x.target] = turn + 1
     return list(turns.values())

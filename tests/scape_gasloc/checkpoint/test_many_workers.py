@@ -1,5 +1,6 @@
 """Reading, verifying and resizing a checkpoint costs a host no more if the run has many workers."""
 
+import math
 import subprocess
 import sys
 
@@ -84,6 +85,36 @@ def test_hosts_that_shift_ranks_exchange_their_shards_in_one_turn():
     assert _scattered._schedule(transfers) == [transfers]
     of_one = [x._replace(source=0) for x in transfers[:3]]
     assert _scattered._schedule(of_one) == [[x] for x in of_one]
+
+
+def simulate(transfers, ranks):
+    """Returns the saved rows that end up in each rank's shard, the number that each rank reads, and the turns."""
+    shards, reads, turns = [[] for _ in range(ranks)], [0] * ranks, _scattered._schedule(transfers)
+    for turn in turns:
+        before = list(shards)
+        for x in turn:
+            rows = list(range(*x.part[0])) if x.part else before[x.source]
+            reads[x.source] += len(rows) if x.part else 0
+            shards[x.target] = sorted(rows + before[x.target] * x.adds)
+    return shards, reads, len(turns)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.parametrize("workers, ranks", [(32, 32), (7, 3), (2, 5)])
+def test_replicas_share_the_reading_of_the_workers(workers, ranks, is_shared):
+    separate = {((i, i + 1),): [i % ranks] for i in range(workers)}
+    parts = {((0, workers),): range(ranks)} if is_shared else separate
+    shards, reads, turns = simulate(_scattered._all_reduce((), list(range(ranks)), parts), ranks)
+    assert shards == [list(range(workers))] * ranks
+    assert sum(reads) == workers and max(reads) == math.ceil(workers / ranks)
+    assert turns <= max(reads) + 2 * math.ceil(math.log2(ranks))
+
+
+@pytest.mark.parametrize("ranks, sources, sends", [(2, [0], 1), (32, [0], 5), (7, [3, 5], 2), (2, [0, 1], 0)])
+def test_a_replicated_leaf_is_read_once_and_passed_on(ranks, sources, sends):
+    block = ((0, 1),)
+    found = simulate(_scattered._copy(block, list(range(ranks)), {block: sources}), ranks)
+    assert found == ([[0]] * ranks, [int(rank in sources) for rank in range(ranks)], 1 + sends)
 
 
 @pytest.mark.parametrize("other, files", [("passed", "ac"), ("", "acbd")])
