@@ -37,9 +37,10 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     """Returns `base` with the architecture of `source`. That of a run is used only for `finetune`, Mistral and Qwen."""
     if source and trained.is_hf(source):
         return trained.start_from(place(source), base)
-    if not source or not (place(source) / CONFIG_FILE).is_file():
+    run, _ = trained._run_and_step(source)
+    if not source or not (run / CONFIG_FILE).is_file():
         return base
-    model = runs.load_config(source).model
+    model = runs.load_config(run).model
     # A Mistral's parameters would fit a Llama, without its window.
     if not is_finetune and model.family is None:
         return base
@@ -58,7 +59,7 @@ def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> R
     if not source:
         return now
     if not trained.is_hf(source):
-        runs.load_config(source)  # raises a clear error if this is no run
+        runs.load_config(trained._run_and_step(source)[0])  # raises a clear error if this is no run
     if has_text or not gpu:
         config = tokenize_sources(config, source, must_exist=picks)
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:

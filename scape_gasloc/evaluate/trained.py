@@ -92,7 +92,7 @@ def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
 
 def tokenizer_folder(model: str | Place) -> Path | None:
     """Returns a local folder with the tokenizer of a Hugging Face model or a run, or None if it has none."""
-    model = place(model)
+    model, _ = _run_and_step(model)
     if isinstance(model, Path) and _hub.is_hub_name(str(model)):
         folder = _hub.fetch(str(model), weights=False)
     else:
@@ -143,10 +143,7 @@ def load(
         text_tokenizer = get_tokenizer(tokenizer or origin)
         dtype = dtype or ("float32" if jax.default_backend() == "cpu" else None)
     else:
-        step = None
-        is_step = folder.name.isdecimal() and folder.parent.name == CHECKPOINT_FOLDER
-        if is_step and not (folder / "config.json").is_file():  # a run itself may have such a name
-            folder, step = folder.parent.parent, int(folder.name)
+        folder, step = _run_and_step(folder)
         run = run_config(folder)
         text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
         config, origin = run.model.build(), origin_in(folder)
@@ -162,10 +159,7 @@ def load(
         abstract = models.abstract_params(config)
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), abstract)
         with Checkpoints(folder) as checkpoints:
-            if step is not None:
-                checkpoints.read_meta(step)  # raises an error that lists the kept steps
-                checkpoints.steps = [step]  # no other may stand in for a damaged one
-            step = checkpoints.newest_whole(note, parameters_only=True)
+            step = _intact_step(checkpoints, step, note)
             params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
     if text_tokenizer.vocab_size > config.vocab_size:
         raise ValueError(
@@ -175,6 +169,23 @@ def load(
     config = dataclasses.replace(config, dtype=dtype) if dtype else config
     beginning = _hf_metadata.bos_tokens(origin, text_tokenizer) if origin else ()
     return Trained(config, params, text_tokenizer, source, beginning, origin)
+
+
+def _run_and_step(source: str | Place) -> tuple[Place, int | None]:
+    """Splits RUN/checkpoints/STEP. Any other folder is returned as it is, without a step."""
+    folder = place(source)
+    is_step = folder.name.isdecimal() and folder.parent.name == CHECKPOINT_FOLDER
+    if is_step and not (folder / "config.json").is_file():  # a run or model itself may have such a name
+        return folder.parent.parent, int(folder.name)
+    return folder, None
+
+
+def _intact_step(checkpoints: Checkpoints, step: int | None, note: Callable[[str], Any]) -> int:
+    """Verifies the parameters of `step` and returns it, or by default the newest step whose parameters are intact."""
+    if step is not None:
+        checkpoints.read_meta(step)  # raises an error that lists the kept steps
+        checkpoints.steps = [step]  # no other may stand in for a damaged one
+    return checkpoints.newest_whole(note, parameters_only=True)
 
 
 def run_config(folder: Place) -> Config:

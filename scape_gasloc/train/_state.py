@@ -110,10 +110,11 @@ def _load_pretrained(folder: Place, setup: Setup) -> tuple[Any, str]:
     if trained.is_hf(folder):
         trained.check_tokens(folder, setup.data.train.files[0])
         return trained.start_params(folder, setup.model, "", setup.param_shardings), str(folder)
+    folder, step = trained._run_and_step(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
     like = models.init_params(setup.model, 0, setup.param_shardings)
     with Checkpoints(folder) as checkpoints:
-        step = checkpoints.newest_whole(print, parameters_only=True)
+        step = trained._intact_step(checkpoints, step, print)
         trained._require_same_weights(folder, identity_of(checkpoints.read_meta(step)))
         params = checkpoints.restore_params(like, setup.config, step)
         return params, checkpoints.told_params(setup.config, step)
