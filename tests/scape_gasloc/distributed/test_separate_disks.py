@@ -1,5 +1,6 @@
 """Hosts that share no disk train, save and resume, also after one of them has lost its part."""
 
+import re
 import shutil
 
 import jax
@@ -138,7 +139,7 @@ def test_another_run_on_a_disk_is_neither_overwritten_nor_mixed_in(corpus, expec
 
 def test_the_folder_is_locked_on_every_disk(expected, tmp_path):
     with runs.held(tmp_path / "b/run"):
-        assert "process 1 on host1: a run's folder must be its own" in train(tmp_path, RESUME, codes=[2, 2])
+        assert re.search("process 1 on host1: .* is training in", train(tmp_path, RESUME, codes=[2, 2]))
 
 
 @pytest.mark.parametrize(
@@ -194,6 +195,17 @@ def test_a_first_host_that_is_behind_is_refused_and_the_advice_works(went_on, ex
     assert finished(tmp_path / "b/run") == kept
 
 
+def test_a_rollback_on_one_disk_is_refused_and_the_advice_works(expected, tmp_path):
+    train(tmp_path, [*RESUME, "--run.steps", "8", "--checkpoint.keep", "4"])
+    take_back_last_step(tmp_path, "a")
+    shutil.rmtree(tmp_path / "a/run/checkpoints/8")
+    assert "move the checkpoints after step 4 out of" in train(tmp_path, RESUME, codes=[2, 2])
+    for step in "68":
+        shutil.rmtree(tmp_path / "b/run/checkpoints" / step)
+    told = train(tmp_path, RESUME)
+    assert "resuming from step 4" in told and "restarts" not in told
+
+
 def test_a_new_run_takes_a_number_that_is_free_on_all_disks(corpus, tmp_path):
     for taken in ("a/runs/tiny-1", "b/runs/tiny-2"):
         (tmp_path / taken).mkdir(parents=True)
@@ -225,3 +237,13 @@ def test_rounds_on_three_disks_resume_with_fewer_workers_and_give_their_mean(cor
     assert read_run(tmp_path / "a/new").summary["validation_loss_before"] == pytest.approx(loss, abs=1e-5)
     train(tmp_path, [*RESUME, "--mesh.worker", "3"], "bac")
     assert read_run(tmp_path / "b/run").summary["validation_loss"] == pytest.approx(loss, abs=1e-5)
+
+
+def test_processes_on_one_disk_start_from_the_mean_of_an_earlier_checkpoint(corpus, tmp_path):
+    changes = ROUNDS | {"outer.name": "gasloc", "mesh.worker": 4, "run.steps": 2}
+    train(tmp_path, arguments_of(corpus, changes), "a")
+    loss = read_run(tmp_path / "a/run").summary["validation_loss"]
+    train(tmp_path, [*RESUME, "--run.steps", "4"], "a")
+    new = ADAMS | {"run.folder": "new", "run.steps": 1, "checkpoint.parameters_from": "run/checkpoints/2"}
+    assert "4 workers, step 2 of" in train(tmp_path, arguments_of(corpus, new), "aa")
+    assert read_run(tmp_path / "a/new").summary["validation_loss_before"] == pytest.approx(loss, abs=1e-5)
