@@ -34,6 +34,11 @@ _OUTER_RESIDUAL = "outer/residual/"
 _OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
+def completed(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Fills in the dotted settings that a legacy checkpoint lacks."""
+    return {**dotted(Config()), **RESUME_DEFAULTS, **stored, **migrate(stored)}
+
+
 class Saved:
     """Holds the JSON metadata of checkpoint `step` in RUN/checkpoints, and checks its compatibility with a run."""
 
@@ -44,7 +49,7 @@ class Saved:
                 "was loaded). Name a checkpoint that this trainer wrote, or upgrade if a later version did."
             )
         self.run, self.folder, self.step, self.meta = folder.parent, folder / str(step), step, meta
-        self.settings = dotted(Config()) | RESUME_DEFAULTS | meta["config"] | migrate(meta["config"])
+        self.settings = completed(meta["config"])
         self._name = f"the checkpoint of step {step} in {folder}"
         # The leaves under this run's paths, and the stored path of each that the checkpoint has; see `switch_bits`.
         self.leaves = {item: dict(meta["leaves"][item]) for item in _ITEMS}
