@@ -186,7 +186,7 @@ def popcount(words: jax.Array) -> jax.Array:
 
 
 def ranks(
-    words: jax.Array, row: jax.Array, rows: Rows, before: jax.Array | int = 0
+    words: jax.Array, row: jax.Array, rows: Rows, before: jax.Array | int = 0, first: jax.Array | int = 0
 ) -> tuple[jax.Array, jax.Array]:
     """Returns the index in the payload of each kept entry of a row.
 
@@ -198,16 +198,17 @@ def ranks(
       row: number of the row.
       rows: how the leaf is cut.
       before: set bits of the row before `words`.
+      first: where the payload begins in its buffer. Adding it to each index afterwards would spill registers.
 
     Returns:
-      int32 (B / 32, 32) row * k + number of set bits before; `rows.kept`, behind the payload, where nothing is kept.
+      int32 (B / 32, 32) first + row * k + number of set bits before; the end of the payload where nothing is kept.
       bool (B / 32, 32), the first k set bits of the row (k_last in the last row).
     """
     count = popcount(words)
     below = lax.shift_left(jnp.uint32(1), _bit_positions(words.size)) - jnp.uint32(1)
     rank = (jnp.cumsum(count) - count + before)[:, None] + popcount(words[:, None] & below)
     kept = unpack_bits(words) & (rank < keeps(row, rows))
-    return jnp.where(kept, row * rows.k + rank, rows.kept), kept
+    return jnp.where(kept, first + row * rows.k + rank, first + rows.kept), kept
 
 
 def fill_rest(

@@ -100,8 +100,8 @@ def update(
         before = jnp.sum(jnp.where(lax.iota(jnp.int32, rows.row_words) < start, count, 0))
         old_h, g = load(h_ref), load(g_ref).astype(jnp.float32)
         x = None if theta_ref is None else load(theta_ref)
-        place, kept = _pallas.ranks(words, row, rows, before)
-        there = plt.load(total_ref.at[first_ref[0] + place], mask=kept, other=jnp.zeros((), total_ref.dtype))
+        place, kept = _pallas.ranks(words, row, rows, before, first_ref[0])
+        there = plt.load(total_ref.at[place], mask=kept, other=jnp.zeros((), total_ref.dtype))
         tau_power = None
         for ref, power_ref in zip(age_ref, table_refs, strict=True):
             age = load(ref).astype(jnp.int32)

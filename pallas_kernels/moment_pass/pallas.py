@@ -64,10 +64,11 @@ def payload(
         for ref in squares_ref:
             # Two sums: in one, JAX 0.12 does not find the sharding of the result under a mesh of explicit axes.
             ref[row] = jnp.sum(jnp.sum(g * g, axis=1))
-        place, kept = _pallas.ranks(words, row, rows)
+        start = first_ref[0]
+        place, kept = _pallas.ranks(words, row, rows, first=start)
         taken = (g + e / rest_ref[0]).astype(payload_ref.dtype)
-        plt.store(payload_ref.at[first_ref[0] + place], taken, mask=kept)
-        _pallas.fill_rest(payload_ref, words, row, rows, 0, first_ref[0])
+        plt.store(payload_ref.at[place], taken, mask=kept)
+        _pallas.fill_rest(payload_ref, words, row, rows, 0, start)
 
     outputs = _pallas.call(
         kernel,
