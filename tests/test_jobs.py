@@ -65,6 +65,7 @@ def test_a_run_goes_on_after_failures_and_resumes_on_the_same_tree(tmp_path):
         re.search(r"kernels-1 \| 0 \| 1 \| 1 \| \S+ \| 1: no card", said) and "kernels-2 | 2 | 0 | 0" in said
     )
     assert re.findall(r"FAILED in (\S+):", said) == ["kernels-1", "oldest"]
-    assert run()[:2] == (1, []) and run("newest")[:2] == (0, ["newest"])
+    assert run()[:2] == (1, ["oldest"])  # which failed before any test
+    assert run("newest")[:2] == (0, ["newest"])
     (tmp_path / "new.py").touch()
     assert "NOT RUN newest" in run("--table")[2]
