@@ -252,8 +252,8 @@ class CheckpointConfig(Settings):
     keep_every: int = 0
     """Also keep the checkpoints of every n-th step. 0 disables this."""
     parameters_from: str = ""
-    """Folder of another run, or folder or hub name of a Hugging Face model, from whose parameters this run starts. It also
-    takes the shape of a Hugging Face model."""
+    """Folder of another run or of one of its checkpoints, or folder or hub name of a Hugging Face model, from whose
+    parameters this run starts. It also takes the shape of a Hugging Face model."""
     parameters_worker: int | None = None
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 
