@@ -65,7 +65,9 @@ def compile_step(method: str, layers: int, devices: list[Any]) -> tuple[dict[str
     traced.clear()
     lowered = step.lower(*arguments, final=True)
     times = [began, max(traced)[1], time.process_time()]
-    compiled = lowered.compile()
+    # Unsharded, this model fits no card, and XLA would spend most of its time on trying to make it fit.
+    on_gpus = devices[0].platform != "cpu"
+    compiled = lowered.compile({"xla_disable_hlo_passes": "rematerialization"} if on_gpus else None)
     secs = np.diff([*times, time.process_time()]).tolist()
     figures = dict(zip(("trace_secs", "lower_secs", "xla_secs"), secs, strict=True))
     figures["temporary_bytes"] = compiled.memory_analysis().temp_size_in_bytes / optax.tree.size(shapes)
