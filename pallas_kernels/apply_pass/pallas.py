@@ -101,6 +101,7 @@ def update(
         old_h, g = load(h_ref), load(g_ref).astype(jnp.float32)
         x = None if theta_ref is None else load(theta_ref)
         place, kept = _pallas.ranks(words, row, rows, before, first_ref[0])
+        place = jnp.where(kept, place, 0)  # a constant, which saves a register
         there = plt.load(total_ref.at[place], mask=kept, other=jnp.zeros((), total_ref.dtype))
         tau_power = None
         for ref, power_ref in zip(age_ref, table_refs, strict=True):
