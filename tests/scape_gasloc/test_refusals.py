@@ -148,12 +148,12 @@ load("mirrored", "no-chat_template.jinja-x")
         printed_with(answer, program, tmp_path),
         "^256$",
         "^256$",
-        "error: .* HTTP status 403 for its tokenizer_config.json",
-        "error: .* HTTP status 403 for its chat_template.jinja",
+        "error: the file tokenizer_config.json .* HTTP status 403",
+        "error: the file chat_template.jinja .* HTTP status 403",
         "^1{40}$",
         "^256$",  # The cache knows which files these two lack.
         "^256$",
         "error: the hub does not answer .* has no config.json",
         "^256$",
-        "error: .* for its tokenizer.json",  # What was refused left no half of a tokenizer.
+        "error: the file tokenizer.json",  # What was refused left no half of a tokenizer.
     )
