@@ -59,10 +59,7 @@ class Resolution:
     def explain(self) -> Iterator[str]:
         """Yields a line for each reason, with the flags that would give the derived values."""
         for why in dict.fromkeys(why for _, why in self.origins.values() if why):
-            yield f"Picked for {why}: {as_flags(self.picked(why))}"
-
-    def picked(self, why: str) -> dict[str, Any]:
-        return {key: x for key, x in self.values.items() if self.origins[key][1] == why}
+            yield f"Picked for {why}: {as_flags({k: x for k, x in self.values.items() if self.origins[k][1] == why})}"
 
     def side_effects(
         self, without: Callable[[Collection[str]], "Resolution"], keys: Collection[str]
@@ -82,10 +79,12 @@ class Resolution:
                 is_near = all(
                     math.isclose(given[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
                 )
-                why = other.origins[group[0]][
-                    1
-                ]  # the rule that is off now, whose values depend on each other
-                picked = {k: x for k, x in other.picked(why).items() if why and k not in self.given}
+                # What another rule derived in place of the one that is off would change again with `others`.
+                picked = {
+                    k: x
+                    for k, x in other.values.items()
+                    if self.origins[k][1] not in ("", other.origins[k][1])
+                }
                 undo = f"add {as_flags(others | picked)}" if is_near else "leave the outer step to the run"
                 yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, {undo}."
 
