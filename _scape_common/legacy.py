@@ -53,6 +53,7 @@ MOVES = (
     ("scape_gasloc.commands.pretrain", "scape_gasloc._files", "expand"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc.distributed._host_collectives", "from_first require_same"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc.evaluate.trained", "FLAG is_hf start_from"),
+    ("scape_gasloc.commands.pretrain", "scape_gasloc.train._legacy_layout", "lay_out_by_node"),
     ("scape_gasloc.commands.pretrain", "scape_gasloc.train.mesh", "prepare_devices"),
     ("scape_gasloc.evaluate.trained", "scape_gasloc._files", "expand"),
     ("scape_gasloc.report", "scape_gasloc._files", "expand"),
