@@ -142,6 +142,26 @@ def graph_from_matrix(matrix: np.ndarray) -> Graph:
     return Graph(tuple(tuple(sorted(m.items())) for m in messages), weights, np.diag(matrix).copy())
 
 
+def as_matchings(graph: Graph) -> Graph:
+    """Returns a graph of even-length rings with a perfect matching as each message, and any other graph as it is."""
+    if (found := graph.matchings()) is None:
+        return graph
+    matchings, brought = found
+    messages = tuple(tuple(sorted([*pairs, *((b, a) for a, b in pairs)])) for pairs in matchings)
+    return Graph(messages, np.take_along_axis(graph.receive_weights, brought, 0), graph.self_weights)
+
+
+def reversed_graph(graph: Graph) -> Graph:
+    """Returns the graph whose messages go the other way, for requests. Its weights have no meaning."""
+    messages = tuple(tuple(sorted((b, a) for a, b in pairs)) for pairs in graph.messages)
+    return dataclasses.replace(graph, messages=messages)
+
+
+def single_message(graph: Graph, k: int) -> Graph:
+    """Returns the part of a graph that carries message k."""
+    return Graph(graph.messages[k : k + 1], graph.receive_weights[k : k + 1], graph.self_weights)
+
+
 class LazyGraphs(Sequence[Graph]):
     """Builds graphs on first use, since a simulation of 4096 workers needs few of their 4095 matchings."""
 

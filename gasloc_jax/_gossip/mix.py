@@ -6,38 +6,33 @@ the residual, which starts at 0:
     q_j = Q(y_j + e_j),   e_j <- y_j + e_j - q_j,   z_i = y_i + sum_j W_ij (q_j - q_i)
 
 The sum of z_i is that of y_i, since W is doubly stochastic, and the quantization error is sent in later rounds.
+Parameters in int4 take the rule of `modulo.py` instead, which has no residual.
 """
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
 from _scape_common.collectives import gloo, low_latency
-from _scape_common.mesh.axis import is_simulated
 from _scape_common.typing import Params, PyTree
-from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes, pack
+from gasloc_jax._gossip import modulo
+from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes
 from gasloc_jax._gossip.diagnostics import warn_if_flat, worker_count
-from gasloc_jax._gossip.graphs import Graph, Pool
+from gasloc_jax._gossip.graphs import Graph, Pool, as_matchings, reversed_graph, single_message
 from gasloc_jax._gossip.payload import Payload, make_payload
+from gasloc_jax._gossip.send import has_varying_types, send, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
-from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs
+from gasloc_jax._gossip.topology import Topology, check_topology, in_pairs, random_pairs
 from pallas_kernels import touched
 
 Collective = Callable[[jax.Array, str], jax.Array]
-# Each graph has a collective for each array. Beyond this many, their compile time outweighs the copy that packs the arrays.
-_MAX_UNPACKED = 512
-
-
-def has_varying_types(tree: PyTree, axis_name: str | None) -> bool:
-    """Returns whether `shard_map` types the pytree as varying (`check_vma=True`), which grouped all-reduces reject."""
-    return any(axis_name in jax.typeof(x).manual_axis_type.varying for x in jax.tree.leaves(tree))
 
 
 def make_mixer(
@@ -77,10 +72,15 @@ class Mixer:
 
     def __post_init__(self) -> None:
         check_topology(self.topology)
-        if self.payload.of_drifts_only and not (self.averages and self.topology.name == "complete"):
+        if self.averages and self.topology.name == "complete":
+            return
+        object.__setattr__(self, "payload", modulo.for_parameters(self.payload))
+        if isinstance(self.payload, modulo.Modulo):
+            object.__setattr__(self, "topology", in_pairs(self.topology))
+        elif self.payload.of_drifts_only:
             raise ValueError(
                 f"payload_dtype {self.payload.dtype} is too coarse for parameters, which workers exchange with "
-                f"{self.topology.name}. Use jnp.int8, or gasloc_jax.diloco, whose workers send pseudo-gradients."
+                f"{self.topology.name}. Use jnp.int4, or gasloc_jax.diloco, whose workers send pseudo-gradients."
             )
 
     def pool(self) -> Pool:
@@ -88,7 +88,7 @@ class Mixer:
         return self.topology.build(worker_count(self.axis_name))
 
     def init(self, tree: PyTree) -> tuple[jax.Array, ...] | None:
-        """Returns this device's zero residual for each bucket, or None if the payload is lossless.
+        """Returns this device's zero residual for each bucket, or None if the payload needs none.
 
         Raises:
           ValueError: the topology does not fit the workers.
@@ -97,7 +97,7 @@ class Mixer:
         # A ring all-reduce leaves a node once, however many workers it has.
         if self.axis_name and not (pool.all_reduce and self.payload.lossless):
             warn_if_flat(self.axis_name)
-        if self.payload.lossless or pool.num_workers == 1:
+        if self.payload.lossless or isinstance(self.payload, modulo.Modulo) or pool.num_workers == 1:
             return None
         buckets = self.bucketing(pool)
         return tuple(jnp.zeros((1, buckets.shard_size(size)), jnp.float32) for size in bucket_sizes(tree))
@@ -121,9 +121,11 @@ class Mixer:
         pool = self.pool()
         if pool.num_workers == 1:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
+        index = pool.index(turn if pool.in_turn and turn is not None else round)
+        if isinstance(self.payload, modulo.Modulo):
+            return self._modulo_gossip(tree, pool, index, round), None
         buckets = self.bucketing(pool)
         shards = buckets.cut(tree)
-        index = pool.index(turn if pool.in_turn and turn is not None else round)
         if pool.all_reduce and residual is None:
             mixed = [x / pool.num_workers for x in self._psum(shards)]
         elif isinstance(self.payload, Sparse):
@@ -164,6 +166,12 @@ class Mixer:
         is_nonzero = treedef.unflatten(touched.masks(flags, [x.shape for x in leaves]))
         return jax.tree.map(lambda x, is_nonzero: jnp.where(is_nonzero, x, 0.0), mean, is_nonzero), residual
 
+    def encoded_sizes(self, tree: PyTree) -> list[int]:
+        """Returns the entries of each array that is encoded by itself. Leaves may be ShapeDtypeStructs."""
+        if isinstance(self.payload, modulo.Modulo):
+            return [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
+        return bucket_sizes(tree)
+
     def flag_bytes(self, tree: PyTree, workers: int) -> int:
         """Returns the bytes per round of the flags that mark all-zero rows. Leaves may be ShapeDtypeStructs."""
         if workers == 1 or not self.payload.of_drifts_only:
@@ -178,6 +186,22 @@ class Mixer:
         return Bucketing(
             self.island_axis, devices, owners * self.payload.granularity, flat=not self.payload.lossless
         )
+
+    def _modulo_gossip(self, tree: PyTree, pool: Pool, index: jax.Array, round: jax.Array) -> Any:
+        """Sends a sample against each edge of graph `index`, and mixes in the four-bit answers that come along it."""
+        pool = dataclasses.replace(pool, graphs=list(map(as_matchings, pool.graphs)))
+        along = functools.partial(
+            send_replicated, index=index, axis=self.axis_name, island_axis=self.island_axis
+        )
+        own = modulo.rotate(tree, round)
+        samples = along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
+        answers = [
+            along(modulo.quantize(own, sample), [single_message(graph, k) for graph in pool.graphs])[0]
+            for k, sample in enumerate(samples)
+        ]
+        weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
+        correction = modulo.unrotate(modulo.difference(own, answers, weights), tree, round)
+        return jax.tree.map(lambda y, d: y.astype(jnp.float32) + d, tree, correction)
 
     # Operations on one device's buckets, each float32 (n,)
 
@@ -252,27 +276,7 @@ class Mixer:
         return low_latency.psum(tree, self.axis_name)
 
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
-        """Sends messages along each permutation of graph `index`, and returns those received, with zeros for none."""
-        axis, typed = self.axis_name, has_varying_types(messages, self.axis_name)
-        if is_simulated(axis):
-            return _read_peer_messages(messages, graphs, index, axis)
-
-        def branch(graph: Graph):
-            permuted = lambda x: tuple(lax.ppermute(x, axis, pairs) for pairs in graph.messages)  # noqa: E731
-            if typed or not graph.messages or not jax.tree.leaves(messages):
-                return permuted
-            return lambda x: lax.platform_dependent(x, cpu=_make_gloo_sender(graph, axis), default=permuted)
-
-        if len(graphs) == 1:
-            return branch(graphs[0])(messages)
-        send = functools.partial(lax.switch, index, [branch(graph) for graph in graphs])
-        mesh = jax.sharding.get_abstract_mesh()
-        # XLA would all-gather arrays that it has sharded itself in order to concatenate them.
-        is_manual = all(size == 1 or name in mesh.manual_axes for name, size in mesh.shape.items())
-        if len(graphs) * len(jax.tree.leaves(messages)) <= _MAX_UNPACKED or not is_manual:
-            return send(messages)
-        buffers, unpack = pack(messages)
-        return tuple(map(unpack, send(buffers)))
+        return send(messages, graphs, index, self.axis_name)
 
     def _all_to_all(self, tree: PyTree) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
@@ -299,28 +303,3 @@ class Mixer:
             return each(tree)
         joined = functools.partial(gloo.map_packed, lambda x: on_gloo(x, axis))
         return lax.platform_dependent(tree, cpu=joined, default=each)
-
-
-def _read_peer_messages(
-    messages: Any, graphs: Sequence[Graph], index: jax.Array, axis_name: Any
-) -> tuple[Any, ...]:
-    """Emulates sending under `vmap`, where each worker indexes its peers' rows without a branch per graph."""
-    sources = jnp.asarray(np.stack([graph.sources() for graph in graphs]))[
-        index, :, lax.axis_index(axis_name)
-    ]
-
-    def row(source: jax.Array, x: jax.Array) -> jax.Array:
-        return jnp.where(source < 0, jnp.zeros_like(x), lax.all_gather(x, axis_name)[source])
-
-    return tuple(jax.tree.map(functools.partial(row, source), messages) for source in sources)
-
-
-def _make_gloo_sender(graph: Graph, axis_name: str | None) -> Callable[[Any], tuple[Any, ...]]:
-    """Returns a function that sends a pytree along the graph at full link speed under gloo, JAX's CPU collectives."""
-    assert axis_name is not None
-    pairs, matchings = graph.pairs(), graph.matchings()
-    if pairs is not None:
-        return lambda tree: (gloo.swap(tree, axis_name, pairs),)
-    if matchings is not None:
-        return lambda tree: gloo.swap_sequentially(tree, axis_name, *matchings)
-    return lambda tree: gloo.permute_sequentially(tree, axis_name, graph.messages)

@@ -189,6 +189,9 @@ def exponential() -> Topology:
     One message a round. By mixing alone all workers agree after log2 W rounds if W is a power of 2. Momentum works against
     that: with Nesterov's, rate 0.7 and momentum 0.9, the squared disagreement changes in a round by a factor of 0.61 with 8
     workers, 1.008 with 16 and 1.20 with 32; see `Pool.growth`.
+
+    With int4 messages and W a power of 2, worker i averages with i xor 2^t instead, because only pairs preserve the mean
+    exactly in that codec. For other W it is preserved in expectation.
     """
 
     def make(size: int) -> Pool:
@@ -201,6 +204,21 @@ def exponential() -> Topology:
         return Pool("exponential", size, tuple(graphs))
 
     return Topology("exponential", make)
+
+
+def in_pairs(topology: Topology) -> Topology:
+    """Replaces the directed exponential graph by the pairs of a hypercube, which mix as fast, if W is a power of two."""
+    if topology.name != "exponential":
+        return topology
+
+    def make(size: int) -> Pool:
+        if size == 1 or size & (size - 1):
+            return topology.make(size)
+        bits = [1 << power for power in range(size.bit_length() - 1)]
+        matchings = ([(i, i | bit) for i in range(size) if not i & bit] for bit in bits)
+        return Pool(topology.name, size, tuple(_matching_graph(pairs, size) for pairs in matchings))
+
+    return Topology(topology.name, make)
 
 
 def complete() -> Topology:

@@ -13,7 +13,6 @@ from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.typing import Grads, OptState, Params, PyTree
 from gasloc_jax._checks import check_floating
-from gasloc_jax._gossip.buckets import bucket_sizes
 from gasloc_jax._gossip.diagnostics import warn_if_chained
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
@@ -86,7 +85,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         """Returns the bytes that all devices of a worker send in a round. `params` may be ShapeDtypeStructs."""
         sent, pool = (params,) * self.trees_sent, self.pool(num_workers)
         sizes = (
-            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages) for size in bucket_sizes(sent)
+            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages) for size in self.mixer.encoded_sizes(sent)
         )
         return sum(sizes) + self.mixer.flag_bytes(sent, num_workers)
 

@@ -39,6 +39,7 @@ METHODS: dict[str, Callable[[], tuple[gasloc_jax.OuterOptimizer, int]]] = {
     "gasloc_2peer": lambda: (_gasloc(gasloc_jax.random_ring()), 1),
     "gasloc_1peer_bfloat16": lambda: (_gasloc(gasloc_jax.random_pairs(), payload_dtype=jnp.bfloat16), 1),
     "gasloc_1peer_int8": lambda: (_gasloc(gasloc_jax.random_pairs(), payload_dtype=jnp.int8), 1),
+    "gasloc_1peer_int4": lambda: (_gasloc(gasloc_jax.random_pairs(), payload_dtype=jnp.int4), 1),
     "gasloc_1peer_fragments4": lambda: (_gasloc(gasloc_jax.random_pairs()), 4),
     "local_sgd": lambda: (gasloc_jax.local_sgd(AXIS), 1),
     "spice": lambda: (_gasloc(gasloc_jax.random_ring(peers=4), payload_density=0.09), 1),

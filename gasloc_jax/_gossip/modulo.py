@@ -1,0 +1,206 @@
+"""Implements gossip in four bits by modulo quantization (Moniqua, arXiv 2002.11787), with a measured step size.
+
+Peers change, so they share no reference from which to send a difference. But their parameters are close, so the low-order
+bits say all that is new. For each chunk of a leaf, with R a random rotation that all workers derive from the round:
+
+    r_i  = R y_i                                      worker i sends 64 entries of it to j
+    step = 0.55 RMS(r_j - r_i) over these entries
+    k_j  = round(r_j / step) mod 16                   j answers with k_j and the step
+    y_j - y_i ~ step R^T ((k_j - k_i) mod 16)         read as -7, ..., 7, with 8 as 0
+
+In a pair the two estimates are each other's negatives, even where the difference wraps around. So the mean is preserved
+without error feedback. `plain._modulo_mix` is the same in a few lines. Members of a swarm must agree on all constants here.
+"""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from _scape_common.typing import PyTree, Scalar
+from gasloc_jax._gossip.graphs import hash32, seeded_permutation
+from gasloc_jax._gossip.payload import Payload
+from pallas_kernels.compact.reference import materialize
+from pallas_kernels.few_bits import hadamard
+
+BLOCK = 256  # entries
+SAMPLE = 64  # entries of a chunk's sample, and the most blocks of a chunk
+SMALL = 1024  # leaves with fewer entries are sent in float32
+# In RMS differences. 0.49 is best if the RMS is known. A sample may underestimate it, and wraparounds cost more than noise.
+_STEP = 0.55
+# Relative to the weights. Equal chunks differ by half of this if unlike hardware rotates them, and must not move.
+_RESOLUTION = 2.0**-21
+_PER_WORD = 8
+
+
+class Rotated(NamedTuple):
+    """Holds a worker's pytree in the basis of one round, from its sample until its peers' messages have arrived.
+
+    Attributes:
+      chunks: float32 (chunks, entries) for each quantized leaf.
+      small: float32 (n,), all other leaves, unrotated.
+    """
+
+    chunks: list[jax.Array]
+    small: jax.Array
+
+
+class Message(NamedTuple):
+    """Holds the answer to one peer's sample.
+
+    Attributes:
+      steps: float32 (all chunks,), 0 where the two are equal or not finite.
+      symbols: uint32 (chunks, entries / 8) for each quantized leaf.
+      small: as in `Rotated`.
+    """
+
+    steps: jax.Array
+    symbols: list[jax.Array]
+    small: jax.Array
+
+
+@dataclasses.dataclass(frozen=True)
+class Modulo(Payload):
+    """Marks an exchange that uses this module's functions in place of `encode` and `decode`, and counts its bytes."""
+
+    def message_bytes(self, num_entries: int) -> int:
+        """Returns the bytes of both messages for one leaf."""
+        if num_entries < SMALL:
+            return 4 * num_entries
+        chunks, entries = chunk_shape(num_entries)
+        return chunks * (4 * SAMPLE + 4 + entries // 2)
+
+
+def for_parameters(payload: Payload) -> Payload:
+    """Returns the codec with which a payload carries parameters rather than pseudo-gradients. It differs only for int4."""
+    if not (payload.of_drifts_only and payload.dtype == jnp.int4):
+        return payload
+    if payload.granularity != BLOCK:
+        raise ValueError(
+            f"payload_block_size must be {BLOCK} for gossip in int4, got {payload.granularity}. Leave it out."
+        )
+    return Modulo(payload.dtype, BLOCK)
+
+
+def chunk_shape(size: int) -> tuple[int, int]:
+    """Returns the number of a leaf's chunks and the entries of each, such that the padding is under a block per chunk."""
+    chunks = -(-size // (SAMPLE * BLOCK))
+    return chunks, BLOCK * -(-size // (chunks * BLOCK))
+
+
+def rotate(tree: PyTree, round: Scalar) -> Rotated:
+    """Splits each leaf into chunks and rotates them, so that the difference between two workers is nearly Gaussian."""
+    leaves, signs = [x.astype(jnp.float32).reshape(-1) for x in jax.tree.leaves(tree)], random_signs(round)
+    chunks = []
+    for x in (x for x in leaves if x.size >= SMALL):
+        shape = chunk_shape(x.size)
+        padded = jnp.pad(x, (0, math.prod(shape) - x.size)).reshape(shape)
+        chunks.append(_transform(padded * signs[None, : shape[1]]))
+    return Rotated(chunks, _concatenate([x for x in leaves if x.size < SMALL]))
+
+
+def sample(own: Rotated) -> jax.Array:
+    """Returns the first message, float32 (all chunks, SAMPLE), which goes to each peer that is to send the second."""
+    return _concatenate([x[:, sample_positions(x.shape[1])] for x in own.chunks], SAMPLE)
+
+
+def quantize(own: Rotated, peer_sample: jax.Array) -> Message:
+    """Returns the second message, for the peer that has sent this sample of the same round."""
+    own_sample = sample(own)
+    distance, size = _rms(peer_sample - own_sample), _rms(jnp.maximum(abs(peer_sample), abs(own_sample)))
+    # On this coarse grid a pair agrees on the step even if its two sums round differently.
+    steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=5)
+    steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * size), steps, 0.0)
+    symbols = []
+    for x, step in zip(own.chunks, _by_leaf(steps, own), strict=True):
+        planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
+        symbols.append(functools.reduce(jnp.bitwise_or, planes))
+    return Message(steps, symbols, own.small)
+
+
+def difference(own: Rotated, messages: Sequence[Message], weights: Any) -> Rotated:
+    """Estimates sum_j weights[j] (r_j - r_i) from the answers to this worker's sample. The result is finite."""
+    total = jax.tree.map(jnp.zeros_like, own)
+    for message, weight in zip(messages, weights, strict=True):
+        leaves = zip(own.chunks, message.symbols, _by_leaf(message.steps, own), strict=True)
+        chunks = [weight * step * _signed_difference(x, words, step) for x, words, step in leaves]
+        small = message.small - own.small
+        term = Rotated(chunks, weight * jnp.where(jnp.isfinite(small), small, 0.0))
+        total = jax.tree.map(jnp.add, total, term)
+    return total
+
+
+def unrotate(rotated: Rotated, like: PyTree, round: Scalar) -> Any:
+    """Inverts `rotate`, to a float32 pytree with the shapes of `like`."""
+    (leaves, treedef), signs = jax.tree.flatten(like), random_signs(round)
+    chunks, start, out = iter(rotated.chunks), 0, []
+    for x in leaves:
+        if x.size >= SMALL:
+            padded = _transform(next(chunks))
+            flat = (padded * signs[None, : padded.shape[1]]).reshape(-1)[: x.size]
+        else:
+            flat, start = rotated.small[start : start + x.size], start + x.size
+        out.append(flat.reshape(x.shape))
+    return treedef.unflatten(out)
+
+
+def random_signs(round: Scalar) -> jax.Array:
+    """Returns the signs by which a round multiplies each chunk. They also make a dither unnecessary."""
+    key = hash32(jnp.asarray(round).astype(jnp.uint32) + np.uint32(1))
+    bits = hash32(hash32(jnp.arange(SAMPLE * BLOCK, dtype=jnp.uint32)) ^ key) & np.uint32(1)
+    return materialize(1 - 2 * bits.astype(jnp.float32))
+
+
+@functools.cache
+def sample_positions(entries: int) -> np.ndarray:
+    """Returns positions in all blocks of a chunk. Regular ones would see a difference in one column as a single number."""
+    return np.arange(SAMPLE) * BLOCK % entries + seeded_permutation(0, 0, BLOCK)[:SAMPLE]
+
+
+@functools.cache
+def _orthogonal(size: int) -> np.ndarray:
+    """Returns the symmetric, orthogonal Hadamard matrix, or Hartley's where the size is no power of two."""
+    angles = 2 * np.pi * np.outer(np.arange(size), np.arange(size)) / size
+    matrix = np.cos(angles) + np.sin(angles) if size & (size - 1) else hadamard(size)
+    return (matrix / math.sqrt(size)).astype(np.float32)
+
+
+def _transform(chunks: jax.Array) -> jax.Array:
+    """Rotates within each block and across the blocks, by three small products without a transpose. It is self-inverse."""
+    matmul = functools.partial(jnp.matmul, precision=lax.Precision.HIGHEST)
+    x = matmul(chunks.reshape(-1, 64), _orthogonal(64))
+    for size, stride in ((BLOCK // 64, 64), (chunks.shape[1] // BLOCK, BLOCK)):
+        x = x.reshape(-1, size, stride)
+        x = matmul(jnp.broadcast_to(_orthogonal(size), (len(x), size, size)), x)
+    return x.reshape(chunks.shape)
+
+
+def _low_bits(x: jax.Array, step: jax.Array) -> jax.Array:
+    # One product and no sum, which XLA might contract when it encodes but not when it decodes.
+    levels = jnp.round(x * jnp.where(step > 0, 1 / jnp.where(step > 0, step, 1.0), 0.0))
+    return (levels.astype(jnp.int32) & 15).astype(jnp.uint32)
+
+
+def _signed_difference(x: jax.Array, words: jax.Array, step: jax.Array) -> jax.Array:
+    """Returns by how many steps a peer's chunks lie above `x`. Half of the range has no sign, and counts as 0."""
+    theirs = words[:, None, :] >> 4 * lax.broadcasted_iota(jnp.uint32, (1, _PER_WORD, 1), 1)
+    shifted = (theirs - _low_bits(x.reshape(theirs.shape), step[:, None]) + 8) & 15
+    return jnp.where(shifted == 0, 0, shifted.astype(jnp.int32) - 8).astype(jnp.float32).reshape(x.shape)
+
+
+def _by_leaf(steps: jax.Array, own: Rotated) -> Sequence[jax.Array]:
+    return lax.split(steps[:, None], [len(x) for x in own.chunks]) if own.chunks else []
+
+
+def _concatenate(arrays: list[jax.Array], *row: int) -> jax.Array:
+    return lax.concatenate(arrays, 0) if arrays else jnp.zeros((0, *row), jnp.float32)
+
+
+def _rms(rows: jax.Array) -> jax.Array:
+    return jnp.sqrt(jnp.mean(jnp.square(rows), axis=1))
