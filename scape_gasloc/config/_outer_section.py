@@ -43,7 +43,7 @@ class OuterConfig(Settings):
     momentum: float | None = None
     """Outer momentum. Unless given or picked, it is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"
-    """Type in which values are sent. All but float32 use error feedback. int4, int2 and int1 need the complete topology."""
+    """Type in which values are sent. int4 suits every topology and fine-tuning. int2 and int1 need the complete topology."""
     fragments: int = 1
     """Split the model by layer into this many fragments, and exchange one of them in a round."""
     delay: int = 0
@@ -67,8 +67,9 @@ class OuterConfig(Settings):
     payload_density: float = 1.0
     """Fraction of the parameters in a message, those that have moved most. Below 1, gasloc becomes SPICE."""
     random_signs: bool | None = None
-    """Randomize the Hadamard rotation of int4, int2 and int1, so that entries that move together are not clipped. By default
-    it is on only for int4. Runs from version 0.3 or earlier resume without it, unless it is given."""
+    """Randomize the Hadamard rotation of int4, int2 and int1 on the complete topology, so that entries that move together
+    are not clipped. By default it is on only for int4. Runs from version 0.3 or earlier resume without it, unless it is
+    given."""
 
     @property
     def momentum_in_use(self) -> float:
@@ -79,8 +80,18 @@ class OuterConfig(Settings):
 
     @property
     def has_residual(self) -> bool:
-        """Returns whether messages are compressed, and so need an error-feedback residual."""
-        return self.payload_dtype != "float32" or self.payload_density < 1
+        """Returns whether messages are compressed with an error-feedback residual."""
+        return (self.payload_dtype != "float32" or self.payload_density < 1) and not self._is_modulo
+
+    @property
+    def _averages(self) -> bool:
+        """Returns whether a payload below 8 bits would carry pseudo-gradients to all workers."""
+        return self.name in _ALL_TO_ALL or (self.topology == "complete" and self.name != "noloco")
+
+    @property
+    def _is_modulo(self) -> bool:
+        """Returns whether workers gossip by modulo quantization."""
+        return self.payload_dtype == "int4" and not self._averages
 
     @property
     def steps_per_round(self) -> int:
@@ -131,18 +142,26 @@ class OuterConfig(Settings):
             self.payload_density == 1 or self.name in ("gasloc", "none"),
             f"outer.payload_density must be 1 for {self.name}, got {self.payload_density}. SPICE is --outer.name gasloc.",
         )
-        all_meet = self.name in _ALL_TO_ALL or (self.topology == "complete" and self.payload_density == 1)
-        require(
-            self.payload_dtype not in FEW_BITS or (all_meet and self.name != "noloco"),
-            f"outer.payload_dtype {self.payload_dtype} is too coarse for parameters, which {self.name} exchanges with "
-            f"{self.topology or 'random_pairs'}. Use int8, or --outer.name diloco.",
-        )
+        if self.payload_dtype in FEW_BITS:
+            self._check_few_bits()
         self._require_min(1, fragments="1 exchanges the whole model in every round.")
         require(
             self.drift_weight == "uniform" or (self.fragments == 1 and self.delay == 0),
             f"outer.drift_weight must be uniform with fragments or a delay, got {self.drift_weight}, {self.fragments} "
             f"fragments and a delay of {self.delay}. Use uniform, or fragments 1 and delay 0.",
         )
+
+    def _check_few_bits(self) -> None:
+        if require(
+            self.payload_density == 1,
+            f"outer.payload_dtype {self.payload_dtype} is too coarse for the parameters that SPICE sends. Use int8, or "
+            "leave outer.payload_density out.",
+        ):
+            require(
+                self._averages or self._is_modulo,
+                f"outer.payload_dtype {self.payload_dtype} is too coarse for parameters, which {self.name} exchanges with "
+                f"{self.topology or 'random_pairs'}. Use int4, or --outer.name diloco.",
+            )
 
     def _check_steps(self, steps: list[int]) -> None:
         """Checks what depends on the number of steps in a round."""

@@ -92,7 +92,8 @@ def flat_mesh_warning(setup: Setup) -> str | None:
     if not 1 < nodes < workers or workers % nodes:
         return None
     if setup.in_rounds:
-        is_wasteful = config.outer.has_residual or not setup.step.worker.outer.pool(workers).all_reduce
+        outer = setup.step.worker.outer
+        is_wasteful = not (outer.mixer.payload.lossless and outer.pool(workers).all_reduce)
     else:
         is_wasteful = bool(flat_mesh_factor(setup.tx, models.abstract_params(setup.model), workers, nodes))
     if not is_wasteful:

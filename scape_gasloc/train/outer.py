@@ -86,7 +86,7 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
         return gasloc_jax.diloco(o.learning_rate, momentum, WORKER_AXIS, **exchange)
     if o.name == "local_sgd":
         return gasloc_jax.local_sgd(WORKER_AXIS, **exchange)
-    if o.name in WITHOUT_STEP or (o.name == "local_dadam" and o.payload_dtype in FEW_BITS):
+    if o.name in WITHOUT_STEP or (o.name == "local_dadam" and o.payload_dtype in FEW_BITS and o._averages):
         return getattr(gasloc_jax, o.name)(topology, WORKER_AXIS, **exchange)
     if o.name == "local_dadam":
         chain = optax.sgd(o.learning_rate, momentum=o.momentum, nesterov=True)
