@@ -174,8 +174,10 @@ def _orthogonal(size: int) -> np.ndarray:
 def _transform(chunks: jax.Array) -> jax.Array:
     """Rotates within each block and across the blocks, by three small products without a transpose. It is self-inverse."""
     matmul = functools.partial(jnp.matmul, precision=lax.Precision.HIGHEST)
-    x = matmul(chunks.reshape(-1, 64), _orthogonal(64))
-    for size, stride in ((BLOCK // 64, 64), (chunks.shape[1] // BLOCK, BLOCK)):
+    x, blocks = matmul(chunks.reshape(-1, 32), _orthogonal(32)), chunks.shape[1] // BLOCK
+    # A Hadamard matrix is the Kronecker product of any smaller ones, and those of like sizes need the fewest operations.
+    middle, outer = (16, 32) if blocks == 64 else (8, blocks)
+    for size, stride in ((middle, 32), (outer, 32 * middle)):
         x = x.reshape(-1, size, stride)
         x = matmul(jnp.broadcast_to(_orthogonal(size), (len(x), size, size)), x)
     return x.reshape(chunks.shape)

@@ -58,7 +58,9 @@ def send_replicated(
     def shard(x: jax.Array) -> jax.Array | None:
         if not x.size or devices == 1:
             return x if x.size else None
-        return jnp.pad(x.reshape(-1), (0, -x.size % devices)).reshape(devices, -1)[lax.axis_index(island_axis)]
+        return jnp.pad(x.reshape(-1), (0, -x.size % devices)).reshape(devices, -1)[
+            lax.axis_index(island_axis)
+        ]
 
     def gather(like: jax.Array, x: jax.Array) -> jax.Array:
         if not like.size or devices == 1:

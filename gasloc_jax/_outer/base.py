@@ -85,7 +85,8 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         """Returns the bytes that all devices of a worker send in a round. `params` may be ShapeDtypeStructs."""
         sent, pool = (params,) * self.trees_sent, self.pool(num_workers)
         sizes = (
-            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages) for size in self.mixer.encoded_sizes(sent)
+            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages)
+            for size in self.mixer.encoded_sizes(sent)
         )
         return sum(sizes) + self.mixer.flag_bytes(sent, num_workers)
 

@@ -6,7 +6,7 @@
     python scripts/bench/finetune.py --out runs/finetune-study
 
 The third command runs the whole study, and the last only writes the table. Each run is `scape-gasloc train --config
-finetune`, at two learning rates, or with `compress` at AdamW's alone. A command resumes where it was stopped, and several
+finetune`, at two learning rates, or at one with `compress` and int4. A command resumes where it was stopped, and several
 may fill one folder at once.
 """
 
@@ -29,7 +29,8 @@ _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optim
 _GASLOC = "--mesh.worker 4 --outer.name gasloc"
 _ADAMW, _WHITENED = "--mesh.data 4 --optimizer.name adamw", "--optimizer.whiten True"
 DENSE, UNTUNED = "AdamW", "`compress`"
-# Name -> flags, and the lower of two learning rates. The other is three times as high. UNTUNED has only AdamW's.
+_INT4 = "GASLoC in `int4`"
+# Name -> flags, and the lower of two learning rates. The other is three times as high. UNTUNED and _INT4 have only one.
 METHODS = {
     DENSE: (f"{_ADAMW} --optimizer.bits 0", 3e-4),
     UNTUNED: (f"{_ADAMW} --optimizer.bits 2", 3e-4),
@@ -38,6 +39,11 @@ METHODS = {
     "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
     "GASLoC": (f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2", 1e-4),
     "GASLoC, outer momentum 0.9": (f"{_GASLOC} --outer.learning_rate 0.7 --outer.momentum 0.9", 3e-4),
+    _INT4: (
+        f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2 --outer.payload_dtype int4 --outer.local_steps 2 "
+        "--outer.topology exponential --outer.evaluate_workers False",
+        6e-4,
+    ),
     "whitened onebit": (f"{_ONEBIT} {_WHITENED}", 1.5e-4),
     "whitened SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1 {_WHITENED}", 3e-4),
 }
@@ -154,7 +160,7 @@ def table(settings: Settings) -> Iterator[Row]:
 
 
 def _runs(settings: Settings, name: str) -> list[Run]:
-    factors = (1,) if name == UNTUNED else (1, 3)
+    factors = (1,) if name in (UNTUNED, _INT4) else (1, 3)
     return [Run(settings.model, name, float(f"{x * METHODS[name][1]:.2g}"), settings.steps) for x in factors]
 
 

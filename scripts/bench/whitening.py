@@ -26,7 +26,7 @@ from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
 
 _DEFAULT_PARTS = ("tuning", "table", "limits", "outer")
-PARTS = (*_DEFAULT_PARTS, "forms", "late")
+PARTS = (*_DEFAULT_PARTS, "forms", "late", "payload")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,7 +40,8 @@ class Settings:
     parts: tuple[str, ...] = dataclasses.field(default=_DEFAULT_PARTS, metadata={"choices": PARTS})
     """tuning finds the settings, and the other parts do so where it has not. table compares the methods, limits varies
     the workers, text and model, and outer judges the outer step that the trainer picks, whatever the methods and sizes.
-    On request, forms varies the whitening, and late applies each update one step later."""
+    On request, forms varies the whitening, late applies each update one step later, and payload compares gossip in int4
+    with float32."""
     methods: tuple[str, ...] = dataclasses.field(default=plan.DEFAULT_NAMES, metadata={"choices": plan.NAMES})
     """Methods to train. Those with rounds of 30 steps run on request: GASLoC, DiLoCo, MuLoCo, IsoLoCo, SparseLoCo,
     "GASLoC, Muon inside", "GASLoC, whitened AdamW inside" and "GASLoC, isotropic outer step"."""

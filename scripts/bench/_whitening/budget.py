@@ -11,12 +11,15 @@ from scripts.bench._whitening.point import PAYLOAD_BITS, PEERS, Run, in_whole_ro
 
 BUDGETS = (25, 100)  # times fewer bytes than float32 gradients in every step
 LOW_BITS = "GASLoC in low bits"
+INT4 = "GASLoC in `int4`"
+_GOSSIP_BITS = PAYLOAD_BITS | {"int4": 4.22}  # with the samples and the small leaves
 # Method -> the (graph, payload) that it tries. The budget then gives the length of a round.
 FORMS = {
     "GASLoC": [*((graph, "int8") for graph in PEERS), ("random_pairs", "bfloat16")],
     "DiLoCo": [("complete", payload) for payload in ("int2", "int1", "int4", "int8")],
     # With two bits, rounding parts the workers more than mixing joins them.
     LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
+    INT4: [("exponential", "int4")],
 }
 INNER = ("whitened adamw", "muon", "adamw")
 _LADDERS: dict[str, Sequence[Any]] = {
@@ -56,7 +59,7 @@ class Choice:
     def run(self) -> Run:
         (graph, payload), gain = self.form, self.outer_rate / (1 - self.outer_momentum)
         optimizer, dense = self.inner.split()[-1], 2 * (Run.workers - 1) / Run.workers
-        bits = PAYLOAD_BITS[payload] * (dense if graph == "complete" else PEERS[graph])
+        bits = PAYLOAD_BITS[payload] * dense if graph == "complete" else _GOSSIP_BITS[payload] * PEERS[graph]
         local_steps = max(1, round(self.budget * bits / (32 * dense)))
         run = Run(
             optimizer,
@@ -81,7 +84,8 @@ class Choice:
 def best(study: Study[Run], method: str, budget: int) -> Choice:
     """Finds the form of the exchange, the inner optimizer and the numbers in turn, and then checks the form and a delay.
 
-    A tighter budget starts from the result of the wider one, and the low bits start from that of GASLoC in int8.
+    A tighter budget starts from the result of the wider one, and the low bits start from that of GASLoC in int8. So does
+    int4, with a shorter search.
     """
 
     def loss(choice: Choice) -> float:
@@ -95,6 +99,10 @@ def best(study: Study[Run], method: str, budget: int) -> Choice:
     def best_form(choice: Choice) -> Choice:
         return min((replace(choice, form=form) for form in FORMS[method]), key=loss)
 
+    if method == INT4:
+        choice = replace(best(study, "GASLoC", budget), form=FORMS[method][0])
+        choice = min(choice, replace(choice, inner="muon", rate=0.0226, momentum=0.9), key=loss)
+        return tuned(choice, "outer_momentum", "rate")
     if method != LOW_BITS and budget == BUDGETS[0]:
         choice = best_form(Choice(budget, FORMS[method][0]))
         choice = min((tuned(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)

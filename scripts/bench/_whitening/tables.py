@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -53,6 +54,11 @@ def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
     return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]), seeds=(0, 1))
 
 
+def _payload(case: str, payload: str) -> Callable[[Study[Run]], np.ndarray]:
+    run, seeds = plan.GOSSIP_CASES[case]
+    return functools.partial(_of_seeds, run=replace(run, payload=payload), seeds=seeds)
+
+
 def tasks() -> Iterator[Task]:
     """In the order in which they are wanted: the smallest size, then its limits, then the larger sizes."""
     for name in NAMES:
@@ -69,6 +75,8 @@ def tasks() -> Iterator[Task]:
                     yield Task(
                         f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
                     )
+            for case, payload in itertools.product(plan.GOSSIP_CASES, ("int4", "float32")):
+                yield Task(f"{payload}, {case}", "payload", plan.IN_INT4, size, _payload(case, payload))
             for way, change in plan.LATE.items():
                 yield Task(
                     f"late, {way}", "late", WHITENED, size, functools.partial(_short, WHITENED, change)
@@ -171,4 +179,13 @@ def late(study: Study[Run]) -> Iterator[Row]:
             yield {"updates one step late, with": way, "loss minus that of updates on time": gap}
 
 
-TABLES = {table.__name__: table for table in (methods, settings, rounds, limits, outer_step, forms, late)}
+def payload(study: Study[Run]) -> Iterator[Row]:
+    for case in plan.GOSSIP_CASES:
+        exact = _payload(case, "float32")
+        if gap := _cell(study, _payload(case, "int4"), exact):
+            yield {"setting": case, "loss in float32": _cell(study, exact), "`int4` minus float32": gap}
+
+
+TABLES = {
+    table.__name__: table for table in (methods, settings, rounds, limits, outer_step, forms, late, payload)
+}
