@@ -94,3 +94,22 @@ def spice_mix(
     sent = y - mask * beta * e
     weights = mix[:, :, None, None] * (mask[None] | jnp.eye(len(mix), dtype=bool)[:, :, None, None])
     return (weights * sent[None]).sum(1) / weights.sum(1), jnp.where(mask, 0, waiting)
+
+
+def _modulo_mix(y: Array, mix: Array, rotation: Array, sampled: Array) -> Array:
+    """Mixes one chunk with messages of four bits per entry, and returns the z for `gasloc_round`.
+
+    Args:
+      y: the chunk of each worker, (W, N).
+      mix: as in `gasloc_round`.
+      rotation: a random orthogonal matrix (N, N), the same on all workers.
+      sampled: the indices of the entries from which two peers estimate their distance.
+    """
+    r = jnp.matmul(y, rotation.T, precision="highest")
+    own, peer = r[:, None], r[None, :]
+    distance = jnp.sqrt(jnp.mean((peer - own)[..., sampled] ** 2, -1, keepdims=True))  # the first message
+    step = jax.lax.reduce_precision(0.55 * distance, exponent_bits=8, mantissa_bits=5)
+    received = jnp.round(peer / step) % 16  # the second
+    levels = (received - jnp.round(own / step) + 8) % 16 - 8
+    difference = jnp.where((step > 0) & (levels != -8), step * levels, 0)
+    return y + jnp.einsum("ij,ijn,nm->im", mix, difference, rotation, precision="highest")

@@ -25,6 +25,20 @@ def mix(matrix: np.ndarray, trees: Sequence[Tree]) -> list[Tree]:
     return [{path: sum(matrix[i, j] * trees[j][path] for j in workers) for path in trees[0]} for i in workers]
 
 
+def _modulo_mix(matrix: np.ndarray, y: np.ndarray, rotation: np.ndarray, sampled: np.ndarray) -> np.ndarray:
+    """Mixes the workers' chunks y, (W, N), in four bits: z_i = y_i + sum_j matrix[i, j] (an estimate of y_j - y_i)."""
+    z = np.array(y, np.float64)
+    r = z @ rotation.T
+    for i, j in zip(*np.nonzero(matrix), strict=True):
+        mantissa, exponent = np.frexp(0.55 * np.sqrt(np.mean((r[j, sampled] - r[i, sampled]) ** 2)))
+        step = np.ldexp(np.round(64 * mantissa) / 64, exponent)
+        if 0 < step < np.inf:
+            own, received = (np.round(r[n] / step).astype(np.int64) % 16 for n in (i, j))
+            levels = np.array([0, 1, 2, 3, 4, 5, 6, 7, 0, -7, -6, -5, -4, -3, -2, -1])[(received - own) % 16]
+            z[i] += matrix[i, j] * step * (levels @ rotation)
+    return z
+
+
 def finite(tree: Tree) -> bool:
     return all(np.isfinite(x).all() for x in tree.values())
 

@@ -194,6 +194,8 @@ class Pool:
     graphs: Sequence[Graph]
     seed: int | None = None
     all_reduce: bool = False
+    # The squared error of a received difference over its square, which `growth` includes for random graphs.
+    _noise: float = dataclasses.field(default=0.0, repr=False)
 
     def index(self, round: Scalar) -> Any:
         """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
@@ -278,7 +280,9 @@ class Pool:
     def _laplacian_moments(self) -> np.ndarray:
         columns = [np.vstack([np.arange(self.num_workers), x.sources()]) for x in self.graphs]
         values = [np.vstack([1 - x.self_weights, -x.receive_weights]) for x in self.graphs]
-        return laplacian_moments(list(zip(columns, values, strict=True)))
+        l1, l2 = laplacian_moments(list(zip(columns, values, strict=True)))
+        # With equal weights w, the noise has the energy sum_ij w^2 (x_j - x_i)^2 = 2 w x' L x.
+        return np.array([l1, l2 + self._noise * 2 * self.graphs[0].receive_weights.max(initial=0) * l1])
 
     @functools.cached_property
     def _spectral_gap(self) -> float:

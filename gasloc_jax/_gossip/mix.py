@@ -29,7 +29,7 @@ from gasloc_jax._gossip.graphs import Graph, Pool, as_matchings, reversed_graph,
 from gasloc_jax._gossip.payload import Payload, make_payload
 from gasloc_jax._gossip.send import has_varying_types, send, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
-from gasloc_jax._gossip.topology import Topology, check_topology, in_pairs, random_pairs
+from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs, with_noisy_messages
 from pallas_kernels import touched
 
 Collective = Callable[[jax.Array, str], jax.Array]
@@ -76,7 +76,7 @@ class Mixer:
             return
         object.__setattr__(self, "payload", modulo.for_parameters(self.payload))
         if isinstance(self.payload, modulo.Modulo):
-            object.__setattr__(self, "topology", in_pairs(self.topology))
+            object.__setattr__(self, "topology", with_noisy_messages(self.topology, modulo.NOISE))
         elif self.payload.of_drifts_only:
             raise ValueError(
                 f"payload_dtype {self.payload.dtype} is too coarse for parameters, which workers exchange with "

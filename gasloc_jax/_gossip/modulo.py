@@ -34,6 +34,7 @@ SAMPLE = 64  # entries of a chunk's sample, and the most blocks of a chunk
 SMALL = 1024  # leaves with fewer entries are sent in float32
 # In RMS differences. 0.49 is best if the RMS is known. A sample may underestimate it, and wraparounds cost more than noise.
 _STEP = 0.55
+NOISE = 0.053  # an estimate's squared error over the squared difference: _STEP**2 / 6, and rare wraparounds
 # Relative to the weights. Equal chunks differ by half of this if unlike hardware rotates them, and must not move.
 _RESOLUTION = 2.0**-21
 _PER_WORD = 8

@@ -136,7 +136,8 @@ def make_payload(
     """Returns the codec for a payload dtype, where None means float32. A codec is returned as it is.
 
     `random_signs` randomizes the Hadamard rotation of int4, int2 and int1. None does so only for int4, which then trains
-    like int8. With fewer bits, either choice can end at a much lower loss than the other.
+    like int8. With fewer bits, either choice can end at a much lower loss than the other. Gossip in int4 has a codec
+    of its own, which always randomizes.
 
     Raises:
       ValueError: another dtype, or a block size that is not a whole number >= 1; for int4, int2 and int1 a power of two

@@ -206,17 +206,19 @@ def exponential() -> Topology:
     return Topology("exponential", make)
 
 
-def in_pairs(topology: Topology) -> Topology:
-    """Replaces the directed exponential graph by the pairs of a hypercube, which mix as fast, if W is a power of two."""
-    if topology.name != "exponential":
-        return topology
+def with_noisy_messages(topology: Topology, noise: float) -> Topology:
+    """Adapts a topology to a codec whose errors cancel only within pairs. See `Pool` for `noise`.
+
+    If W is a power of two, the pairs of a hypercube replace the directed exponential graph, and mix as fast.
+    """
 
     def make(size: int) -> Pool:
-        if size == 1 or size & (size - 1):
-            return topology.make(size)
+        pool = dataclasses.replace(topology.make(size), _noise=noise)
+        if topology.name != "exponential" or size == 1 or size & (size - 1):
+            return pool
         bits = [1 << power for power in range(size.bit_length() - 1)]
         matchings = ([(i, i | bit) for i in range(size) if not i & bit] for bit in bits)
-        return Pool(topology.name, size, tuple(_matching_graph(pairs, size) for pairs in matchings))
+        return dataclasses.replace(pool, graphs=tuple(_matching_graph(pairs, size) for pairs in matchings))
 
     return Topology(topology.name, make)
 

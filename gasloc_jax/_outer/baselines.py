@@ -108,8 +108,8 @@ def local_dadam(
 
     Args:
       outer: the chain that removes disagreement. None: optax.sgd(1.0), which takes the mix as it is.
-      topology, axis_name, payload_dtype, payload_block_size, island_axis: as in `gasloc`. Parameters do not fit into fewer
-        than 8 bits; such payloads give `local_gossip`, with a warning.
+      topology, axis_name, payload_dtype, payload_block_size, island_axis: as in `gasloc`. On the complete graph without
+        `outer`, payloads below 8 bits give `local_gossip`, with a warning.
 
     Example:
       >>> import jax.numpy as jnp, gasloc_jax

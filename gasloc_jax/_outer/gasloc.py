@@ -99,10 +99,11 @@ def gasloc(
       outer: the chain that takes the step. None: optax.sgd(0.7, momentum=0.9, nesterov=True).
       topology: who exchanges with whom in a round. None: random_pairs().
       axis_name: mesh axis of the workers; None: one worker.
-      payload_dtype: jnp.float32 (None), jnp.bfloat16 or jnp.int8, and on the complete graph, which averages
-        pseudo-gradients, also jnp.int4, jnp.int2 and jnp.int1. Quantization uses error feedback. A codec from
-        `make_payload` is accepted too, and brings its own block size.
-      payload_block_size: entries that share a scale in int8 and below.
+      payload_dtype: jnp.float32 (None), jnp.bfloat16, jnp.int8 or jnp.int4, and on the complete graph, which averages
+        pseudo-gradients, also jnp.int2 and jnp.int1. Gossip in int4 quantizes at the scale of the peers' distance, so it
+        also suits the small updates of fine-tuning. The others use error feedback. A codec from `make_payload` is accepted
+        too, and brings its own block size.
+      payload_block_size: entries that share a scale in int8 and below. Gossip in int4 takes only the default.
       payload_density: below 1 this is SPICE. Of every 4096 parameters a worker sends that fraction, those which have moved
         most since they were last sent, and each entry becomes the mean over the worker and those peers that sent it. The
         paper takes one local step, `random_ring(peers=...)` and optax.sgd(0.9, momentum=0.2, nesterov=True).

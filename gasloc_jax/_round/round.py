@@ -29,6 +29,7 @@ from gasloc_jax._outer.stability import check_wrapped
 from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps
 from gasloc_jax._round.jit_round import RoundBuilder
 from gasloc_jax._round.layout import Layout
+from gasloc_jax._round.payload_check import PayloadCheck
 from gasloc_jax._round.rebase import EditTracker
 from gasloc_jax._round.reductions import Reductions
 from gasloc_jax._round.resize import resize_round_state
@@ -53,6 +54,7 @@ class Round:
         self._state_checker = StateChecker(self.num_workers, self._abstract_state)
         self._one_at_a_time = needs_synchronous_dispatch(self.mesh)
         self._edits = EditTracker(worker)
+        self._payload_check = PayloadCheck(worker, self.num_workers)
         self._bytes: int | None = None
         self._programs: dict[str, Any] = {}
         self._reductions = Reductions(self._layout, self._one_at_a_time)
@@ -114,9 +116,9 @@ class Round:
         self._check_half(state, after_first=False)
         batches, steps = self._prepare_inputs(batches, local_steps)
         state = self._edits.rebased(state)
-        return self._add_wire_bytes(
-            self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
-        )
+        state, metrics = self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
+        self._payload_check.after_exchange(state)
+        return self._add_wire_bytes((state, metrics))
 
     def local(
         self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
@@ -140,9 +142,9 @@ class Round:
         state, anchor = self._edits.rebased(state) if self.worker.delay else state, None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
-        return self._edits.remember(
-            self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
-        )
+        state = self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)
+        self._payload_check.after_exchange(state)
+        return self._edits.remember(state)
 
     def resize(self, state: RoundState, *, drift: Literal["merge", "drop"] = "merge") -> RoundState:
         """Converts a state from a different number of workers to this round's, between two rounds or at a restart.

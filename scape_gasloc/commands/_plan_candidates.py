@@ -90,11 +90,11 @@ class Search:
         yield from self._with_method(f"{name}_2bit_overlap", nodes, overlap)
         most = self.plan.config.run.steps // _FEWEST_ROUNDS
         lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= most]
-        # Between two workers, gossip is an all-reduce with more bits.
-        for outer, dtype in (("diloco", "int4"), ("gasloc", "int8"))[: 1 + (nodes > 2)]:
+        # Between two workers, gossip is an all-reduce.
+        for outer in ("diloco", "gasloc")[: 1 + (nodes > 2)]:
             for length in lengths:
-                rounds = {"outer.name": outer, "outer.payload_dtype": dtype, "outer.local_steps": length}
-                if not (found := self._with_method(f"{outer}_{dtype}", nodes, dense | rounds)):
+                rounds = {"outer.name": outer, "outer.payload_dtype": "int4", "outer.local_steps": length}
+                if not (found := self._with_method(f"{outer}_int4", nodes, dense | rounds)):
                     break
                 yield from found
 

@@ -42,7 +42,7 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
     if config.mesh.data == 1 and config.outer.name != "none":
         yield (
             "optimizer.bits",
-            "in islands of one worker. --outer.payload_dtype int8 shrinks what rounds send",
+            "in islands of one worker. --outer.payload_dtype int4 shrinks what rounds send",
         )
     if config.mesh.data == 1:
         for key in ("optimizer.bits", "optimizer.overlap"):

@@ -115,7 +115,7 @@ PANELS = (
     Panel(
         "proposals of peers",
         tuple((f"proposals_{x}", x.replace("_", " ")) for x in ("on_time", "late", "missed", "limited")),
-        "Sums so far. Good: few are missed. If most are late or missed, rounds are too short for the link: send int8, or "
+        "Sums so far. Good: few are missed. If most are late or missed, rounds are too short for the link: send int4, or "
         "take more local steps. Limited ones come from a member whose rounds go far beyond this one's.",
         unit="proposals",
     ),

@@ -12,6 +12,7 @@ from jax.typing import DTypeLike
 import gasloc_jax
 import scape_jax
 from _scape_common.typing import Params
+from gasloc_jax._gossip.modulo import Modulo
 from gasloc_jax._round.fragments import Fragments
 from scape_gasloc.config._fields import did_you_mean
 
@@ -62,6 +63,7 @@ class Exchange:
     pool: gasloc_jax.Pool | None = None
     halves: bool = False
     scattered_bytes: int = 0
+    _has_sample: bool = False  # a short message that each one has to wait for
 
 
 ROUNDS = 16  # to simulate by default
@@ -80,8 +82,13 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         fragments = Fragments(method.fragments)
         fragments.check(params)
         sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
-    sent_bytes = optimizer.bytes_per_round(sent, workers)
-    return Exchange(sent_bytes, pool=optimizer.pool(workers), halves=not optimizer.mixer.payload.lossless)
+    sent_bytes, payload = optimizer.bytes_per_round(sent, workers), optimizer.mixer.payload
+    return Exchange(
+        sent_bytes,
+        pool=optimizer.pool(workers),
+        halves=not payload.lossless,
+        _has_sample=isinstance(payload, Modulo),
+    )
 
 
 def scape_method(name: str, density: float, **options: Any) -> Method:
@@ -114,7 +121,7 @@ def _make_methods() -> tuple[Method, ...]:
         methods.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
     methods.append(Method("diloco", lambda: gasloc_jax.diloco(axis_name="worker")))
     for peers, topology in ((1, gasloc_jax.random_pairs), (2, gasloc_jax.random_ring)):
-        for suffix, dtype in (("", None), ("_bf16", jnp.bfloat16), ("_int8", jnp.int8)):
+        for suffix, dtype in (("", None), ("_bf16", jnp.bfloat16), ("_int8", jnp.int8), ("_int4", jnp.int4)):
             methods.append(Method(f"gasloc_{peers}peer{suffix}", _gasloc_factory(topology, dtype)))
     methods.append(Method("gasloc_1peer_fragments4", _gasloc_factory(gasloc_jax.random_pairs), 4))
     return tuple(methods)

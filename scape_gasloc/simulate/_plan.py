@@ -181,7 +181,14 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     for density in sorted(densities, reverse=True):
         sparse.append(scape_method(f"scape_d{density:g}", density))
         sparse.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
-    names = ("diloco", "gasloc_2peer", "gasloc_1peer", "gasloc_1peer_int8", "gasloc_1peer_fragments4")
+    names = (
+        "diloco",
+        "gasloc_2peer",
+        "gasloc_1peer",
+        "gasloc_1peer_int8",
+        "gasloc_1peer_int4",
+        "gasloc_1peer_fragments4",
+    )
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "adams", "muon"))

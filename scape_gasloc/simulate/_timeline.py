@@ -139,6 +139,11 @@ def run_rounds(
     """
     workers, pool, sent_bytes, halves = links.workers, exchange.pool, exchange.sent_bytes, exchange.halves
     assert pool is not None
+
+    def sampled(ready: np.ndarray, number: int) -> np.ndarray:
+        """Adds the latency of int4's first message. Its bytes are counted with the second."""
+        return collectives.gossip_round(links, ready, pool, number, 0) if exchange._has_sample else ready
+
     of_step = machine.compute_secs(workers) + machine.secs("update", workers)
     outer, steps = machine.secs("outer", workers), np.asarray(local_steps, np.float64)
     now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
@@ -146,10 +151,10 @@ def run_rounds(
         if delay == 0:
             stepped = now + steps * of_step
             timeline.add_segments("local", now, stepped)
-            done = collectives.gossip_round(links, stepped, pool, number, sent_bytes, halves)
+            done = collectives.gossip_round(links, sampled(stepped, number), pool, number, sent_bytes, halves)
             timeline.add_exposed(stepped, done)
         else:
-            arrived = collectives.gossip_round(links, now, pool, number, sent_bytes, halves)
+            arrived = collectives.gossip_round(links, sampled(now, number), pool, number, sent_bytes, halves)
             timeline.add_segments("beside", now, arrived)
             first = now + delay * of_step
             timeline.add_segments("local", now, first)

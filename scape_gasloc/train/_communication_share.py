@@ -130,8 +130,10 @@ class CommunicationShare:
             return (
                 "Most of that is the wait for slower workers, which a resume with --outer.adapt True avoids."
             )
-        if outer.payload_dtype in ("float32", "bfloat16"):
-            dtype = "int4" if outer.name == "diloco" else "int8"
+        # SPICE has no int4, and on the complete graph it would turn DAdam into another rule.
+        needs_int8 = outer.payload_density < 1 or ("dadam" in outer.name and outer._averages)
+        dtype = "int8" if needs_int8 else "int4"
+        if outer.payload_dtype in {"float32", "bfloat16", "int8"} - {dtype}:
             return f"A resume with --outer.payload_dtype {dtype} would send less."
         change = "A new run with --outer.name local_dadam" if outer.name == "dadam" else "A resume with"
         return f"{change} --outer.local_steps {2 * outer.steps_per_round} would exchange half as often."

@@ -30,7 +30,8 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
 def exposed_despite_delay(config: Config) -> float:
     """Returns the share of a round's exchange that no `outer.delay` hides, since XLA runs one collective beside a loop."""
     pool = make_outer(config).pool(config.mesh.worker)
-    if len(pool.graphs) > 1:  # a conditional chooses the peers
+    # It does so neither if a conditional chooses the peers, nor if the message has to wait for int4's sample.
+    if len(pool.graphs) > 1 or config.outer._is_modulo:
         return 1.0
     is_averaged = pool.all_reduce and config.outer.payload_density == 1
     return 1 - 1 / max(1, 1 + config.outer.has_residual if is_averaged else len(pool.graphs[0].messages))

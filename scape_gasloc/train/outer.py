@@ -27,7 +27,7 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc
     outer = make_outer(config)
     if stability := stability_of(outer):
         stability.checked.add(config.mesh.worker)  # by `growth_warning`, whose advice names the settings
-    return gasloc_jax.make_round(
+    run_round = gasloc_jax.make_round(
         by_the_clock(tx, step_of),
         outer,
         workers,
@@ -39,6 +39,9 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc
         replica=replica_of(config, mesh),
         offload=config.optimizer.offload_wanted,
     )
+    warmup_steps = config.schedule.warmup_fraction * config.run.steps
+    run_round._payload_check.warmup_rounds = math.ceil(warmup_steps / o.steps_per_round)
+    return run_round
 
 
 def inner_optimizer(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> scape_jax.Optimizer:

@@ -51,6 +51,10 @@ METHODS = {
         "--outer.name gasloc --outer.payload_dtype int8 --outer.local_steps 1",
         "--mesh.worker 8 --mesh.data 1",
     ),
+    "GASLoC in `int4`, per round": (
+        "--outer.name gasloc --outer.payload_dtype int4 --outer.local_steps 1",
+        "--mesh.worker 8 --mesh.data 1",
+    ),
 }
 
 

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax._gossip import buckets, mix
+from gasloc_jax._gossip import buckets, mix, send
 from tests.gasloc_jax.test_contract import TABLE
 from tests.gasloc_jax.test_mix import TOPOLOGIES, Mixing, by_matrix, make_tree
 from tests.helpers import assert_bit_equal, assert_close
@@ -24,7 +24,7 @@ def test_packed_messages_give_the_same_mix(name, workers, island, payload, monke
     monkeypatch.setattr(buckets, "_MAX_PACKED", 384)
     tree, results = make_tree(workers), []
     for most in (0, 1000):
-        monkeypatch.setattr(mix, "_MAX_UNPACKED", most)
+        monkeypatch.setattr(send, "_MAX_UNPACKED", most)
         mixing = Mixing(TOPOLOGIES[name], workers, payload, island)
         results.append([mixing.mix(tree, mixing.init(tree), jnp.int32(t)) for t in range(3)])
     assert_close(*results)

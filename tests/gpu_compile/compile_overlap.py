@@ -32,6 +32,7 @@ RUNS = {
     "delay": _DELAY | {"outer.name": "diloco"},
     "delay, int4": _DELAY | {"outer.name": "diloco", "outer.payload_dtype": "int4"},
     "delay, ring": _DELAY | {"outer.name": "gasloc", "outer.topology": "ring", "outer.payload_dtype": "int8"},
+    "delay, pair in int4": _DELAY | {"mesh.worker": 2, "outer.name": "gasloc", "outer.payload_dtype": "int4"},
 }
 
 

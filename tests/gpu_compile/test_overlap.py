@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.gpu_compile.compile_overlap import report
+from scape_gasloc import models
+from scape_gasloc.train._overlap import exposed_despite_delay
+from tests.gpu_compile.compile_overlap import config_of, report
 
 pytestmark = pytest.mark.long
 
@@ -27,3 +29,10 @@ def test_the_collectives_between_workers_are_hidden(capability, name, hidden):
 def test_a_dense_all_reduce_is_hidden_whole(name):
     found = report("8.0", name)["collectives"]
     assert sum(size for _, size, loops in found if loops) > 0.999 * sum(size for _, size, _ in found), found
+
+
+def test_gossip_in_int4_sends_its_bits_and_is_as_exposed_as_plan_says():
+    found, config = report("9.0", "delay, pair in int4")["collectives"], config_of("delay, pair in int4")
+    sent = sum(size for _, size, _ in found)
+    assert 4.12 < 8 * sent / models.num_params(config.model.build()) < 4.14
+    assert sum(size for _, size, loops in found if not loops) / sent == exposed_despite_delay(config)

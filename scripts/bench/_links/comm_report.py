@@ -10,8 +10,8 @@ from scripts.bench._lib.common import commands
 METHODS = (
     "adamw", "adams", "adams_bf16", "onebit", "onebit_d0.25", "scape_d0.1_bitmap", "scape_d0.1_index",
     "scape_d0.1_bf16", "scape_d0.01_bitmap", "scape_d0.01_index", "scape_d0.01_bf16", "diloco", "gasloc_1peer",
-    "gasloc_1peer_bf16", "gasloc_1peer_int8", "gasloc_2peer", "gasloc_2peer_bf16", "gasloc_2peer_int8",
-    "gasloc_1peer_fragments4",
+    "gasloc_1peer_bf16", "gasloc_1peer_int8", "gasloc_1peer_int4", "gasloc_2peer", "gasloc_2peer_bf16",
+    "gasloc_2peer_int8", "gasloc_2peer_int4", "gasloc_1peer_fragments4",
 )  # fmt: skip
 DENSE = "adams"  # the others are compared with it
 _PARTS = {"compute_secs": "C0", "update_secs": "C2", "exposed_secs": "C3"}
