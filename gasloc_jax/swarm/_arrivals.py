@@ -55,10 +55,11 @@ class Arrivals:
     Args:
       max_age: rounds by which a proposal may be late.
       settle: ends a request that is no longer needed.
+      sends_samples: whether a transfer can start only when this member's own proposal is ready.
     """
 
-    def __init__(self, max_age: int, settle: Callable[[Request], Any]):
-        self._max_age, self._settle = max_age, settle
+    def __init__(self, max_age: int, settle: Callable[[Request], Any], sends_samples: bool = False):
+        self._max_age, self._settle, self._sends_samples = max_age, settle, sends_samples
         self._expected: list[_PendingProposal] = []
         self._waits: dict[str, collections.deque[float]] = {}
         self._newest_round = -1  # of which a proposal has come
@@ -140,8 +141,9 @@ class Arrivals:
         request = x.request
         self._settle(request)
         if request.is_complete and request.begun_at is not None:
+            begun_at = max(request.begun_at, x.ready_at or 0.0) if self._sends_samples else request.begun_at
             # Time in which two proposals shared the link counts once.
-            self._link_secs.append(max(0.0, request.last_at - max(request.begun_at, self._busy_until)))
+            self._link_secs.append(max(0.0, request.last_at - max(begun_at, self._busy_until)))
             self._busy_until = max(self._busy_until, request.last_at)
         if request.is_complete and x.ready_at is not None:
             waits = self._waits.pop(request.peer.id, collections.deque(maxlen=_RECENT))

@@ -46,7 +46,11 @@ class Codec:
 
     Attributes:
       form: the shapes and dtypes of a message.
+      sample_form: those of the sample that a message answers, or None if it needs none.
+      exchange_bytes: the size of both.
     """
+
+    sample_form = None
 
     def __init__(self, params: Params, payload: Payload, fragments: Fragments):
         self._params, self._payload, self._fragments = params, payload, fragments
@@ -61,6 +65,7 @@ class Codec:
         message = jax.eval_shape(self._encode, params, params, residual, np.int32(0), True).message
         leaves, self._treedef = jax.tree.flatten(message)
         self.form = MessageSpec.of(leaves, bfloat16=payload.dtype == jnp.bfloat16)
+        self.exchange_bytes = self.form.size
 
     @property
     def needs_anchor(self) -> bool:
@@ -75,11 +80,9 @@ class Codec:
     def init_residual(self) -> Any:
         return None if self._payload.lossless else [np.zeros(x.shape, x.dtype) for x in self._buckets]
 
-    def offer(
-        self, proposal: Params, anchor: Params, residual: PyTree, fragment: Scalar, sends: Scalar
-    ) -> Offer:
+    def offer(self, proposal: Params, anchor: Params, residual: PyTree, round: int, sends: Scalar) -> Offer:
         """Encodes a proposal with error feedback. The residual is donated, and stays unchanged unless `sends`."""
-        offer: Offer = self._offer(proposal, anchor, residual, fragment, sends)
+        offer: Offer = self._offer(proposal, anchor, residual, np.int32(round % self._fragments.count), sends)
         return offer._replace(own=offer.message) if offer.own is None else offer
 
     def pull(
@@ -88,11 +91,12 @@ class Codec:
         shift: PyTree,
         messages: Sequence[Sequence[Any]],
         weights: Sequence[float],
-        fragment: int,
+        round: int,
     ) -> Any:
         """Returns the float32 correction that mixing these messages adds to the proposal, shaped like the model."""
         trees = [self._treedef.unflatten(arrays) for arrays in messages]
-        return self._pull(own, shift, trees, np.array(weights, np.float32), np.int32(fragment))
+        fragment = np.int32(round % self._fragments.count)
+        return self._pull(own, shift, trees, np.array(weights, np.float32), fragment)
 
     def distance(self, own: Params, message: Sequence[Any]) -> float:
         """Returns the norm of the correction that a peer's message would cause with weight 1."""

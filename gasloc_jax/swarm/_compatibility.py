@@ -8,11 +8,14 @@ import jax
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import PyTree
+from gasloc_jax._gossip import modulo
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import WorkerRound
 
 PROTOCOL = "1"
+# Older versions print this when they are refused. Rewording it would split swarms.
+_INT4 = "int4 (older versions must upgrade to use it)"
 
 
 def check_round_supported(worker: WorkerRound) -> None:
@@ -23,10 +26,10 @@ def check_round_supported(worker: WorkerRound) -> None:
             "a swarm supports only gasloc, diloco, local_sgd and local_gossip as its outer optimizer, without an optax "
             "wrapper. To use your own optax chain, pass it to gasloc."
         )
-    if outer.mixer.payload.of_drifts_only:
+    if modulo.for_parameters(outer.mixer.payload).of_drifts_only:
         raise ValueError(
             f"payload_dtype {outer.mixer.payload.dtype} does not work in a swarm: it carries pseudo-gradients, and a "
-            "member that missed one would never catch up. Use int8, with a payload_density for still fewer bytes."
+            "member that missed one would never catch up. Use int4, with fragments for still fewer bytes per round."
         )
     if outer.mixer.topology.name == "mixing_matrix":
         raise ValueError(
@@ -42,7 +45,7 @@ def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age:
     """Returns the settings that all members must share. `learned` has the shapes of parameters, anchor and outer state."""
     params, _, chain = learned
     mixer = worker.outer.mixer
-    payload, pool = mixer.payload, mixer.topology.build(64)
+    payload, pool = modulo.for_parameters(mixer.payload), mixer.topology.build(64)
     values = payload.values if isinstance(payload, Sparse) else payload
     blocks = f" in blocks of {values.granularity}" if values.granularity > 1 else ""
     kept = f", {payload.keep} of {CHUNK}" if isinstance(payload, Sparse) else ""
@@ -51,7 +54,7 @@ def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age:
         "protocol": PROTOCOL,
         "model": tree_fingerprint(params),
         "outer state": tree_fingerprint(chain),
-        "payload": f"{values.dtype}{blocks}{kept}",
+        "payload": _INT4 if isinstance(payload, modulo.Modulo) else f"{values.dtype}{blocks}{kept}",
         "topology": f"{pool.name} (peers {neighbours}, graphs {len(pool.graphs)}, seed {pool.seed})",
         "fragments": str(worker.fragments.count),
         "max_age": str(max_age),

@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,11 +13,14 @@ from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax.swarm import _outliers, _roster
 from gasloc_jax.swarm._access import LEASE_SECS
 from gasloc_jax.swarm._arrivals import Arrival, Arrivals
+from gasloc_jax.swarm._codec import Codec
 from gasloc_jax.swarm._health import Health, rejected_ids
 from gasloc_jax.swarm._membership import Membership
+from gasloc_jax.swarm._modulo_codec import ModuloCodec, quantize_on_host
 from gasloc_jax.swarm._network import wait_until
 from gasloc_jax.swarm._outliers import Drift
 from gasloc_jax.swarm._pace import Pace
+from gasloc_jax.swarm._server import Quantizer
 from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._swarm import Meeting, Swarm
 from gasloc_jax.swarm._transfers import Message, MessageSpec, Request
@@ -26,7 +30,7 @@ class Member:
     """Drives one member through its rounds, each of which calls `begin`, `record_steps`, `meet` and `catch_up`.
 
     Args:
-      form: the shapes and dtypes of a proposal.
+      codec: that of the proposals.
       needs: for each fragment, how many proposals it takes to replace it. A member whose model aged on the way is a guest
         until it has had them: it offers nothing, and takes over what it gets.
 
@@ -34,12 +38,16 @@ class Member:
       peers_weight: of all its peers in the graph of the round that has begun.
     """
 
-    def __init__(self, swarm: Swarm, here: Membership, form: MessageSpec, needs: Sequence[int]):
-        self._swarm, self.membership, self._form, self._needs = swarm, here, form, needs
+    def __init__(self, swarm: Swarm, here: Membership, codec: Codec | ModuloCodec, needs: Sequence[int]):
+        self._swarm, self.membership, self._form, self._needs = swarm, here, codec.form, needs
+        self._sends_samples = codec.sample_form is not None
+        if codec.sample_form is not None:
+            ask = functools.partial(here.ask_for_sample, codec.sample_form)
+            here.server.quantizer = Quantizer(ask, here.settle, quantize_on_host, codec.form.size)
         self._lead = swarm.max_age + 1  # a status may be a round old
-        self._arrivals = Arrivals(swarm.max_age, here.settle)
+        self._arrivals = Arrivals(swarm.max_age, here.settle, self._sends_samples)
         self._health = Health(lambda text: swarm.note(text), self._lead)
-        self._pace, self.peers_weight = Pace(swarm, form.size), 0.0
+        self._pace, self.peers_weight = Pace(swarm, codec.exchange_bytes), 0.0
         self._peers: dict[int, set[str]] = {}  # ids, by round
         self._needs_model, self._last_origin = False, here.me.id
         self._pretrained_origin = here.first_origin if swarm.pretrained and swarm.round == 0 else None
@@ -169,12 +177,14 @@ class Member:
     def meet(self, message: Sequence[np.ndarray], distance: Callable[[Message], float]) -> list[Arrival]:
         """Offers this round's proposal; returns those of the peers that are there and count, also of earlier rounds.
 
+        message: its arrays. In int4 the first is the sample, which a guest offers too.
         distance: of a proposal from this member's own of the same round.
         """
         swarm, me, began = self._swarm, self.membership.me, time.monotonic()
         round, steps = me.round, self._pace.steps
         parcel = Message(message, round, steps, steps * swarm.tokens_per_step, me.drift)
-        self.membership.server.offer(round, parcel if self.offers else None, self._lead)
+        sample = Message(message[:1], round) if self._sends_samples else None
+        self.membership.server.offer(round, parcel if self.offers else None, self._lead, sample)
         if self._missing:  # otherwise a fast one would run ahead of its hosts
             self._arrivals.wait_for_begin(self._lead + 1)
         longest_secs = swarm.patience * self._pace.local_secs

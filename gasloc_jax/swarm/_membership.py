@@ -144,6 +144,11 @@ class Membership:
         """Sends a request to a peer without waiting. `form` has the shapes and dtypes that the answer must have."""
         return Request(self._network, peer, kind, round, form, self.me.id, self.me.terms)
 
+    def ask_for_sample(self, form: MessageSpec, id: str, round: int) -> Request:
+        """Requests the sample of a member that has asked for a proposal, and whose status may not have arrived yet."""
+        peer = next((x for x in self._network.others() if x.id == id), Status(id, id, 0.0))
+        return self.ask(peer, "sample", form, round)
+
     def settle(self, request: Request) -> None:
         """Ends a request, counts its bytes, and tells the user if its answer is refused."""
         request.cancel()

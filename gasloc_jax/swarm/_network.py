@@ -165,10 +165,17 @@ class Network:
         self._unsent.put(True)
 
     def ask(
-        self, id: str, question: dict[str, Any], on_reply: Callable[[Any], Any], on_end: Callable[[], Any]
+        self,
+        id: str,
+        question: dict[str, Any],
+        on_reply: Callable[[Any], Any],
+        on_end: Callable[[], Any],
+        is_urgent: bool = False,
     ) -> Callable[[], Any]:
         """Sends a request, and returns a function that cancels it. The callbacks must not block."""
         zenoh, session, token = self._zenoh, self._session, self._zenoh.CancellationToken()
+        # The answer inherits the priority. Statuses overtake both.
+        priority = zenoh.Priority.DATA if is_urgent else zenoh.Priority.DATA_LOW
 
         def send() -> None:
             if session is None:
@@ -181,7 +188,7 @@ class Network:
                     payload=json.dumps(question),
                     consolidation=zenoh.ConsolidationMode.NONE,
                     timeout=_QUESTION_SECS,
-                    priority=zenoh.Priority.DATA_LOW,  # of the answer too, which statuses then overtake
+                    priority=priority,
                     cancellation_token=token,
                 )
             except zenoh.ZError:

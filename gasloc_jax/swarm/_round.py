@@ -29,12 +29,13 @@ from gasloc_jax._round.inputs import check_batches, resolve_local_steps
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
-from gasloc_jax.swarm._codec import Codec, Offer
+from gasloc_jax.swarm._codec import Offer
 from gasloc_jax.swarm._compatibility import check_round_supported, shared_settings
 from gasloc_jax.swarm._frozen import candidate_weights, frozen_checksums
 from gasloc_jax.swarm._leader import Leader, mean_structs
 from gasloc_jax.swarm._member import Member
 from gasloc_jax.swarm._membership import Membership
+from gasloc_jax.swarm._modulo_codec import make_codec
 from gasloc_jax.swarm._outliers import Drift, relative_increase
 from gasloc_jax.swarm._status import PENDING
 from gasloc_jax.swarm._swarm import Swarm
@@ -93,7 +94,7 @@ class SwarmRound(Round):
         )
         swarm.close()
         swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
-        self._codec = Codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
+        self._codec = make_codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
         self._frozen = PENDING if candidate_weights(state.inner) else ""
 
         def enter() -> int:
@@ -107,7 +108,7 @@ class SwarmRound(Round):
             needs = [self._codec.messages_per_fragment] * self._fragments
             lineage = (swarm.round and swarm.lineage) or {"origin": origin.hexdigest(), "work": 0}
             swarm._presence = Membership(swarm, terms, lineage["origin"], lineage["work"], self._frozen)
-            self._joined = Member(swarm, swarm._presence, self._codec.form, needs)
+            self._joined = Member(swarm, swarm._presence, self._codec, needs)
             self._check_stability(len(swarm.members()))
             return swarm._presence.me.slot
 
@@ -243,8 +244,8 @@ class SwarmRound(Round):
     def _bytes_per_round(self, params: Params) -> int:
         """Returns the bytes per round in a swarm with enough neighbours, or per member on the complete graph."""
         pool, like = self._pool(_LARGE), jax.eval_shape(lambda tree: tree, params)
-        spec = Codec(like, self._outer.mixer.payload, self.worker.fragments).form
-        return spec.size * (1 if pool.all_reduce else int(pool.graphs[0].sends().max()))
+        codec = make_codec(like, self._outer.mixer.payload, self.worker.fragments)
+        return codec.exchange_bytes * (1 if pool.all_reduce else int(pool.graphs[0].sends().max()))
 
     # The first process --------------------------------------------------------------------------------------------
 
@@ -270,14 +271,14 @@ class SwarmRound(Round):
         codec, round = self._codec, self.swarm.round
         fragment = round % self._fragments
         residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.init_residual()
-        offer = codec.offer(proposal, anchor, residual, np.int32(fragment), self._member.has_receivers)
+        offer = codec.offer(proposal, anchor, residual, round, self._member.has_receivers)
         self._residuals[fragment], self._offers[round] = offer.residual, offer.own
         return jax.block_until_ready(offer)
 
     def _exchange_with_peers(self, offer: Offer) -> dict[str, Any]:
         """Exchanges proposals, and returns any corrections to add before ("now") and after ("late") the outer step."""
         codec, member, round = self._codec, self._member, self.swarm.round
-        fragment, is_first, self._has_met = round % self._fragments, not self._has_met, True
+        is_first, self._has_met = not self._has_met, True
         message = jax.device_get(jax.tree.leaves(offer.message))
         arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
         on_time = [x for x in arrivals if x.message.round == round and member.offers]
@@ -287,10 +288,12 @@ class SwarmRound(Round):
             present = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
             messages = [x.message.arrays for x in on_time]
             weights = [x.share * x.weight / present for x in on_time]
-            pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, fragment)
+            pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, round)
         elif is_first:  # a pull of nothing, which compiles before anybody waits for this member
-            codec.distance(offer.own, message)
-            pulls["now"] = codec.pull(offer.own, None, [message], [0.0], fragment)
+            zeros = [np.zeros(shape, dtype) for shape, dtype in codec.form.arrays]
+            blank = message if codec.sample_form is None else zeros
+            codec.distance(offer.own, blank)
+            pulls["now"] = codec.pull(offer.own, None, [blank], [0.0], round)
         if late := [
             self._late_correction(x) for x in arrivals if x.message.round < round or not member.offers
         ]:
@@ -304,7 +307,7 @@ class SwarmRound(Round):
         # A guest takes the proposal over.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)
         message, weight = arrival.message.arrays, gain * arrival.share * arrival.weight
-        return self._codec.pull(self._offers[round], None, [message], [weight], round % self._fragments)
+        return self._codec.pull(self._offers[round], None, [message], [weight], round)
 
     def _publish_model(self, state: RoundState, keep: bool = False) -> Any:
         """Sends the model to the joining members and onlookers that have requested it, and returns the parameters."""

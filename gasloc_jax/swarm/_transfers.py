@@ -18,7 +18,8 @@ from gasloc_jax.swarm._network import Network
 from gasloc_jax.swarm._outliers import Drift
 from gasloc_jax.swarm._status import Status, is_count, parse_drift
 
-Kind = Literal["proposal", "state", "params", "final", "about"]
+Kind = Literal["proposal", "sample", "state", "params", "final", "about"]
+PER_ROUND = ("proposal", "sample")
 CHUNK_BYTES = 60_000  # fits a batch of zenoh, and shows progress on a slow link
 STALL_SECS = 3.0  # without a chunk, a transfer counts as stuck
 _COMPILE_SECS = 300.0  # for a round of a member that has not timed one yet
@@ -117,7 +118,9 @@ class Request:
         self._header: dict[str, Any] = {}
         self._data: np.ndarray | None = None
         question = {"kind": kind, "round": round, "asker": asker, "terms": terms}
-        self._cancel = network.ask(peer.id, question, self._on_reply, self.done.set)
+        self._cancel = network.ask(
+            peer.id, question, self._on_reply, self.done.set, is_urgent=kind == "sample"
+        )
 
     @property
     def is_complete(self) -> bool:
@@ -190,7 +193,7 @@ class Request:
         size = min(header["size"], _MAX_ABOUT_BYTES) if self._form is None else self._form.size
         if header["size"] != size:
             raise ValueError(f"its length is {header['size']:,} bytes in place of {size:,}")
-        if self.kind == "proposal" and header["round"] != self.round:
+        if self.kind in PER_ROUND and header["round"] != self.round:
             raise ValueError(f"it is of round {header['round']} in place of {self.round}")
         self._header, self._data, self.begun_at = header, _aligned_buffer(size), time.monotonic()
 

@@ -61,7 +61,7 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
         "optimizer.overlap": False,
         "outer.name": outer.name if outer.name in _ALL_TO_ALL else name,
         "outer.local_steps": outer.steps_per_round,
-        "outer.payload_dtype": "int8",
+        "outer.payload_dtype": "int4" if outer.payload_density == 1 else "int8",
         "swarm.wait_for": 2,
         "swarm.password_file": "password.txt",
     }

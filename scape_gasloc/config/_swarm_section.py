@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import gasloc_jax
 from gasloc_jax.swarm._access import parse_address
 from scape_gasloc.config._fields import Settings, record_problem, require
-from scape_gasloc.config._outer_section import FEW_BITS, OuterConfig
+from scape_gasloc.config._outer_section import OuterConfig
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"
 _NUMBERS = ("wait_for", "max_age", "patience", "wait_secs", "round_secs", "join_secs")
@@ -79,9 +79,9 @@ class SwarmConfig(Settings):
             "start from --config gasloc-demo.",
         )
         require(
-            outer.payload_dtype not in FEW_BITS,
+            outer.payload_dtype not in ("int2", "int1"),
             f"outer.payload_dtype {outer.payload_dtype} does not work in a swarm: a member that missed such an update "
-            "would never catch up. Use int8, with an outer.payload_density for still fewer bytes.",
+            "would never catch up. Use int4, with outer.fragments for still fewer bytes per round.",
         )
         for name, value, instead in (
             ("outer.delay", outer.delay, "late proposals overlap the next steps"),
