@@ -3,6 +3,7 @@
     python scripts/bench/chaos.py --faults 10 --out runs/chaos
     python scripts/bench/chaos.py --faults 200 --minutes 60 --out docs/results/chaos
     python scripts/bench/chaos.py --method swarm --faults 200 --minutes 60 --out docs/results/chaos/swarm
+    python scripts/bench/chaos.py --method swarm --faults 50 --arguments=--outer.payload_dtype=int4 --out runs/chaos-int4
 
 A small run in rounds (or of SCAPE, --method scape) trains on several processes of this machine, and is hit by one fault
 after the other: a process is killed, all are killed, one is stopped, one gets SIGTERM, one finds the disk full (by a limit
@@ -86,7 +87,7 @@ class Settings:
     start_secs: float = 300.0
     """Time in which a run must start and reach the step of its fault."""
     arguments: tuple[str, ...] = ()
-    """Further arguments for scripts/pretrain.py."""
+    """Further arguments for scripts/pretrain.py. A swarm's members get them, but its undisturbed runs do not."""
 
 
 def main(settings: Settings) -> dict[str, Any]:
@@ -178,7 +179,7 @@ def in_a_swarm(settings: Settings) -> dict[str, Any]:
     work.mkdir(parents=True)
     prepare_stdlib()
     result = provenance("bench/chaos") | _swarm_chaos.disturbed(
-        work, settings.faults, kinds, minutes, settings.seed, environment
+        work, settings.faults, kinds, minutes, settings.seed, environment, settings.arguments
     )
     steps = sum(row["steps"] for row in result["rounds"] if row["host"] != _swarm_chaos.BROKEN)
     seeds = range(settings.seed, settings.seed + 3)

@@ -8,6 +8,10 @@
     relay          ada and bob meet at `scape-gasloc swarm --relay` on a third machine
     shared link    three join ada, whose upload takes two thirds of a round for one proposal
     fixed pace     the same with `--swarm.adapt False`
+    int4 split     split, with `--outer.payload_dtype int4`
+    int4 relay     relay, likewise
+    int4 traffic   bob joins ada, no packet is lost, and their routers count what ten synchronous rounds upload
+    int8 traffic   the same in int8
 
 The homes are network namespaces of this machine, which need iproute2 and nftables. homes.json has a row for each member, and
 the folder work has their runs and what they printed.
@@ -15,6 +19,7 @@ the folder work has their runs and what they printed.
 
 import contextlib
 import dataclasses
+import functools
 import os
 import pathlib
 import secrets
@@ -25,7 +30,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from scape_gasloc import _json
+from scape_gasloc import _json, models
+from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands import _cli
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.data.corpus import prepare_stdlib
@@ -44,8 +50,10 @@ _LONGEST_SECS = 900.0
 class Friends:
     """The processes of one case, which are killed at the end of `stack`."""
 
-    def __init__(self, work: pathlib.Path, stack: contextlib.ExitStack, names: tuple[str, ...]):
-        self.homes = stack.enter_context(Homes(names, names[:1], ROUND_TRIP_SECS, LOSS))
+    def __init__(
+        self, work: pathlib.Path, stack: contextlib.ExitStack, names: tuple[str, ...], loss: float = LOSS
+    ):
+        self.homes = stack.enter_context(Homes(names, names[:1], ROUND_TRIP_SECS, loss))
         self.join = f"--swarm.join={self.homes.address(names[0])}:{PORT}"
         self._work, self._stack = work, stack
         self._environment = os.environ | {
@@ -54,6 +62,7 @@ class Friends:
             "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         }
         self._members: dict[str, subprocess.Popen] = {}
+        self._traffic: dict[str, Row] = {}
 
     def start(self, name: str, *words: str) -> subprocess.Popen:
         with (self._work / f"{name}.txt").open("w") as output:
@@ -93,10 +102,23 @@ class Friends:
                 )
             time.sleep(0.2)
 
+    def _measure_traffic(self, first: int, last: int) -> None:
+        """Adds to each member's row what it uploads between the ends of two synchronous rounds."""
+
+        def counters_after(rounds: int) -> dict[str, int]:
+            self.wait_until(lambda: min(map(self.step_of, self._members)) >= rounds * LOCAL_STEPS)
+            return {name: self.homes.uploaded_bytes(name) for name in self._members}
+
+        before, after = counters_after(first), counters_after(last)
+        for name in self._members:
+            parameters = models.num_params(runs.load_config(self._work / name).model.build())
+            bits = 8 * (after[name] - before[name]) / (last - first) / parameters
+            self._traffic[name] = {"parameters": parameters, "bits per parameter and round": round(bits, 3)}
+
     def rows(self) -> list[Row]:
         """Waits for the end."""
         self.wait_until(lambda: all(process.poll() == 0 for process in self._members.values()))
-        return [self._row(name) for name in self._members]
+        return [self._row(name) | self._traffic.get(name, {}) for name in self._members]
 
     def _row(self, name: str) -> Row:
         first, *lines = [x for x in metrics.read(self._work / name) if "local_steps" in x]
@@ -114,9 +136,9 @@ class Friends:
         }
 
 
-def split(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
+def split(work: pathlib.Path, stack: contextlib.ExitStack, *more: str) -> Friends:
     friends = Friends(work, stack, ("ada", "bob", "cyd"))
-    friends.train({"ada": [LISTEN], "bob": [friends.join], "cyd": [friends.join]}, 40, 2.0)
+    friends.train({"ada": [LISTEN], "bob": [friends.join], "cyd": [friends.join]}, 40, 2.0, *more)
     friends.wait_until(lambda: friends.step_of("cyd") >= 5 * LOCAL_STEPS)
     friends.homes.cut_off = {"cyd"}
     friends.wait_until(lambda: "cyd is gone" in friends.told("ada") and "ada is gone" in friends.told("cyd"))
@@ -131,10 +153,10 @@ def closed_ports(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
     return friends
 
 
-def relay(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
+def relay(work: pathlib.Path, stack: contextlib.ExitStack, *more: str) -> Friends:
     friends = Friends(work, stack, ("server", "ada", "bob"))
     friends.start("server", "swarm", f"0.0.0.0:{PORT}", "--relay")
-    friends.train({"ada": [friends.join], "bob": [friends.join]}, 10, 2.0)
+    friends.train({"ada": [friends.join], "bob": [friends.join]}, 10, 2.0, *more)
     return friends
 
 
@@ -150,8 +172,24 @@ def fixed_pace(work: pathlib.Path, stack: contextlib.ExitStack) -> Friends:
     return shared_link(work, stack, "--swarm.adapt=False")
 
 
-CASES = {
+def _traffic(work: pathlib.Path, stack: contextlib.ExitStack, dtype: str) -> Friends:
+    friends = Friends(work, stack, ("ada", "bob"), loss=0.0)
+    flags = "--model.width=256 --model.ff_width=704 --data.global_batch=1 --swarm.wait_secs=60 --swarm.adapt=False"
+    friends.train(
+        {"ada": [LISTEN], "bob": [friends.join]}, 14, 2.0, *flags.split(), f"--outer.payload_dtype={dtype}"
+    )
+    friends._measure_traffic(3, 13)
+    return friends
+
+
+CASES: dict[str, Callable[..., Friends]] = {
     case.__name__.replace("_", " "): case for case in (split, closed_ports, relay, shared_link, fixed_pace)
+}
+CASES |= {
+    "int4 split": lambda work, stack: split(work, stack, "--outer.payload_dtype=int4"),
+    "int4 relay": lambda work, stack: relay(work, stack, "--outer.payload_dtype=int4"),
+    "int4 traffic": functools.partial(_traffic, dtype="int4"),
+    "int8 traffic": functools.partial(_traffic, dtype="int8"),
 }
 
 

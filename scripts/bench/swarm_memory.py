@@ -24,7 +24,12 @@ from scripts.bench._lib.study import Row, markdown
 from scripts.bench._swarm.chaos import arguments
 
 LARGE = ("--model.width=512", "--model.n_layers=12", "--model.ff_width=1408")
-CASES = {"alone": (1, ()), "swarm": (2, ()), "swarm, int8": (2, ("--outer.payload_dtype=int8",))}
+CASES = {
+    "alone": (1, ()),
+    "swarm": (2, ()),
+    "swarm, int8": (2, ("--outer.payload_dtype=int8",)),
+    "swarm, int4": (2, ("--outer.payload_dtype=int4",)),
+}
 
 
 @dataclasses.dataclass(frozen=True)

@@ -42,6 +42,7 @@ def test_friends_who_listen_behind_closed_ports_meet_through_the_third(tmp_path)
     assert all(own[-2]["swarm_size"] == 3 for own in lines.values())
 
 
-def test_two_homes_without_an_open_port_meet_at_a_relay(tmp_path):
-    told, _ = ran("relay", tmp_path)
+@pytest.mark.parametrize("case", ["relay", "int4 relay"])
+def test_two_homes_without_an_open_port_meet_at_a_relay(tmp_path, case):
+    told, _ = ran(case, tmp_path)
     assert "bob is in the swarm" in told["ada"] and "ada is in the swarm" in told["bob"]

@@ -102,11 +102,20 @@ class Chaos:
       rounds: of all members: host, seconds at its end, local steps, and for undisturbed ones "secs" and "exchange_secs".
     """
 
-    def __init__(self, hosts: Workers, work: pathlib.Path, rounds: int, seed: int, console: Console):
+    def __init__(
+        self,
+        hosts: Workers,
+        work: pathlib.Path,
+        rounds: int,
+        seed: int,
+        console: Console,
+        flags: tuple[str, ...] = (),
+    ):
         self._workers, self._work, self._steps, self._seed = hosts, work, rounds * LOCAL_STEPS, seed
         self._hosts = [Host(n, work / f"member-{n}") for n in range(BROKEN + 1)]
         self._rng, self._console, self._began = random.Random(seed), console, time.monotonic()
         self._later: list[tuple[float, Callable[[], Any]]] = []
+        self._flags = flags  # of all members
         self._step = 0  # of the swarm
         self.faults: list[Row] = []
         self.rounds: list[Row] = []
@@ -254,7 +263,7 @@ class Chaos:
         own += [f"--checkpoint.every={5 * LOCAL_STEPS}"]
         at = [f"{address(number)}:7447" for number in range(BROKEN + 1)]
         network = ["--swarm.listen", at[host.number], "--swarm.join", *at[:MEMBERS]]
-        self._run(host, [*arguments(self._steps, self._seed), *own, *more, *network])
+        self._run(host, [*arguments(self._steps, self._seed), *own, *self._flags, *more, *network])
         host.last = (0.0, 0)
 
     def _run(self, host: Host, words: list[str]) -> None:
@@ -282,13 +291,14 @@ def disturbed(
     minutes: float,
     seed: int,
     environment: dict[str, str],
+    flags: tuple[str, ...] = (),
 ) -> Row:
     """Runs the swarm; returns what `Chaos` has recorded, and its last losses."""
     cluster = shaped(BROKEN + 1, bandwidth=MBIT * 1e6)
     environment = environment | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
     command = [sys.executable, "-m", "scripts.bench._swarm.host"]
     with Workers(cluster, command, environment=environment) as hosts:
-        chaos = Chaos(hosts, work.absolute(), round(60 * minutes / ROUND_SECS), seed, Console())
+        chaos = Chaos(hosts, work.absolute(), round(60 * minutes / ROUND_SECS), seed, Console(), flags)
         losses = chaos.run(faults, kinds)
     counts = {"proposals": chaos.proposals, "bad_checkpoints": chaos.bad_checkpoints}
     return {"faults": chaos.faults, "rounds": chaos.rounds, "losses": losses, **counts}

@@ -92,6 +92,11 @@ class Homes:
         """The words before a command that runs in a home."""
         return ["ip", "netns", "exec", name]
 
+    def uploaded_bytes(self, name: str) -> int:
+        """Reads the counter of the router's outer interface, which includes IP headers and retransmissions."""
+        counter = "/sys/class/net/wan/statistics/tx_bytes"
+        return int(subprocess.check_output([*self.at(f"{name}-router"), "cat", counter]))
+
     def limit_upload(self, name: str, bits_per_sec: float) -> None:
         _run(
             f"tc -n {name}-router qdisc replace dev wan root tbf rate {bits_per_sec:.0f} burst 16kb latency 200ms"
