@@ -74,11 +74,12 @@ help:
 DEMO_FOLDER := runs/comparison-$(shell date +%Y%m%d-%H%M%S)
 DEMO_RUN = --run.steps 300 --eval.every 50 --log.every 50 --run.folder $(DEMO_FOLDER)
 DEMO_ADAMW = --config demo --mesh.data 4 --optimizer.name adamw --schedule.learning_rate 0.003 --schedule.warmup_fraction 0.2
+DEMO_GASLOC = --mesh.worker 4 --outer.payload_dtype int4 --outer.local_steps 2 --outer.evaluate_workers False
 demo: $(VENV)/.installed-test
 	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) $(DEMO_RUN)/dense
 	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) --optimizer.bits 2 $(DEMO_RUN)/compress
 	$(VENV)/bin/scape-gasloc train --config scape-demo --mesh.data 4 $(DEMO_RUN)/scape
-	$(VENV)/bin/scape-gasloc train --config gasloc-demo --mesh.worker 4 --outer.evaluate_workers False $(DEMO_RUN)/gasloc
+	$(VENV)/bin/scape-gasloc train --config gasloc-demo $(DEMO_GASLOC) $(DEMO_RUN)/gasloc
 	@echo "SCAPE and GASLoC also whiten their gradients here, so only compress has the optimizer of the dense run."
 	@echo "The workers share one machine, so the times show only computation. SCAPE needs longer runs to catch up."
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png

@@ -1,6 +1,6 @@
 """Warns if int8 or bfloat16 messages are too coarse for the updates, as they often are in fine-tuning.
 
-Their quantization step is proportional to the weights. Its noise alone moves a parameter by less than a step per exchange,
+Their quantization step is proportional to the weights. Its noise alone moves a parameter by up to a step per exchange,
 so a worker's movement tells whether the updates exceed it. That needs no communication, and no change of a round's program.
 """
 
@@ -15,6 +15,10 @@ import numpy as np
 from gasloc_jax._gossip.spice import Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
+
+_LEAST_STEPS = (
+    1.5  # of movement; the noise reaches 0.5 without outer momentum, and 1.2 with a momentum of 0.9
+)
 
 
 class PayloadCheck:
@@ -50,13 +54,14 @@ class PayloadCheck:
             return
         moved = self._median_movement(self._before, blocks, [x.size for x in leaves])
         self._before, self._wait = None, self.warmup_rounds - int(round)
-        self._is_done = moved >= 1 or self._wait <= 0
-        if self._is_done and moved < 1:
+        self._is_done = moved >= _LEAST_STEPS or self._wait <= 0
+        if self._is_done and moved < _LEAST_STEPS:
             without = ", without a payload_density" if self._is_sparse else ""
             warnings.warn(
-                f"the quantization step of payload_dtype {self._codec.dtype} exceeds the updates: in round {int(round)} the "
-                f"parameters moved by {moved:.2g} of it, noise included. Unless the learning rate is this low only briefly, "
-                f"that noise harms each worker's model. Use int4{without}, whose step follows the workers' distance.",
+                f"the quantization step of payload_dtype {self._codec.dtype} is too coarse for the updates: in round "
+                f"{int(round)} the parameters moved by {moved:.2g} steps, including quantization noise. Unless the learning "
+                f"rate is this low only briefly, that noise harms each worker's model. Use int4{without}, whose step "
+                "follows the workers' distance.",
                 stacklevel=3,
             )
 

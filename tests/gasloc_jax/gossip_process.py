@@ -47,10 +47,24 @@ def run(name: str, num_workers: int) -> tuple[gj.Round, gj.RoundState]:
     return round, state
 
 
+def mixed_in_int4(num_workers: int) -> jax.Array:
+    """Five exchanges on rings, of a leaf that is large enough to be quantized."""
+    mixer = gj.gasloc(None, gj.random_ring(), "worker", payload_dtype="int4").mixer
+
+    def on_worker():
+        x = jax.random.normal(jax.random.key(jax.lax.axis_index("worker")), (1, 20_000))
+        return jax.lax.fori_loop(0, ROUNDS, lambda t, x: mixer.mix(x, None, t)[0], x)
+
+    mesh = gj.make_mesh(num_workers, devices=jax.devices()[:num_workers])
+    return jax.jit(
+        jax.shard_map(on_worker, mesh=mesh, in_specs=(), out_specs=jax.P("worker"), check_vma=False)
+    )()
+
+
 def main(port: str, num_processes: int, index: int, folder: str) -> None:
     jax.distributed.initialize(f"127.0.0.1:{port}", num_processes, index)
     assert jax.device_count() == num_processes
-    found = {}
+    found = {"int4": np.asarray(mixed_in_int4(num_processes).addressable_data(0))}
     for name in CASES_OF[num_processes]:
         round, state = run(name, num_processes)
         for path, x in state.params.items():

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.gasloc_jax.gossip_process import CASES_OF, run
+from tests.gasloc_jax.gossip_process import CASES_OF, mixed_in_int4, run
 from tests.helpers import TOLERANCES
 from tests.quick_compile import ENVIRONMENT, quick_compile  # noqa: F401
 
@@ -45,6 +45,7 @@ def test_processes_equal_virtual_devices(num_processes, tmp_path):
     """Every process draws the same graphs without a word; otherwise they would wait for each other until the limit."""
     processes = start(num_processes, tmp_path)
     expected = {name: run(name, num_processes) for name in CASES_OF[num_processes]}  # while the processes run
+    in_int4 = np.asarray(mixed_in_int4(num_processes))
     try:
         outputs = [process.communicate(timeout=120)[0] for process in processes]
     finally:
@@ -54,6 +55,7 @@ def test_processes_equal_virtual_devices(num_processes, tmp_path):
     rtol, atol = TOLERANCES["params"]
     for index in range(num_processes):
         found = np.load(tmp_path / f"{index}.npz")
+        np.testing.assert_allclose(found["int4"][0], in_int4[index], atol=0.01)
         for name, (round, state) in expected.items():
             # int8 may round a tie the other way; everything else differs by the order of sums.
             kind = {"rtol": rtol, "atol": 0.02 if "int8" in name else atol}

@@ -35,6 +35,11 @@ RUNS = {
     "sharded SCAPE": (2, "--optimizer.sharded True", set()),
     "SCAPE with offload": (2, "--optimizer.offload on --optimizer.implementation triton", SCAPE),
     "GASLoC with delay": (4, f"{GASLOC} --mesh.worker 4 --outer.delay 1", set()),
+    "GASLoC in int4": (
+        4,
+        f"{GASLOC.replace('int8', 'int4')} --mesh.worker 2 --mesh.fsdp 2 --outer.measure False",
+        set(),
+    ),
     "GASLoC with offload": (
         2,
         f"{GASLOC} --mesh.worker 2 --optimizer.offload on --outer.measure False",

@@ -110,11 +110,11 @@ CONTESTANTS[OVERLAP] = Contestant(
     "`compress` with overlap", f"{CONTESTANTS[COMPRESS].form} --optimizer.overlap True"
 )
 CONTESTANTS[DOUBLED] = Contestant("`compress` with twice the batch", CONTESTANTS[COMPRESS].form, ("rate",))
-# It starts from the best settings in int8.
+# It takes the best settings in int8, untuned.
 CONTESTANTS["GASLoC, int4"] = Contestant(
     "GASLoC in `int4`",
     CONTESTANTS["GASLoC"].form.replace("int8", "int4"),
-    ("outer_momentum",),
+    (),
     {**CONTESTANTS["GASLoC"].start, "outer_momentum": 0.8, "embedding_factor": 16.0, "b1": 0.5},
     ({"local_steps": 10}, {"local_steps": 15}),
 )

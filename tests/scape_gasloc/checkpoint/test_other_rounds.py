@@ -82,6 +82,8 @@ def test_adapted_workers_that_all_lag_follow_and_log_the_runs_step(runs):
         ({}, {DTYPE: "int8"}, False),
         ({DTYPE: "int8"}, {DTYPE: "float32"}, False),
         ({DTYPE: "int8"}, {DENSITY: 0.1, "mesh.worker": 4}, False),
+        ({DTYPE: "int8"}, {DTYPE: "int4", "mesh.worker": 4}, False),
+        ({DTYPE: "int4"}, {DTYPE: "int8"}, False),
         ({DENSITY: 0.2}, {DENSITY: 0.1}, True),
         ({**ISLANDS, "outer.name": "diloco", "outer.fragments": 2, DTYPE: "int8"}, {DTYPE: "bfloat16"}, True),
     ],

@@ -57,6 +57,7 @@ CASES = {
     ),
     "distributed_lion": ({**SCAPE, "optimizer.name": "distributed_lion"}, 3, ["momentum", "count"]),
     "muon": ({**SCAPE, "optimizer.name": "muon"}, 2, ["mu", "nu"]),
+    "int4": ({**ROUNDS, "outer.payload_dtype": "int4"}, 4, ["trace"]),
     "muon in rounds": ({**ROUNDS, "optimizer.name": "muon"}, 4, ["mu", "trace"]),
     "whitened": ({**SCAPE, "optimizer.whiten": True}, 5, ["factor", "root", "columns"]),
     "whitened, sharded": (

@@ -181,6 +181,7 @@ def test_plan_prefers_overlap_only_where_it_shortens_the_time_to_the_loss(flags,
     [
         ("diloco", 0),
         ("diloco --outer.payload_dtype int4", 0.5),
+        ("gasloc --outer.topology ring --outer.payload_dtype int4", 1.0),
         ("gasloc --outer.topology ring", 0.5),
         ("gasloc", 1),
     ],
