@@ -220,6 +220,19 @@ def last_losses(*folders):
 
 
 @long
+def test_a_member_of_two_processes_exchanges_in_int4(corpus, tmp_path):
+    waits = {"swarm__wait_for": 2, "swarm__wait_secs": 300, "swarm__adapt": False}
+    arguments = options(member(corpus, run__folder="run", outer__payload_dtype="int4", **waits))
+    folders = tmp_path / "ada", tmp_path / "bob"
+    with group(folders[0], arguments) as ada, group(folders[1], [*arguments, "--mesh.worker=2"], 2) as bob:
+        assert ada.codes(300.0) + bob.codes(60.0) == [0, 0, 0], ada.told(0) + bob.told(0)
+    of_ada, of_bob = last_losses(*folders)
+    assert of_ada == pytest.approx(of_bob, rel=1e-4)
+    for folder in folders:
+        assert [x["proposals_on_time"] for x in metrics.read(folder / "run") if "loss" in x][-1] == 5
+
+
+@long
 def test_two_runs_that_wait_for_each_other_end_with_one_model(corpus, tmp_path):
     waits = {"swarm__wait_for": 2, "swarm__wait_secs": 300, "swarm__adapt": False}
     arguments = options(member(corpus, run__folder="run", **waits))
