@@ -104,7 +104,7 @@ def main(arguments: list[str] | None = None) -> int:
             call_off(flags, str(error), start_secs)
             return 2
         request, processes = _join(request, resumed, given, flags, start_secs)
-        now = asked = _resolver.resolve(request)
+        now = _resolver.resolve(request)
         lay_out = None
         if not resumed:
             now = _finetuning.set_up_data(now, processes)
@@ -142,7 +142,8 @@ def main(arguments: list[str] | None = None) -> int:
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
             raise
         _print_error(f"error: {error}")
-        if isinstance(error, UnlikeDevices) and not resumed:
+        if isinstance(error, UnlikeDevices) and request and not resumed:
+            asked = _resolver.resolve(request)
             _print_error(swarm_commands(asked.config, rest, describe(os.environ, flags), asked.picks_batch))
         return EXIT_CODE if isinstance(error, Missing) else 2
     if outcome.exit_code == NOT_WRITTEN:
