@@ -161,7 +161,7 @@ def random_signs(round: Scalar) -> jax.Array:
 @functools.cache
 def sample_positions(entries: int) -> np.ndarray:
     """Returns positions in all blocks of a chunk. Regular ones would see a difference in one column as a single number."""
-    return np.arange(SAMPLE) * BLOCK % entries + seeded_permutation(0, 0, BLOCK)[:SAMPLE]
+    return (np.arange(SAMPLE) * BLOCK % entries + seeded_permutation(0, 0, BLOCK)[:SAMPLE]).astype(np.int32)
 
 
 @functools.cache

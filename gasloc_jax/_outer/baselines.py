@@ -121,8 +121,8 @@ def local_dadam(
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis)
     if mixer.payload.of_drifts_only and outer is None:
         warnings.warn(
-            f"DAdam sends parameters, which {mixer.payload.dtype} cannot hold, so workers mix after their steps instead. "
-            "That rule is gasloc_jax.local_gossip.",
+            f"on the complete graph {mixer.payload.dtype} carries pseudo-gradients rather than DAdam's parameters, so "
+            "workers mix after their steps instead. That rule is gasloc_jax.local_gossip.",
             stacklevel=2,
         )
         return make_gossip_optimizer(optax.sgd(1.0), mixer)

@@ -89,7 +89,8 @@ def gasloc(
     Communicated per worker and round: a message of all P entries to each neighbour in the round's graph, one with
     `random_pairs` and two with rings: 4 P bytes each in float32, 2 P in bfloat16, P b/8 + 4 P / payload_block_size in b
     bits. `complete()` sends 2 (W-1)/W of a message. One worker sends nothing. At a payload_density d below 1 a message has
-    d P values and 1.5 bytes for the position of each, and `complete()` sends one to every other worker.
+    d P values and 1.5 bytes for the position of each, and `complete()` sends one to every other worker. Gossip in int4
+    sends more for small leaves; `bytes_per_round` of the result gives the exact count.
 
     A worker whose pseudo-gradient is not finite proposes theta_t for that round, so that nothing spreads.
 

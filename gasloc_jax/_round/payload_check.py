@@ -5,13 +5,14 @@ so a worker's movement tells whether the updates exceed it. That needs no commun
 """
 
 import functools
-import warnings
+import sys
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common._compat import warn
 from gasloc_jax._gossip.spice import Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
@@ -22,25 +23,34 @@ _LEAST_STEPS = (
 
 
 class PayloadCheck:
-    """Measures the movement in the first rounds, and if it is too small, once more after the warm-up.
+    """Measures the movement once, over one exchange of each fragment.
 
     Attributes:
-      warmup_rounds: the rounds in which small updates are no reason to warn.
+      rounds: those in which it may do so, because the learning rate is neither warming up nor nearly decayed.
     """
 
     def __init__(self, worker: WorkerRound, num_workers: int, in_swarm: bool = False):
-        self.warmup_rounds, self._fragments, self._is_done = 16, worker.fragments.count, True
+        self.rounds, self._fragments, self._is_done = range(16, sys.maxsize), worker.fragments.count, True
         self._before: list[np.ndarray] | None = None
         self._wait = 0
-        if isinstance(worker.outer, OuterOptimizer):
-            mixer, payload = worker.outer.mixer, worker.outer.mixer.payload
-            self._is_sparse = isinstance(payload, Sparse)
-            self._codec = payload.values if isinstance(payload, Sparse) else payload
-            averages = num_workers == 1 or (mixer.averages and mixer.topology.name == "complete")
-            self._is_done = self._codec.dtype not in (jnp.int8, jnp.bfloat16) or (averages and not in_swarm)
+        if not isinstance(worker.outer, OuterOptimizer):
+            return
+        mixer, payload = worker.outer.mixer, worker.outer.mixer.payload
+        self._codec, self._remedy = payload, "int4, whose step follows the workers' distance"
+        is_complete = mixer.topology.name == "complete"
+        if isinstance(payload, Sparse):
+            self._codec, self._remedy = payload.values, "int4 without a payload_density"
+        elif is_complete and not mixer.averages:  # where int4 turns DAdam into another rule
+            self._remedy = "float32, or int4 on a sparse graph"
+        sends_parameters = in_swarm or (num_workers > 1 and not (is_complete and mixer.averages))
+        self._is_done = not (sends_parameters and self._codec.dtype in (jnp.int8, jnp.bfloat16))
+
+    def restart(self) -> None:
+        """Discards a measurement under way, because the parameters are being replaced."""
+        self._before, self._wait = None, 2
 
     def after_exchange(self, state: RoundState) -> None:
-        """Reads a block of each leaf if it is due, which waits for the devices at most four times in a run."""
+        """Reads a block of each leaf if it is due, which waits for the devices three times in a run."""
         self._wait -= 1
         if self._is_done or self._wait > 0 or isinstance(state.round, jax.core.Tracer):
             return
@@ -48,22 +58,21 @@ class PayloadCheck:
         entries = self._codec.granularity if self._codec.dtype == jnp.int8 else 256
         with jax.set_mesh(None):
             local = jax.tree.map(lambda x: x.addressable_data(0), (leaves, state.round))
-            blocks, (round,) = jax.device_get(_middle_blocks(local, entries))
-        if self._before is None:
-            self._before, self._wait = blocks, self._fragments
-            return
-        moved = self._median_movement(self._before, blocks, [x.size for x in leaves])
-        self._before, self._wait = None, self.warmup_rounds - int(round)
-        self._is_done = moved >= _LEAST_STEPS or self._wait <= 0
-        if self._is_done and moved < _LEAST_STEPS:
-            without = ", without a payload_density" if self._is_sparse else ""
-            warnings.warn(
-                f"the quantization step of payload_dtype {self._codec.dtype} is too coarse for the updates: in round "
-                f"{int(round)} the parameters moved by {moved:.2g} steps, including quantization noise. Unless the learning "
-                f"rate is this low only briefly, that noise harms each worker's model. Use int4{without}, whose step "
-                "follows the workers' distance.",
-                stacklevel=3,
-            )
+            blocks, (count,) = jax.device_get(_middle_blocks(local, entries))
+        if (round := int(count)) < self.rounds.start:
+            self._before, self._wait = None, self.rounds.start - round
+        elif self._before is None:
+            self._before, self._wait, self._is_done = blocks, self._fragments, round not in self.rounds
+        else:
+            self._is_done = True
+            if (
+                moved := self._median_movement(self._before, blocks, [x.size for x in leaves])
+            ) < _LEAST_STEPS:
+                warn(
+                    f"the quantization step of payload_dtype {self._codec.dtype} is too coarse for the updates: in round "
+                    f"{round} the parameters moved by {moved:.2g} steps, including quantization noise. Unless the learning "
+                    f"rate is this low only briefly, that noise harms each worker's model. Use {self._remedy}."
+                )
 
     def _median_movement(self, before: list[np.ndarray], after: list[np.ndarray], sizes: list[int]) -> float:
         """Returns the RMS movement in quantization steps of the median parameter, or NaN if none has moved."""

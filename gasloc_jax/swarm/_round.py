@@ -26,6 +26,7 @@ from _scape_common.typing import Batch, Params
 from gasloc_jax._gossip.graphs import Graph
 from gasloc_jax._outer.base import OuterOptimizer, stability_of
 from gasloc_jax._round.inputs import check_batches, resolve_local_steps
+from gasloc_jax._round.payload_check import PayloadCheck
 from gasloc_jax._round.round import Round
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax.swarm._arrivals import Arrival
@@ -64,6 +65,7 @@ class SwarmRound(Round):
         self._outer: OuterOptimizer = worker.outer
         self._pool = functools.cache(self._outer.pool)
         self._stability = stability_of(self._outer)
+        self._payload_check = PayloadCheck(worker, self.num_workers, in_swarm=True)
         self.steps_allowed, self._has_met, self._frozen = 0, False, ""
         self._codec: Any = None
         self._joined: Member | None = None
@@ -139,6 +141,7 @@ class SwarmRound(Round):
         if (jump := self._leader.broadcast_result(fetch)) is None:
             return state
         self.swarm.round, has_model = jump
+        self._payload_check.restart()
         state = state._replace(round=self._leader.set_on_workers(state.round, np.int32(self.swarm.round)))
         if not has_model:
             return state

@@ -65,7 +65,7 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
             yield key, f"with outer.name {outer.name}, which has no outer step"
     if outer.payload_dtype not in FEW_BITS:
         yield "outer.random_signs", f"with outer.payload_dtype {outer.payload_dtype}, which is not rotated"
-    if outer._is_modulo:
+    if outer._is_modulo or (outer.payload_dtype == "int4" and config.swarm.is_on and config.mesh.worker == 1):
         yield "outer.random_signs", "in gossip, whose rotation is always randomized"
     if not outer.adapt:
         yield "outer.fewest_steps", "without outer.adapt"

@@ -93,8 +93,10 @@ def estimate_memory(
         of_one = dataclasses.replace(of_one, overlap_bytes=_OVERLAP_BYTES * sharing * parameters)
     gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
     # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
-    # pull. Narrow messages are smaller, but come with the mean that they are made from.
-    swarm = 12 * models.num_params(model) if config.swarm.is_on else 0
+    # pull. Narrow messages are smaller, but come with the mean that they are made from. In int4, a peer that is one
+    # round late costs a fourth.
+    copies = 3 + (config.outer.payload_dtype == "int4") if config.swarm.is_on else 0
+    swarm = 4 * copies * models.num_params(model)
     return dataclasses.replace(of_one, swarm_bytes=swarm, other_bytes=on_gpu * int(gaps + _WORKSPACE_BYTES))
 
 

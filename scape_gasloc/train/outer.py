@@ -39,8 +39,9 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc
         replica=replica_of(config, mesh),
         offload=config.optimizer.offload_wanted,
     )
-    warmup_steps = config.schedule.warmup_fraction * config.run.steps
-    run_round._payload_check.warmup_rounds = math.ceil(warmup_steps / o.steps_per_round)
+    rounds = config.run.steps // o.steps_per_round
+    warmup = math.ceil(config.schedule.warmup_fraction * rounds)
+    run_round._payload_check.rounds = range(warmup, (warmup + rounds) // 2)
     return run_round
 
 

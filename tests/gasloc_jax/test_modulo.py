@@ -173,3 +173,10 @@ def test_the_stability_check_includes_the_quantization_noise():
         params = params + np.asarray(updates)
     exact, noisy = (x.growth([[1]], [[-1.975]]) for x in (gj.random_pairs().build(4), outer.pool(4)))
     assert exact < 1 < noisy == pytest.approx((params.var(0).sum() / first) ** (1 / 60), abs=0.02)
+
+
+@pytest.mark.long
+def test_x64_gives_the_same_mix_in_the_same_process():
+    expected = in_a_pair(tree := workers_apart(2))
+    with jax.enable_x64():
+        assert_bit_equal(in_a_pair(tree), expected)

@@ -98,7 +98,7 @@ def test_coarse_payloads_warn_once_and_name_int4(way, dtype):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    "options", [{"graph": gj.complete}, {"rate": optax.piecewise_constant_schedule(RATE, {50: 2000})}]
+    "options", [{"graph": gj.complete}, {"rate": optax.piecewise_constant_schedule(RATE, {60: 2000})}]
 )
 def test_no_warning_for_pseudo_gradients_or_a_warm_up(options, recwarn):
     in_rounds("int8", **options)

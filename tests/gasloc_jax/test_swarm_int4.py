@@ -252,3 +252,11 @@ def test_a_peer_that_is_killed_between_the_two_messages_harms_nobody(start, addr
     assert_close(a.params, before, "params")
     a.sees(), a.train()
     until(lambda: not a.swarm._presence.server._open and not a.round._offers)
+
+
+@long
+def test_a_member_of_one_worker_is_told_that_int8_drowns_its_updates(member):
+    step = gj.make_local_step(members.loss_fn, optax.sgd(1e-5))
+    alone = member(gj.diloco(payload_dtype="int8"), None, step).start()
+    with pytest.warns(UserWarning, match="Use int4"):
+        alone.train(17)

@@ -73,7 +73,7 @@ class Timings:
 
     def wanted(self, field: Field, turns: int) -> Iterator[Wanted]:
         """What is lacking. Each timing must be added before the next is asked for, since it may change the order."""
-        for link in (EVEN, UNEVEN):
+        for link in (UNEVEN, EVEN):
             runs = [x.shortest for name in self.fastest(field, link) for x in field[name]]
             yield from (Wanted(run, link) for run in runs if not self.clocks(run, link))
             while more := self.next_turn(field, link, turns):
