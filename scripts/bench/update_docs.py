@@ -184,6 +184,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "whitening_limits": _of("whitening/tables.json", "limits"),
     # `low4` exists only in the bench.
     "rounds": lambda: (row for row in read("whitening/tables.json")["rounds"] if "low4" not in row["rounds"]),
+    "gossip_payload": _of("whitening/tables.json", "payload"),
     "outer_step": _of("whitening/tables.json", "outer_step"),
     "finetune": _of("finetune/tables.json", "methods"),
     "whitening_cost": _of("whitening/cost.json", "cost"),

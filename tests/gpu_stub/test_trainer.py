@@ -37,7 +37,9 @@ RUNS = {
     "GASLoC with delay": (4, f"{GASLOC} --mesh.worker 4 --outer.delay 1", set()),
     "GASLoC in int4": (
         4,
-        f"{GASLOC.replace('int8', 'int4')} --mesh.worker 2 --mesh.fsdp 2 --outer.measure False",
+        # One local step, because `traffic` counts FSDP's collectives once in a loop of unknown length.
+        "--outer.name gasloc --outer.local_steps 1 --outer.payload_dtype int4 --outer.measure False "
+        "--optimizer.name adamw --mesh.data 1 --mesh.worker 2 --mesh.fsdp 2",
         set(),
     ),
     "GASLoC with offload": (
