@@ -1,6 +1,6 @@
 """Warns if int8 or bfloat16 messages are too coarse for the updates, as they often are in fine-tuning.
 
-Their quantization step is proportional to the weights. Its noise alone moves a parameter by up to a step per exchange,
+Their quantization step is proportional to the weights. Its noise alone moves a parameter by about a step per exchange,
 so a worker's movement tells whether the updates exceed it. That needs no communication, and no change of a round's program.
 """
 
@@ -17,9 +17,8 @@ from gasloc_jax._gossip.spice import Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import RoundState, WorkerRound
 
-_LEAST_STEPS = (
-    1.5  # of movement; the noise reaches 0.5 without outer momentum, and 1.2 with a momentum of 0.9
-)
+# Noise alone moves the parameters by 0.5 steps without outer momentum, and by up to 1.2 with a momentum of 0.9.
+_LEAST_STEPS = 1.5
 
 
 class PayloadCheck:
@@ -65,9 +64,8 @@ class PayloadCheck:
             self._before, self._wait, self._is_done = blocks, self._fragments, round not in self.rounds
         else:
             self._is_done = True
-            if (
-                moved := self._median_movement(self._before, blocks, [x.size for x in leaves])
-            ) < _LEAST_STEPS:
+            moved = self._median_movement(self._before, blocks, [x.size for x in leaves])
+            if moved < _LEAST_STEPS:
                 warn(
                     f"the quantization step of payload_dtype {self._codec.dtype} is too coarse for the updates: in round "
                     f"{round} the parameters moved by {moved:.2g} steps, including quantization noise. Unless the learning "

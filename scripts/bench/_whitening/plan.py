@@ -148,6 +148,6 @@ IN_INT4 = f"{budget.INT4} for 1/{budget.BUDGETS[0]}"
 _pairs = budget.Choice(25, ("random_pairs", "int8"), weight_decay=0.00625, outer_rate=0.7).run()
 GOSSIP_CASES = {
     "8 workers": (_pairs, (0, 1, 2)),
-    "32 workers of 64 tokens": (replace(_pairs, workers=32), (0,)),
+    "32 workers of 64 tokens": (replace(_pairs, workers=32), (0, 1, 2)),
     "8 workers with unlike text, unwhitened": (replace(_pairs, unlike=True, whiten=False), (0,)),
 }
