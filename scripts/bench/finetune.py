@@ -29,8 +29,11 @@ _SCAPE, _ONEBIT = "--mesh.data 4 --optimizer.name scape", "--mesh.data 4 --optim
 _GASLOC = "--mesh.worker 4 --outer.name gasloc"
 _ADAMW, _WHITENED = "--mesh.data 4 --optimizer.name adamw", "--optimizer.whiten True"
 DENSE, UNTUNED = "AdamW", "`compress`"
-_INT4 = "GASLoC in `int4`"
-# Name -> flags, and the lower of two learning rates. The other is three times as high. UNTUNED and _INT4 have only one.
+_INT4 = (
+    f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2 --outer.payload_dtype int4 --outer.local_steps 2 "
+    "--outer.topology exponential --outer.evaluate_workers False"
+)
+# Name -> flags, and the lower of two learning rates. The other is three times as high. UNTUNED and int4 have only one.
 METHODS = {
     DENSE: (f"{_ADAMW} --optimizer.bits 0", 3e-4),
     UNTUNED: (f"{_ADAMW} --optimizer.bits 2", 3e-4),
@@ -39,11 +42,8 @@ METHODS = {
     "SCAPE, density 0.01": (f"{_SCAPE} --optimizer.density 0.01", 3e-4),
     "GASLoC": (f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2", 1e-4),
     "GASLoC, outer momentum 0.9": (f"{_GASLOC} --outer.learning_rate 0.7 --outer.momentum 0.9", 3e-4),
-    _INT4: (
-        f"{_GASLOC} --outer.learning_rate 1 --outer.momentum 0.2 --outer.payload_dtype int4 --outer.local_steps 2 "
-        "--outer.topology exponential --outer.evaluate_workers False",
-        6e-4,
-    ),
+    "GASLoC in `int4`": (_INT4, 6e-4),
+    "whitened GASLoC in `int4`": (f"{_INT4} {_WHITENED}", 6e-4),
     "whitened onebit": (f"{_ONEBIT} {_WHITENED}", 1.5e-4),
     "whitened SCAPE, density 0.1": (f"{_SCAPE} --optimizer.density 0.1 {_WHITENED}", 3e-4),
 }
@@ -160,7 +160,7 @@ def table(settings: Settings) -> Iterator[Row]:
 
 
 def _runs(settings: Settings, name: str) -> list[Run]:
-    factors = (1,) if name in (UNTUNED, _INT4) else (1, 3)
+    factors = (1,) if name == UNTUNED or "int4" in name else (1, 3)
     return [Run(settings.model, name, float(f"{x * METHODS[name][1]:.2g}"), settings.steps) for x in factors]
 
 

@@ -23,9 +23,11 @@ from scape_gasloc import models
 from scape_gasloc.commands import _cli
 from scape_gasloc.config import Config, RunConfig
 from scape_gasloc.train.optimizers import make_optimizer
+from scripts.bench._lib import folder as _folder
 from scripts.bench._lib import loop
 from scripts.bench._lib.small_task import folded, text, validation_loss
 from scripts.bench._lib.study import Row, Study
+from scripts.bench._papers import long_run as _long_run
 from scripts.bench.convergence import METHODS
 from scripts.bench.gossip import Task
 
@@ -110,11 +112,21 @@ class Settings:
     """Folder for runs.jsonl and tables.json."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds of parameters and text; the first one tunes."""
+    text: pathlib.Path | None = None
+    """A prepared text with 1,024 token ids. With it, the trainer's long runs replace the tiny ones."""
+    densities: tuple[float, ...] = (1.0, 0.1, 0.01)
+    """Densities of the long runs to train, where 1 is dense AdamS."""
 
 
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the table."""
-    Study(settings.out / "runs.jsonl", train, settings.seeds).write(TABLES, tuple(TABLES), Run())
+    if settings.text is None:
+        Study(settings.out / "runs.jsonl", train, settings.seeds).write(TABLES, tuple(TABLES), Run())
+        return
+    _folder.bind_to_text(settings.out, settings.text)
+    work = settings.out / "unfinished"
+    study = Study(settings.out / "long.jsonl", functools.partial(_long_run.train, settings.text, work))
+    _folder.fill(study, map(_long_run.LongRun, settings.densities), work)
 
 
 if __name__ == "__main__":

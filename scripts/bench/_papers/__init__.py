@@ -1,0 +1,1 @@
+"""Replications of the SCAPE and GASLoC papers."""

@@ -1,0 +1,98 @@
+"""The SCAPE paper's 100,000 steps: the trainer's `llama500m` with a small model and batch, resumed several times."""
+
+import dataclasses
+import itertools
+import pathlib
+import re
+import subprocess
+import sys
+from typing import Any
+
+import numpy as np
+
+from scripts.bench._lib import english, journal
+
+_PRETRAIN = pathlib.Path(__file__).resolve().parents[2] / "pretrain.py"
+_SEGMENTS = 5
+
+
+@dataclasses.dataclass(frozen=True)
+class LongRun:
+    """SCAPE at a density, or dense AdamS at density 1. The defaults take under three hours on one core."""
+
+    density: float = 1.0
+    steps: int = 100_000
+    size: float = 0.3
+    rows: int = 24
+
+
+def _flags(run: LongRun) -> list[str]:
+    """Returns what differs from `llama500m`, whose optimizer and schedule stay."""
+    model = english.model_of(run.size)
+    shape = ("vocab_size", "n_layers", "width", "n_heads", "ff_width", "dtype")
+    settings = {f"model.{name}": getattr(model, name) for name in shape} | {
+        "model.n_kv_heads": model.n_heads,
+        "model.remat": "none",
+        "data.length": english.LENGTH,
+        "data.global_batch": run.rows,
+        "data.accumulate": 1,
+        "run.steps": run.steps,
+        "eval.every": max(run.steps // 100, 1),
+        "log.every": max(run.steps // 1000, 1),
+    }
+    settings |= {"optimizer.name": "adams"} if run.density == 1 else {"optimizer.density": run.density}
+    return [word for name, value in settings.items() for word in (f"--{name}", str(value))]
+
+
+def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any]:
+    """Returns the final loss, the validation curve, and the step time and memory of each segment between resumes."""
+    folder = work / english.key_of(run)
+    starts = folder.with_suffix(".jsonl")
+    new = ["--config", "llama500m", *_flags(run), "--data.source", str(text), "--run.folder", str(folder)]
+    while not (folder / "summary.json").exists():
+        arguments = ["--resume", str(folder)] if (folder / "config.json").exists() else new
+        _train_segment(arguments, run.steps, starts)
+    metrics = journal.read(folder / "metrics.jsonl")
+    *curve, (_, loss) = [(x["step"], round(x["validation_loss"], 5)) for x in metrics if "validation_loss" in x]
+    edges = sorted({x["step"] for x in journal.read(starts)} | {run.steps + 1})
+    logged = [x for x in metrics if "tokens_per_sec" in x]
+    return {
+        "loss": loss,  # on the whole validation split, of which the curve has a part
+        "curve": curve,
+        "training_loss": float(np.mean([x["loss_mean"] for x in logged if x["step"] > 0.99 * run.steps])),
+        "bytes": metrics[-1]["bytes_sent_total"],
+        "segments": [
+            _resources([x for x in logged if first <= x["step"] < end], run.rows * english.LENGTH)
+            for first, end in itertools.pairwise(edges)
+        ],
+    }
+
+
+def _train_segment(arguments: list[str], steps: int, starts: pathlib.Path) -> None:
+    """Trains up to the next fifth of the run, and then preempts the trainer with SIGTERM, as Slurm does."""
+    length, end, preempted = max(steps // _SEGMENTS, 1), None, False
+    command = [sys.executable, "-u", str(_PRETRAIN), *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as trainer:
+        for line in trainer.stdout or ():
+            print(line, end="", flush=True)
+            if preempted or not (found := re.match(r"step ([\d,]+)/", line)):
+                continue
+            step = int(found[1].replace(",", ""))
+            if end is None:
+                journal.add(starts, {"step": step})
+                end = (step // length + 1) * length
+            if preempted := end <= step < steps:
+                trainer.terminate()
+    if trainer.returncode and not preempted:
+        raise subprocess.CalledProcessError(trainer.returncode, command)
+
+
+def _resources(logged: list[dict[str, Any]], tokens: int) -> dict[str, Any]:
+    # The fastest decile leaves out evaluations, checkpoints and other load on the machine.
+    secs = tokens / np.quantile([x["tokens_per_sec"] for x in logged], 0.9)
+    memory = [round(x["memory_bytes"] / 1e6) for x in logged]
+    return {
+        "steps": [logged[0]["step"], logged[-1]["step"]],
+        "step_ms": round(1e3 * float(secs), 1),
+        "memory_mb": [memory[len(memory) // 10], memory[len(memory) // 2], memory[-1]],
+    }
