@@ -18,7 +18,7 @@ from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import decay_mask
-from scripts.bench._lib import loop
+from scripts.bench._lib import loop, revisions
 from scripts.bench._lib.small_task import BYTES, folded, text, validation_loss
 from scripts.bench.gossip import Task
 
@@ -57,6 +57,10 @@ class Run:
     tied_head: bool = True
     keep_mean: bool = False
     seed: int = 0
+
+    def _methods(self) -> set[str]:
+        outer = "diloco" if self.graph == "complete" else self.method
+        return {"adamw"} | revisions.of_rounds("spice" if self.density < 1 else outer, self.dtype)
 
     def model(self) -> models.LlamaConfig:
         return dataclasses.replace(

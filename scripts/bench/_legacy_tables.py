@@ -70,7 +70,8 @@ def gossip() -> Iterator[Row]:
 
     yield row("AdamW, all-reduce in every step", loss("ddp_adamw:1"), loss("ddp_adamw:1"), "1")
     for method, name in IN_ROUNDS.items():
-        yield row(name, loss(f"{method}:10"), loss(f"{method}:30"), f"{_times_fewer(method):.0f}")
+        if in_rounds(f"{method}:10"):
+            yield row(name, loss(f"{method}:10"), loss(f"{method}:30"), f"{_times_fewer(method):.0f}")
 
 
 def shared_memory() -> Iterator[Row]:

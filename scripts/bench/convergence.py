@@ -35,7 +35,7 @@ from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.preflight import open_data
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import _convergence_report as report
-from scripts.bench._lib import journal, loop
+from scripts.bench._lib import journal, loop, revisions
 
 LENGTH = 128
 AXIS = "data"
@@ -197,9 +197,14 @@ def common_settings(settings: Settings) -> dict[str, Any]:
 
 
 def stored(out: pathlib.Path) -> list[dict[str, Any]]:
-    """The runs in a folder. The releases wrote a file for each."""
+    """The runs in a folder that are up to date. The releases wrote a file for each."""
     of_releases = [_json.loads(path.read_text()) for path in out.glob("runs/*.json")]
-    return of_releases + journal.read(out / "runs.jsonl")
+    runs = of_releases + journal.read(out / "runs.jsonl")
+    return [run for run in runs if revisions.is_reusable(run, _methods(run["method"]), out)]
+
+
+def _methods(method: str) -> set[str]:
+    return {METHODS[method].name} if method in METHODS else set()
 
 
 def all_runs(settings: Settings) -> dict[str, list[dict[str, Any]]]:
@@ -222,7 +227,7 @@ def run_all(settings: Settings, console: Console) -> None:
         console.print(f"{name}: training ...")
         result = train(configuration(settings, method, rate, seed), settings.own_text)
         run = {"method": method, "learning_rate": rate, "seed": seed, "settings": common_settings(settings)}
-        journal.add(settings.out / "runs.jsonl", run | result)
+        journal.add(settings.out / "runs.jsonl", run | result | revisions.stamp(_methods(method)))
         console.print(f"{name}: {result['validation_loss']:.3f} after {result['secs']:.0f} s")
 
 

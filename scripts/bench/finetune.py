@@ -21,6 +21,7 @@ from typing import Any
 
 from scape_gasloc import _json
 from scape_gasloc.commands import _cli
+from scripts.bench._lib import revisions
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import claim
 from scripts.bench._lib.study import Row, Study, finished, rank, write_table
@@ -74,6 +75,9 @@ class Run:
     method: str = ""
     rate: float = 0.0
     steps: int = 0
+
+    def _methods(self) -> set[str]:
+        return revisions.of_flags(METHODS[self.method][0]) if self.method in METHODS else set()
 
 
 def _call(*arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""The tables of the GASLoC and SPICE papers in small, beside the published ones; docs/benchmarks/gossip.md shows them.
+"""The tables of the GASLoC and SPICE papers in small, beside the published ones; docs/reproduce.md shows them.
 
     JAX_PLATFORMS=cpu python scripts/bench/gasloc_paper.py --out docs/results/gasloc_paper
     JAX_PLATFORMS=cpu python scripts/bench/gasloc_paper.py --tables every_step --steps 60 --seeds 0 --out runs/paper
@@ -9,13 +9,17 @@ their ladder is better. Every run is a line of runs.jsonl and is not repeated; t
 """
 
 import dataclasses
+import functools
 import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
 
 from scape_gasloc.commands import _cli
 from scripts.bench._gossip_run import Run, train
-from scripts.bench._lib.study import Row, Study
+from scripts.bench._lib import trainer
+from scripts.bench._lib.folder import bind_to_text
+from scripts.bench._lib.study import Row, Study, write_table
+from scripts.bench._papers import uneven
 
 RATE: Row = {"rate": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)}
 MOMENTUM: Row = {"momentum": (0.0, 0.2, 0.4, 0.6, 0.7, 0.8, 0.9)}
@@ -106,6 +110,19 @@ def pull(study: Study[Run], base: Run) -> Iterator[Row]:
         yield {
             "rates": rates(run),
             "to DiLoCo": f"{study.result(run)['loss'] - study.result(diloco)['loss']:+.3f}",
+        }
+
+
+def _larger_batch(study: Study[Run], base: Run) -> Iterator[Row]:
+    """GASLoC's lead over Local-DAdam with one peer and the first seed. A larger batch has its inner rates tuned again."""
+    pair = [in_rounds(study, base, f"{name}, 1 peer", 8) for name in ("GASLoC", "Local-DAdam")]
+    for factor in (1, 8):
+        pair = [study.tuned(replace(run, batch=factor * base.batch), RATE) for run in pair]
+        gasloc, dadam = (study.result(run)["loss"] for run in pair)
+        yield {
+            "tokens per worker and step": factor * base.batch * base.length // 8,
+            "GASLoC": f"{gasloc:.3f} ({rates(pair[0])})",
+            "Local-DAdam": f"{dadam - gasloc:+.3f} ({rates(pair[1])})",
         }
 
 
@@ -223,7 +240,7 @@ def _of_32_workers(study: Study[Run], base: Run) -> Run:
 TABLES = {
     table.__name__: table
     for table in (rounds, one_setting, pull, every_step, own_adam, ratio, spice, spice_trials, b2)
-}
+} | {"batch": _larger_batch}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -244,10 +261,18 @@ class Settings:
     """Bytes of a sequence, at most 2048."""
     width: int = Run.width
     """Width of the two layers, a multiple of 32."""
+    text: pathlib.Path | None = None
+    """A prepared text with 1,024 token ids. With it, the trainer's runs with a straggler replace the other tables."""
 
 
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the tables."""
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        on_text = functools.partial(trainer.train, arguments=["--data.source", str(settings.text)])
+        study = Study(settings.out / "uneven.jsonl", on_text, settings.seeds)
+        write_table(settings.out, "uneven", list(uneven.table(study)))
+        return
     for name, multiple in {"steps": 30, "batch": 32, "width": 32}.items():
         if (value := getattr(settings, name)) < 1 or value % multiple:
             raise ValueError(f"{name} must be a positive multiple of {multiple}, got {value}.")

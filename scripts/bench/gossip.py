@@ -38,7 +38,7 @@ from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.schedules import make_schedule
-from scripts.bench._lib import journal, loop
+from scripts.bench._lib import journal, loop, revisions
 from scripts.bench._lib.common import save
 
 EVAL_ROWS = 32  # sequences of an evaluation batch
@@ -234,8 +234,16 @@ def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
         other = [f"{k} was {v}, is {settings[k]}" for k, v in run["settings"].items() if v != settings[k]]
         if other:
             raise SystemExit(f"{out} holds points of another task: {'; '.join(other)}. Use another --out.")
-        points.setdefault(run["point"], {})[str(run["seed"])] = run["result"]
+        if revisions.is_reusable(run["result"], _methods(run["point"]), out):
+            points.setdefault(run["point"], {})[str(run["seed"])] = run["result"]
     return points
+
+
+def _methods(point: str) -> set[str]:
+    name = parse(point)[0]
+    if name.startswith("diloco_"):
+        return revisions.of_rounds(*name.split("_"))
+    return {{"ddp_adamw": "diloco", "dadam": "local_dadam"}.get(name, "gasloc" if "peer" in name else name)}
 
 
 def table(settings: Settings, points: dict[str, Any]) -> str:
@@ -320,6 +328,7 @@ def main(settings: Settings) -> None:
             result = train_point(
                 task, outer, steps, settings.workers, average_gradients=method == "ddp_adamw"
             )
+            result |= revisions.stamp(_methods(point))
             run = {"settings": task_settings, "point": point, "seed": seed, "result": result}
             journal.add(settings.out / "runs.jsonl", run)
             console.print(f"{point}, seed {seed}: {result['loss']:.4f}, {result['secs']:.0f} s")

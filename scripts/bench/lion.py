@@ -46,6 +46,9 @@ class Run:
     steps: int = 1200
     seed: int = 0
 
+    def _methods(self) -> set[str]:
+        return {"distributed_lion"}
+
 
 def train(run: Run) -> dict[str, Any]:
     """Returns the validation loss."""

@@ -25,7 +25,7 @@ from scape_gasloc.launch import Cluster, interface
 from scape_gasloc.report import metrics
 from scape_gasloc.report._units import ESTIMATED, SHARE
 from scape_gasloc.simulate._time_to_loss import Candidate, fastest
-from scripts.bench._lib import english, journal
+from scripts.bench._lib import english, journal, revisions
 from scripts.bench._lib.common import shaped
 from scripts.bench._lib.folder import bind_to_text
 from scripts.bench._lib.processes import ROOT
@@ -79,6 +79,9 @@ class Run:
     hosts: int = 2
     devices: int = 1
     mbits: str = ""
+
+    def _methods(self) -> set[str]:
+        return revisions.of_flags(self.arguments)
 
 
 class ByteCounter:

@@ -40,6 +40,7 @@ from scape_gasloc.commands import _cli
 from scape_gasloc.launch._cluster import _free_port
 from scape_jax._compress.subspace import REFRESH_EVERY
 from scape_jax._whiten.transformation import EVERY
+from scripts.bench._lib import revisions
 from scripts.bench._lib.common import provenance, save
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._peers import hook as _hook
@@ -139,6 +140,7 @@ CASES: dict[str, dict[str, Any]] = {
     "swarm": {"35 M parameters": Task(11, 512, 257, length=16, batch=1, processes=2)},
     "hook": _hook.CASES,
 }
+_METHODS = {"compress": ("compress",), "hook": ("compress",), "whitening": ("whiten",)}
 _PACKAGES = {
     "step": ("torch",),
     "pretrained": ("torch", "transformers"),
@@ -282,6 +284,7 @@ def main(settings: Settings) -> dict[str, Any]:
         else:
             figures = time_steps(case, CONTESTANTS[part], turns)
         result.setdefault(part, {})[name] = figures
+        result.setdefault("code", {})[f"{part}: {name}"] = revisions.stamp(_METHODS.get(part, ()))
         print(figures if part == "hook" else peers_table({name: figures}), flush=True)
         if settings.out:
             save(settings.out, result, indent=1)

@@ -75,6 +75,9 @@ class Run:
     compressed: bool
     seed: int
 
+    def _methods(self) -> set[str]:
+        return {"compress"} if self.compressed else set()
+
 
 @functools.cache
 def examples(length: int) -> list[tuple[np.ndarray, np.ndarray]]:

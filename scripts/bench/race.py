@@ -46,7 +46,7 @@ class Settings:
     contestants: tuple[str, ...] = dataclasses.field(
         default=plan.DEFAULT_CONTESTANTS, metadata={"choices": plan.CONTESTANTS}
     )
-    """Methods to train and time, beside DDP. The last four choices are not among the defaults."""
+    """Methods to train and time, beside DDP. The last five choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
     """Optimizers that the contestants use. Each one's dense loss is the goal."""
     speeds: tuple[float, ...] = (100,)

@@ -14,9 +14,10 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 from scape_gasloc.commands import _cli
-from scripts.bench._lib import journal, study
+from scripts.bench._lib import journal, revisions, study
 from scripts.bench._scale import memory, programs, trainer
 
+_METHODS = ("adamw", "compress", "gasloc", "overlap", "scape")
 _PARTS = ("cpu", "gpu", "demo", "collectives", "memory", "overlap")
 
 
@@ -36,12 +37,14 @@ def _measure(out: pathlib.Path, function: Callable[..., Any], *arguments: Any) -
     """Returns a stored result, or computes it in a new process, which has no devices and no cached traces yet."""
     call = [function.__name__, *arguments]
     for row in journal.read(out / "runs.jsonl"):
-        if row["call"] == call:
+        if row["call"] == call and revisions.is_reusable(row, _METHODS, out):
             return row["result"]
     print("measuring", *call, "...", flush=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         result = process.submit(function, *arguments).result()
-    return journal.add(out / "runs.jsonl", {"call": call, "result": result})["result"]
+    return journal.add(out / "runs.jsonl", {"call": call, "result": result} | revisions.stamp(_METHODS))[
+        "result"
+    ]
 
 
 def _rows(part: str, out: pathlib.Path, layers: int) -> Iterator[tuple[str, str]]:

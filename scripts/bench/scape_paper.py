@@ -48,6 +48,9 @@ class Run:
     rate: float = 0.004
     seed: int = 0
 
+    def _methods(self) -> set[str]:
+        return {METHODS[self.method].name}
+
 
 def train(run: Run) -> dict[str, Any]:
     """Returns the validation loss after each tenth of the run, and the lowest."""

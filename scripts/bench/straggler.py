@@ -26,6 +26,7 @@ from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
+from scripts.bench._lib import revisions
 from scripts.bench._links import straggler_report as report
 from scripts.bench._links.straggler_worker import METHODS, Task, held_out_loss, model
 
@@ -86,6 +87,11 @@ def run(workers: Workers, settings: Settings, method: str, share: float) -> dict
     }
 
 
+def _methods(method: str) -> set[str]:
+    methods = revisions.of_rounds(method.partition("_")[0], "int8" if "int8" in method else "float32")
+    return methods | {"uneven steps"} if method.endswith("adapt") else methods
+
+
 def main(settings: Settings) -> dict[str, Any]:
     unknown = [name for name in settings.methods if name not in METHODS]
     if unknown:
@@ -100,6 +106,7 @@ def main(settings: Settings) -> dict[str, Any]:
     path, console = settings.out / "straggler.json", console_on()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
     result = bench.kept(path, task | {"mbit": settings.mbit, "rounds": settings.rounds}, "runs")
+    result["runs"] = [r for r in result["runs"] if revisions.is_reusable(r, _methods(r["method"]), path)]
     done = {(r["method"], r["share"]) for r in result["runs"]}
     wanted = [(m, s) for m in settings.methods for s in settings.shares if (m, s) not in done]
     prepare_stdlib()
@@ -109,7 +116,7 @@ def main(settings: Settings) -> dict[str, Any]:
         made_by = bench.provenance("bench/straggler")
         result |= workers.ready[0] | made_by
         for method, share in wanted:
-            result["runs"].append(run(workers, settings, method, share))
+            result["runs"].append(run(workers, settings, method, share) | revisions.stamp(_methods(method)))
             result["runs"][-1] |= {name: made_by[name] for name in ("date", "command")}
             bench.save(path, result)
             console.print(report.line(result["runs"][-1]))

@@ -33,6 +33,7 @@ from _scape_common.memory.heap import keep_heap
 from scape_gasloc.commands import _cli
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scripts.bench._lib import common as bench
+from scripts.bench._lib import revisions
 from scripts.bench._lib.processes import ROOT, torchft_versions
 from scripts.bench._swarm import report
 from scripts.bench._swarm.plans import CASES, Plan
@@ -105,6 +106,11 @@ def stored(path: pathlib.Path) -> dict[str, Any]:
     return result
 
 
+def _methods(plan: dict[str, Any]) -> set[str]:
+    payload = plan["options"].get("outer", {}).get("payload_dtype", "float32")
+    return set() if plan["system"] == "torchft" else revisions.of_rounds("gasloc", payload)
+
+
 def start_hosts(cache: str) -> Workers:
     environment = {
         "JAX_PLATFORMS": "cpu",
@@ -124,7 +130,9 @@ def main(settings: Settings) -> dict[str, Any]:
     wanted = [
         (plan, versions(plan, settings.peer_python))
         for plan in plans_of(settings)
-        if settings.again or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
+        if settings.again
+        or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
+        or revisions.outdated(result["runs"][plan.name])
     ]
     command = f"python scripts/bench/swarm.py {shlex.join(sys.argv[1:])}"
     if settings.peer_python:  # where it lies is a matter of this machine
@@ -136,6 +144,7 @@ def main(settings: Settings) -> dict[str, Any]:
                 run = carry_out(hosts, plan, pathlib.Path(folder), settings.peer_python)
             result = stored(path)  # another case may have run meanwhile, on another core
             result["runs"][plan.name] = {"plan": plan.stored(), "versions": packages, **made_by, **run}
+            result["runs"][plan.name] |= revisions.stamp(_methods(plan.stored()))
             bench.save(path, result)
             console.print(report.line(result["runs"][plan.name]), soft_wrap=True)
     bench.save(path.with_name("tables.json"), report.tables(result), indent=1)

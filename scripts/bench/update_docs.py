@@ -4,7 +4,7 @@
     python scripts/bench/update_docs.py --check
 
 A table is the text between `<!-- table NAME -->` and `<!-- end NAME -->`. --check changes nothing, and exits with 1 if a
-table differs from docs/results.
+table differs from docs/results. Both commands fail if a stored run comes from a rule that has since changed.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from _scape_common.legacy import legacy_getattr
 from scape_gasloc import _json
 from scape_gasloc._broken_pipe import until_closed
 from scripts.bench import _convergence_report as convergence
-from scripts.bench._lib import journal
+from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.study import Row, markdown
 from scripts.bench._race.plan import CONTESTANTS, EVEN, LINKS
 from scripts.bench._race.report import PLOTTED
@@ -205,6 +205,27 @@ def filled(text: str) -> str:
     return re.sub(r"(?s)<!-- table (\w+) -->.*?<!-- end \1 -->", table, text)
 
 
+def _outdated_methods(stored: Any) -> Iterator[str]:
+    """Yields the changed methods of each result in a JSON value."""
+    if isinstance(stored, dict) and "revisions" in stored:
+        yield from revisions.outdated(stored)
+    elif isinstance(stored, dict | list):
+        for part in stored.values() if isinstance(stored, dict) else stored:
+            yield from _outdated_methods(part)
+
+
+def _stale_results(results: pathlib.Path) -> Iterator[str]:
+    """Describes the results that are outdated, and the rows of journals for which that is unknown."""
+    for path in sorted(results.rglob("*.json*")):
+        if "unfinished" in (name := path.relative_to(results)).parts:
+            continue
+        stored = journal.read(path) if path.suffix == ".jsonl" else _json.loads(path.read_text())
+        if path.suffix == ".jsonl" and any('"revisions"' not in _json.dumps(row) for row in stored):
+            yield f"{name} has runs that record no revisions"
+        for method in sorted(set(_outdated_methods(stored))):
+            yield f"{name} has runs of {method} in another revision than {revisions.CURRENT.get(method)}"
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Returns the exit code."""
     assert __doc__
@@ -215,6 +236,10 @@ def main(arguments: list[str] | None = None) -> int:
         "--check", action="store_true", help="change nothing; the exit code is 1 if a table is old"
     )
     check = parser.parse_args(arguments).check
+    if stale := list(_stale_results(RESULTS)):
+        advice = "Delete these runs, and repeat the benchmark's command with the same --out."
+        print(*(f"error: docs/results/{x}." for x in stale), advice, sep="\n", file=sys.stderr)
+        return 1
     for page in PAGES:
         old = page.read_text(encoding="utf-8")
         if (new := filled(old)) == old:

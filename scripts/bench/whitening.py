@@ -17,6 +17,7 @@ import pathlib
 from typing import Any
 
 from scape_gasloc.commands import _cli
+from scripts.bench._lib import revisions
 from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import bind_to_text, claim
@@ -82,7 +83,8 @@ def main(settings: Settings) -> None:
         if unknown := [x for x in getattr(settings, name) if x not in known]:
             raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
     if settings.cost:
-        save(settings.out / "cost.json", {"cost": (rows := list(cost.rows()))}, indent=1)
+        stamp = revisions.stamp(("adamw", "compress", "onebit", "scape", "whiten"))
+        save(settings.out / "cost.json", {"cost": (rows := list(cost.rows()))} | stamp, indent=1)
         print(markdown(rows))
         return
     journal, unfinished = settings.out / "runs.jsonl", settings.out / "unfinished"

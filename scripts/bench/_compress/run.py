@@ -30,6 +30,10 @@ class Run(point.Run):
     bits: int = 0
     overlap: bool = False
 
+    def _methods(self) -> set[str]:
+        own = {"compress": self.exchange == "compress", "overlap": self.overlap}
+        return super()._methods() | {name for name, is_used in own.items() if is_used}
+
 
 def train(text: pathlib.Path, snapshots: pathlib.Path, run: Run) -> dict[str, Any]:
     """See `english.train`."""

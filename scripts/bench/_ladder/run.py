@@ -14,7 +14,7 @@ from scape_gasloc.config import OptimizerConfig, path_predicate
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.train.optimizers import decay_mask
 from scripts.bench._ladder import remedies
-from scripts.bench._lib import english, loop
+from scripts.bench._lib import english, loop, revisions
 from scripts.bench._lib.english import LENGTH, SHAPES, Trainer, model_of
 
 ROUND = 10  # steps of a round of DiLoCo; every run takes its steps in such groups
@@ -66,6 +66,12 @@ class Run:
     balance: float = 0.0
     agreement: float = 0.0
     seed: int = 0
+
+    def _methods(self) -> set[str]:
+        name, _, variant = self.method.partition("_")
+        if name == "diloco":
+            return {"adamw"} | revisions.of_rounds(name, variant or "float32")
+        return {"distributed_lion" if name == "lion" else name}
 
     @property
     def tokens(self) -> int:

@@ -14,6 +14,7 @@ from scape_gasloc import _json
 from scape_gasloc._files import replace_atomically
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers
+from scripts.bench._lib import revisions
 
 
 def shaped(workers: int, **links: Any) -> Cluster:
@@ -36,8 +37,9 @@ def start(workers: int, module: str, task: Any, kind: type, console: Console, **
 
 
 def provenance(script: str) -> dict[str, Any]:
-    """Versions, date and command, which every file with results contains."""
+    """Commit, versions, date and command, which every file with results contains."""
     return {
+        "commit": revisions.COMMIT,
         "python": platform.python_version(),
         "kernel": platform.release(),
         "cores": os.cpu_count(),

@@ -18,7 +18,8 @@ from scape_gasloc import models
 from scape_gasloc.data import eval_batches
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.train._sharing import mesh_for
-from scripts.bench._lib import loop
+from scripts.bench._lib import loop, revisions
+from scripts.bench._lib.study import methods_of
 
 # Millions of parameters -> (width, layers), with 1024 token ids. The last two are shapes of recipes, with 32,000 ids.
 SHAPES = {
@@ -53,8 +54,9 @@ def on_grid(rate: float) -> float:
 
 
 def key_of(run: Any) -> str:
-    """A name for a run's files."""
-    return hashlib.sha256(repr(run).encode()).hexdigest()[:16]
+    """A name for a run's files. It changes with a method's revision, so that no run resumes under another rule."""
+    revised = "".join(f"{x}{n}" for x in sorted(methods_of(run)) if (n := revisions.CURRENT[x]) > 1)
+    return hashlib.sha256(f"{run!r}{revised}".encode()).hexdigest()[:16]
 
 
 class Trainer(NamedTuple):

@@ -12,10 +12,12 @@ import numpy as np
 
 from scape_gasloc import _json
 from scripts.bench._lib import journal as _journal
+from scripts.bench._lib import revisions
 from scripts.bench._lib.common import save
 
 Row = dict[str, Any]
-Point = TypeVar("Point", bound=Any)  # a frozen dataclass, which says all about a run
+# A frozen dataclass, which says all about a run. Its `_methods()` names those of revisions.py that the run uses.
+Point = TypeVar("Point", bound=Any)
 
 
 class Missing(Exception):
@@ -37,13 +39,13 @@ class Study(Generic[Point]):
     seeds: Sequence[int] = (0, 1, 2)
 
     def result(self, point: Point) -> dict[str, Any]:
-        """The results of a run, from the journal if it has them."""
+        """The results of a run, from the journal if it has them for the present revisions of its methods."""
         if (run := finished(self.journal, type(point)).get(point)) is not None:
             return run
         if self.train is None:
             raise Missing
-        began = time.perf_counter()
-        run = _journal.add(self.journal, {"point": dataclasses.asdict(point), **self.train(point)})
+        began, stamp = time.perf_counter(), revisions.stamp(methods_of(point))
+        run = _journal.add(self.journal, {"point": dataclasses.asdict(point), **self.train(point), **stamp})
         print(
             *dataclasses.astuple(point),
             f"-> {run['loss']:.4f}, {time.perf_counter() - began:.0f} s",
@@ -101,16 +103,21 @@ def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
     print(f"\n{name}\n\n{markdown(rows)}", flush=True)
 
 
+def methods_of(point: Any) -> set[str]:
+    return point._methods() if hasattr(point, "_methods") else set()
+
+
 def finished(journal: pathlib.Path, kind: Callable[..., Point]) -> dict[Point, dict[str, Any]]:
-    """The results of all runs in a journal."""
-    return dict(_by_point(kind, _journal.text_of(journal)))
+    """The results of all runs in a journal that are up to date."""
+    return dict(_by_point(kind, journal, _journal.text_of(journal)))
 
 
 @functools.lru_cache(maxsize=4)  # a table asks for thousands of results, while other processes may add some
-def _by_point(kind: Any, text: str) -> dict[Any, dict[str, Any]]:
+def _by_point(kind: Any, journal: pathlib.Path, text: str) -> dict[Any, dict[str, Any]]:
     runs: dict[Any, dict[str, Any]] = {}
     for run in _journal.parsed(text):
-        runs.setdefault(kind(**run["point"]), run)
+        if revisions.is_reusable(run, methods_of(point := kind(**run["point"])), journal):
+            runs.setdefault(point, run)
     return runs
 
 

@@ -5,14 +5,13 @@ import itertools
 import pathlib
 import re
 import subprocess
-import sys
 from typing import Any
 
 import numpy as np
 
 from scripts.bench._lib import english, journal
+from scripts.bench._lib.trainer import PRETRAIN, shrunk
 
-_PRETRAIN = pathlib.Path(__file__).resolve().parents[2] / "pretrain.py"
 _SEGMENTS = 5
 
 
@@ -25,23 +24,15 @@ class LongRun:
     size: float = 0.3
     rows: int = 24
 
+    def _methods(self) -> set[str]:
+        return {"adams" if self.density == 1 else "scape"}
+
 
 def _flags(run: LongRun) -> list[str]:
     """Returns what differs from `llama500m`, whose optimizer and schedule stay."""
-    model = english.model_of(run.size)
-    shape = ("vocab_size", "n_layers", "width", "n_heads", "ff_width", "dtype")
-    settings = {f"model.{name}": getattr(model, name) for name in shape} | {
-        "model.n_kv_heads": model.n_heads,
-        "model.remat": "none",
-        "data.length": english.LENGTH,
-        "data.global_batch": run.rows,
-        "data.accumulate": 1,
-        "run.steps": run.steps,
-        "eval.every": max(run.steps // 100, 1),
-        "log.every": max(run.steps // 1000, 1),
-    }
-    settings |= {"optimizer.name": "adams"} if run.density == 1 else {"optimizer.density": run.density}
-    return [word for name, value in settings.items() for word in (f"--{name}", str(value))]
+    method = "--optimizer.name adams" if run.density == 1 else f"--optimizer.density {run.density}"
+    every = f"--eval.every {max(run.steps // 100, 1)} --log.every {max(run.steps // 1000, 1)}"
+    return f"{shrunk(run.size, run.rows)} --run.steps {run.steps} {every} {method}".split()
 
 
 def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any]:
@@ -53,7 +44,9 @@ def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any
         arguments = ["--resume", str(folder)] if (folder / "config.json").exists() else new
         _train_segment(arguments, run.steps, starts)
     metrics = journal.read(folder / "metrics.jsonl")
-    *curve, (_, loss) = [(x["step"], round(x["validation_loss"], 5)) for x in metrics if "validation_loss" in x]
+    *curve, (_, loss) = [
+        (x["step"], round(x["validation_loss"], 5)) for x in metrics if "validation_loss" in x
+    ]
     edges = sorted({x["step"] for x in journal.read(starts)} | {run.steps + 1})
     logged = [x for x in metrics if "tokens_per_sec" in x]
     return {
@@ -71,7 +64,7 @@ def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any
 def _train_segment(arguments: list[str], steps: int, starts: pathlib.Path) -> None:
     """Trains up to the next fifth of the run, and then preempts the trainer with SIGTERM, as Slurm does."""
     length, end, preempted = max(steps // _SEGMENTS, 1), None, False
-    command = [sys.executable, "-u", str(_PRETRAIN), *arguments]
+    command = [*PRETRAIN, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as trainer:
         for line in trainer.stdout or ():
             print(line, end="", flush=True)

@@ -1,5 +1,6 @@
 """Races two workers with a core each at several link speeds, for the curves of the README."""
 
+import contextlib
 import math
 import pathlib
 from collections.abc import Iterator, Sequence
@@ -7,7 +8,7 @@ from dataclasses import replace
 
 from matplotlib.figure import Figure
 
-from scripts.bench._lib.study import Row, Study
+from scripts.bench._lib.study import Missing, Row, Study
 from scripts.bench._race import plan
 from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, EVEN, OVERLAP, PEERS
 from scripts.bench._race.report import secs_cell, variant
@@ -17,8 +18,10 @@ from scripts.bench._race.timings import Field, Timings
 
 ROUND_TRIP_SECS = 0.001
 _NO_LIMIT = 0.0
-_DILOCOS = "torchft's DiLoCo", "DiLoCo"  # Between two workers, GASLoC is DiLoCo with more bits.
-# The tuning of both starts from torchft's best settings among four workers, with half the rate for the wider model.
+_GASLOC = "GASLoC, int4"
+_IN_ROUNDS = "torchft's DiLoCo", "DiLoCo", _GASLOC
+_CHOSEN_WITH = {OVERLAP: COMPRESS, DOUBLED: COMPRESS, _GASLOC: "GASLoC"}
+# The tuning of all rounds starts from torchft's best settings among four workers, with half the rate for the wider model.
 _INNER = {"rate": 0.016, "embedding_factor": 32.0, "b1": 0.5, "b2": 0.999, "weight_decay": 0.025}
 _OUTER = {"outer_rate": 1.0, "outer_momentum": 0.7}
 
@@ -27,14 +30,20 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
     """Tunes the contestants, and finds their shortest runs to the dense loss. Those that `names` lacks are left out."""
     base = replace(base, workers=2, embedding_factor=8.0, weight_decay=0.025)
     rules = {name: CONTESTANTS[name] for name in (BFLOAT16, COMPRESS, OVERLAP, DOUBLED)}
-    for name in _DILOCOS:
+    rules["SCAPE"] = CONTESTANTS["SCAPE"]._replace(start={**CONTESTANTS["SCAPE"].start, "rate": 0.00566})
+    for name in _IN_ROUNDS:
         lengths = {"local_steps": 10}, {"local_steps": 30}
         rules[name] = CONTESTANTS[name]._replace(
             ladders=("outer_momentum", "rate"), start=_INNER | _OUTER, variants=lengths
         )
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
-    chosen = [x for x in rules if x in names or (x in (OVERLAP, DOUBLED) and COMPRESS in names)]
-    return {name: plan.entries(study, base, name, rules | dense) for name in chosen}
+    field = {}
+    for name in (x for x in rules if x in names or _CHOSEN_WITH.get(x) in names):
+        with contextlib.suppress(Missing):
+            field[name] = plan.entries(study, base, name, rules | dense)
+    if not field:
+        raise Missing
+    return field
 
 
 def time_all(
@@ -73,8 +82,10 @@ def picture(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Figure
     """Plots the time of each contestant's fastest variant against the link's speed."""
     figure, speeds = Figure(figsize=(8, 3.6), layout="constrained"), sorted(speeds)
     axes = figure.subplots()
+    # Between two workers gossip is an all-reduce, so GASLoC's curve would cover that of our DiLoCo.
+    hidden = {DOUBLED, "DiLoCo"} if field.get(_GASLOC) else {DOUBLED}
     for name, entries in field.items():
-        if entries and name != DOUBLED:
+        if entries and name not in hidden:
             secs = [min(Timings(path, x).median(run, EVEN) for _, run in entries) for x in speeds]
             axes.loglog(
                 speeds, secs, "--o" if name in PEERS else "-o", label=CONTESTANTS[name].label.replace("`", "")

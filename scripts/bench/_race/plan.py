@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from scripts.bench._lib import revisions
 from scripts.bench._lib.english import on_grid
 from scripts.bench._lib.study import Study, rank
 from scripts.bench._race.task import DENSITY_WARMUP, Run
@@ -49,6 +50,12 @@ class Contestant(NamedTuple):
     @property
     def is_torch(self) -> bool:
         return not self.form.startswith("--")
+
+    def methods(self, optimizer: str) -> set[str]:
+        """Returns those of our methods that it uses."""
+        if self.is_torch:
+            return {"compress"} if self.form == "compress" else set()
+        return revisions.of_flags(f"--optimizer.name {optimizer} {self.form}")
 
 
 def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
@@ -117,6 +124,10 @@ CONTESTANTS["GASLoC, int4"] = Contestant(
     (),
     {**CONTESTANTS["GASLoC"].start, "outer_momentum": 0.8, "embedding_factor": 16.0, "b1": 0.5},
     ({"local_steps": 10}, {"local_steps": 15}),
+)
+CONTESTANTS["DiLoCo, plain rotation"] = CONTESTANTS["DiLoCo"]._replace(
+    label="our DiLoCo in `int4`, plain rotation",
+    form=f"{CONTESTANTS['DiLoCo'].form} --outer.random_signs False",
 )
 Rules = Mapping[str, Contestant]
 

@@ -50,6 +50,11 @@ class Run:
     seed: int = 0
     workers: int = WORKERS
 
+    def _methods(self) -> set[str]:
+        from scripts.bench._race.plan import CONTESTANTS  # which needs JAX
+
+        return CONTESTANTS[self.contestant].methods(self.optimizer)
+
     @property
     def inner_rate(self) -> float:
         return float(f"{self.rate * (1 - self.outer_momentum) / self.outer_rate:.3g}")

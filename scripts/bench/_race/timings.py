@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from scripts.bench._lib import journal
+from scripts.bench._lib import journal, revisions
 from scripts.bench._race.plan import BASELINE, EVEN, FREE, OPTIMIZERS, UNEVEN, Entry
 from scripts.bench._race.run import steady_from
 from scripts.bench._race.task import Run
@@ -39,14 +39,14 @@ class Timings:
     mbit: float
 
     def add(self, run: Run, link: str, timed: dict[str, Any]) -> None:
-        journal.add(self.path, {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link} | timed)
+        row = {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link}
+        journal.add(self.path, row | timed | revisions.stamp(run._methods()))
 
     def clocks(self, run: Run, link: str) -> list[Any]:
         """Those of the runs that ended, or if there are none, of those that were cut short."""
         key = run, self.mbit, link
-        clocks = [
-            x["clock"] for x in journal.read(self.path) if (Run(**x["run"]), x["mbit"], x["link"]) == key
-        ]
+        rows = [x for x in journal.read(self.path) if (Run(**x["run"]), x["mbit"], x["link"]) == key]
+        clocks = [x["clock"] for x in rows if revisions.is_reusable(x, run._methods(), self.path)]
         return [clock for clock in clocks if clock[-1][0] == run.steps] or clocks
 
     def secs(self, run: Run, link: str) -> list[float]:

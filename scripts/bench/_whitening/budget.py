@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from scripts.bench._lib.english import on_grid
+from scripts.bench._lib.revisions import PLAIN_INT4
 from scripts.bench._lib.study import Study, climbed, rank
 from scripts.bench._whitening.point import PAYLOAD_BITS, PEERS, Run, in_whole_rounds
 
@@ -16,7 +17,8 @@ _GOSSIP_BITS = PAYLOAD_BITS | {"int4": 4.22}  # with the samples and the small l
 # Method -> the (graph, payload) that it tries. The budget then gives the length of a round.
 FORMS = {
     "GASLoC": [*((graph, "int8") for graph in PEERS), ("random_pairs", "bfloat16")],
-    "DiLoCo": [("complete", payload) for payload in ("int2", "int1", "int4", "int8")],
+    # Without random signs, int4 ends lower at this size.
+    "DiLoCo": [("complete", payload) for payload in ("int2", "int1", PLAIN_INT4, "int8")],
     # With two bits, rounding parts the workers more than mixing joins them.
     LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
     INT4: [("exponential", "int4")],
@@ -102,7 +104,8 @@ def best(study: Study[Run], method: str, budget: int) -> Choice:
     if method == INT4:
         choice = replace(best(study, "GASLoC", budget), form=FORMS[method][0])
         choice = min(choice, replace(choice, inner="muon", rate=0.0226, momentum=0.9), key=loss)
-        return tuned(choice, "outer_momentum", "rate")
+        choice = tuned(choice, "outer_momentum", "rate")
+        return choice if budget == BUDGETS[0] else tuned(choice, "momentum", "outer_rate")
     if method != LOW_BITS and budget == BUDGETS[0]:
         choice = best_form(Choice(budget, FORMS[method][0]))
         choice = min((tuned(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)

@@ -3,6 +3,8 @@
 import dataclasses
 from typing import Literal
 
+from scripts.bench._lib import revisions
+
 ROUND = 30  # local steps between two exchanges, by default; every run takes its steps in such groups
 STEPS = 2460  # of 2048 tokens: 5.04 M
 SHORT = 1020  # steps of the runs that tune and look for limits
@@ -10,6 +12,7 @@ TUNED_SIZE = 0.3
 PEERS = {"random_pairs": 1, "exponential": 1, "random_ring": 2}
 # With the scales of blocks. low4 and low3 are those of modulo.py, if a sixteenth of the blocks has to come again.
 PAYLOAD_BITS = {"bfloat16": 16.0, "low4": 4.6, "low3": 3.6} | {f"int{x}": x + 1 / 8 for x in (8, 4, 2, 1)}
+PAYLOAD_BITS[revisions.PLAIN_INT4] = PAYLOAD_BITS["int4"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,6 +82,11 @@ class Run:
         if isinstance(whiten, str):
             object.__setattr__(self, "form", "" if whiten == "yes" else whiten)
             object.__setattr__(self, "whiten", bool(whiten))
+
+    def _methods(self) -> set[str]:
+        methods = {self.optimizer, "whiten"} if self.whiten else {self.optimizer}
+        payload = "float32" if self.payload.startswith("low") else self.payload  # the bench's own codecs
+        return methods | revisions.of_rounds(self.outer, payload) if self.outer else methods
 
 
 def in_whole_rounds(run: Run, steps: int) -> Run:

@@ -16,7 +16,7 @@ from scape_gasloc.config import OptimizerConfig, path_predicate
 from scape_gasloc.config._optimizers import make_muon
 from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.train.optimizers import decay_mask
-from scripts.bench._lib import english, loop
+from scripts.bench._lib import english, loop, revisions
 from scripts.bench._lib.english import LENGTH, Numbers, Trainer
 from scripts.bench._whitening import forms, modulo, rivals
 from scripts.bench._whitening.point import NUMBERS, PEERS, Run
@@ -133,6 +133,9 @@ def _in_rounds(program: Run, model: models.LlamaConfig, tx: Any) -> Trainer:
         return rounds(
             lambda outer, **options: gasloc(outer=optax.chain(rivals.isotropic(), outer), **options)
         )
+    if program.payload == revisions.PLAIN_INT4:
+        plain = gasloc_jax.make_payload("int4", random_signs=False)
+        return rounds(functools.partial(gasloc_jax.gasloc, **exchange, payload_dtype=plain))
     if not program.payload.startswith("low"):
         return rounds(functools.partial(gasloc_jax.gasloc, **exchange, payload_dtype=program.payload))
     bits = int(program.payload[-1])

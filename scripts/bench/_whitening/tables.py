@@ -141,7 +141,8 @@ def rounds(study: Study[Run]) -> Iterator[Row]:
     for name in (plan.RETUNED, MUON, *plan.FOR_A_BUDGET):
         with contextlib.suppress(Missing):
             run, dense = (plan.tuned(study, x, TUNED_SIZE) for x in (name, DENSE))
-            form = f"{run.graph}, `{run.payload}`, H = {run.local_steps}"
+            dtype, comma, codec = run.payload.partition(",")
+            form = f"{run.graph}, `{dtype}`{comma}{codec}, H = {run.local_steps}"
             form += f", delay {run.delay}" * bool(run.delay)
             short = (functools.partial(_short, x, lambda run: run) for x in (name, DENSE))
             yield {
