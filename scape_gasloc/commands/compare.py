@@ -2,10 +2,11 @@
 
     scape-gasloc compare runs/demo-1 runs/demo-2 --out compare.png
 
-Writes compare.png and compare.html.
+Labels the runs by the settings in which they differ, and writes compare.png and compare.html.
 """
 
 import argparse
+import re
 import sys
 from collections.abc import Sequence
 
@@ -16,24 +17,48 @@ from _scape_common.legacy import legacy_getattr
 from scape_gasloc._files import on_disk
 from scape_gasloc._shell_commands import here
 from scape_gasloc.commands._cli import print_anywhere
-from scape_gasloc.report import compare, read_run
+from scape_gasloc.report import RunResults, _labels, compare, read_run
 from scape_gasloc.report._terminal import console_on
 
 __getattr__ = legacy_getattr(__name__)
+# Those of compare.COLUMNS, as narrow as their numbers.
+_HEADINGS = (
+    "steps",
+    "train\nloss",
+    "valid.\nloss",
+    "tokens\nper s",
+    "bytes\na step",
+    "times\nfewer",
+    "whole\nrun",
+)
 
 
 def console_table(rows: Sequence[tuple[str, ...]], title: str) -> Table:
-    """Makes a table whose columns are as narrow as their longest word; only the run's name may be folded."""
-    shown = Table(title=title, box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 1))
-    for number, name in enumerate(compare.COLUMNS):
-        words = name.split() + [part for row in rows for part in row[number].split(" of ")]
-        if number == 0:
-            shown.add_column(name, overflow="fold")
-        else:
-            shown.add_column(name, justify="right", width=max(map(len, words)))
+    """Makes a table whose numbers are never wrapped; only the run's name may be folded."""
+    shown = Table(title=title, box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 0, 0, 1), pad_edge=False)
+    shown.add_column("run", overflow="fold")
+    for heading in _HEADINGS:
+        shown.add_column(heading, justify="right", no_wrap=True)
     for row in rows:
         shown.add_row(*row)
     return shown
+
+
+def _show(runs: Sequence[RunResults]) -> None:
+    """Prints the table. If it is too wide for the terminal, the runs' settings follow it instead."""
+    console, runs, title = console_on(highlight=False), compare._ranked(runs), f"{len(runs)} runs"
+    rows, unlimited = compare.table(runs), console.options.update_width(sys.maxsize)
+    notes = ["Bytes are per worker. The ratios to dense are of the last step and whole run."]
+    if console.measure(console_table(rows, title), options=unlimited).maximum > console.width:
+        names = _labels.names(runs)
+        rows = [
+            (name, re.sub(" of .*", "*", row[1]), *row[2:]) for name, row in zip(names, rows, strict=True)
+        ]
+        notes += ["* The run is unfinished."] * any(not run.summary for run in runs) + [""]
+        for name, text in zip(names, _labels.descriptions(runs), strict=True):
+            notes.append(f"{name:{max(map(len, names))}}  {text}")
+    console.print(console_table(rows, title))
+    console.print("\n".join(["", *notes, ""]))
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -56,7 +81,7 @@ def main(arguments: list[str] | None = None) -> int:
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    console_on().print(console_table(compare.table(runs), f"{len(runs)} runs"))
+    _show(runs)
     print(f"picture: {picture}\npage: {page}")
     return 0
 

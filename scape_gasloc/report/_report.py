@@ -55,13 +55,17 @@ class RunResults:
     @property
     def label(self) -> str:
         """Returns the folder's name, followed by the optimizer and its density or bits unless the name has them."""
+        name = self.folder.name
+        return name if self._method in name else f"{name} ({self._method})"
+
+    @property
+    def _method(self) -> str:
         optimizer = self.config["optimizer"]
         kind = OPTIMIZERS.get(optimizer["name"])
         density = f" d={optimizer['density']:g}" if kind is None or kind.takes("density") else ""
         inner = optimizer["name"] + (f" bits={optimizer['bits']}" if optimizer.get("bits") else density)
         outer = self.config.get("outer", {}).get("name", "none")
-        details = inner if outer == "none" else f"{outer} of {inner}"
-        return self.folder.name if details in self.folder.name else f"{self.folder.name} ({details})"
+        return inner if outer == "none" else f"{outer} of {inner}"
 
 
 def read_run(folder: str | Place) -> RunResults:

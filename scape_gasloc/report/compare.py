@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
 from scape_gasloc.report import metrics
+from scape_gasloc.report._labels import labels
 from scape_gasloc.report._report import RunResults, _format_training, html_page, log_ticks, svg, write_page
 from scape_gasloc.report.progress import amount, quantity
 
@@ -33,9 +34,13 @@ svg { width: 100%; height: auto }
 
 def table(runs: Sequence[RunResults]) -> list[tuple[str, ...]]:
     """Returns a row of COLUMNS per run, best validation loss first. Unfinished runs show their latest values."""
+    ranked = _ranked(runs)
+    return [(label, *_table_row(run)) for label, run in zip(labels(ranked), ranked, strict=True)]
+
+
+def _ranked(runs: Sequence[RunResults]) -> list[RunResults]:
     # NaN is neither above nor below a number, and would leave the order to chance.
-    ranked = sorted(runs, key=lambda run: (math.isnan(loss := _validation_loss(run)), loss))
-    return [_table_row(run) for run in ranked]
+    return sorted(runs, key=lambda run: (math.isnan(loss := _validation_loss(run)), loss))
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -49,7 +54,6 @@ def _table_row(run: RunResults) -> tuple[str, ...]:
     s = run.summary
     train_loss, speed = _format_training(s)
     return (
-        run.label,
         f"{s['steps']}",
         train_loss,
         f"{s['validation_loss']:.4f}",
@@ -65,7 +69,6 @@ def _unfinished_run_row(run: RunResults) -> tuple[str, ...]:
     last: dict[str, Any] = next((r for r in reversed(run.records) if "tokens_per_sec" in r), {})
     validation = _validation_loss(run)
     return (
-        run.label,
         f"{steps[-1] if steps else 0} of {run.config['run']['steps']}",
         f"{losses[-1]:.4f}" if losses else "-",
         f"{validation:.4f}" if validation != math.inf else "-",
@@ -83,19 +86,20 @@ def _format_ratio(dense: float, sent: float) -> str:
 def figure(runs: Sequence[RunResults]) -> Figure:
     """Plots training and validation loss against steps, and validation loss against time and bytes sent."""
     clocks = [key for key in _CLOCKS if any(key in record for run in runs for record in run.records)]
-    drawing = Figure(figsize=(16 + 5 * len(clocks), 4.6), layout="constrained")
+    height = 4.6 + 0.22 * ((len(runs) - 1) // 3)  # for the rows of the legend
+    drawing = Figure(figsize=(16 + 5 * len(clocks), height), layout="constrained")
     by_step, validation, by_bytes, *by_time = drawing.subplots(1, 3 + len(clocks))
     anything_sent = False
     for number, run in enumerate(runs):
-        color = f"C{number % 10}"
-        by_step.plot(*metrics.series(run.records, "loss_mean"), color=color)
+        style = {"color": f"C{number % 10}", "linestyle": ("-", "--", ":", "-.")[number // 10 % 4]}
+        by_step.plot(*metrics.series(run.records, "loss_mean"), **style)
         steps, losses = metrics.series(run.records, "validation_loss")
-        validation.plot(steps, losses, color=color, marker="o", markersize=3)
+        validation.plot(steps, losses, **style, marker="o", markersize=3)
         for axes, over in [(by_bytes, "bytes_sent_total"), *zip(by_time, clocks, strict=True)]:
             # A single worker sends nothing, which a logarithmic axis cannot show.
             points = [r for r in run.records if "validation_loss" in r and r.get(over)]
             values, losses = ([r[key] for r in points] for key in (over, "validation_loss"))
-            axes.plot(values, losses, color=color, marker="o", markersize=3)
+            axes.plot(values, losses, **style, marker="o", markersize=3)
             anything_sent |= axes is by_bytes and bool(points)
     by_step.set(title="training loss", xlabel="step")
     validation.set(title="validation loss", xlabel="step")
@@ -110,8 +114,8 @@ def figure(runs: Sequence[RunResults]) -> Figure:
         axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
     # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
-    names = [run.label.encode(errors="replace").decode() for run in runs]
-    legend = drawing.legend(by_step.lines, names, loc="outside lower center", ncols=min(4, len(runs)))
+    names = [label.encode(errors="replace").decode() for label in labels(runs)]
+    legend = drawing.legend(by_step.lines, names, loc="outside lower center", ncols=min(3, len(runs)))
     for text in legend.get_texts():
         text.set_parse_math(False)
     return drawing

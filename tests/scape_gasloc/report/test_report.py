@@ -11,7 +11,7 @@ from scape_gasloc import config as settings
 from scape_gasloc import report
 from scape_gasloc.commands import compare as command
 from scape_gasloc.commands import pretrain
-from scape_gasloc.report import _report, compare
+from scape_gasloc.report import _report
 from scape_gasloc.report.metrics import MetricsWriter
 from scape_gasloc.train import Outcome
 
@@ -179,7 +179,7 @@ def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
     assert "\u2026" not in told  # the sign for a cut
     assert max(map(len, table.splitlines())) <= 80
     words = set(table.split())
-    assert words >= {word for column in compare.COLUMNS for word in column.split()}
+    assert words >= {word for column in command._HEADINGS for word in column.split()}
     assert words >= {"2.0100", "2.1300", "1.23k", "going", "40"}
     assert "nothing is sent by one worker" in told
 

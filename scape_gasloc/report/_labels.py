@@ -1,0 +1,86 @@
+"""Labels the runs of a comparison by the settings in which they differ."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from scape_gasloc._files import ABOUT
+from scape_gasloc.config import Config, to_dict
+from scape_gasloc.config._outer_section import _ALL_TO_ALL
+from scape_gasloc.config._stored_settings import migrate
+from scape_gasloc.report._report import RunResults
+
+# A label shows these whenever they differ: the format, and the value that goes without saying. Methods differ in too many
+# other settings for one line, so those only tell apart runs whose labels would be equal.
+_MAIN: dict[str, tuple[str, Any]] = {
+    "optimizer.whiten": ("whitened", False),
+    "optimizer.overlap": ("overlap", False),
+    "outer.topology": ("{}", None),
+    "outer.local_steps": ("H={}", None),
+    "outer.payload_dtype": ("{}", "float32"),
+    "outer.payload_density": ("sends={}", 1),
+    "model.preset": ("{}", None),
+    "workers": ("workers={}", None),
+    "data.global_batch": ("batch={}", None),
+    "schedule.learning_rate": ("lr={:.3g}", None),
+    "run.seed": ("seed={}", None),
+}
+_IGNORED = ("run.name", "run.folder", "data.cache", "log.", "checkpoint.every", "checkpoint.keep")
+
+
+def labels(runs: Sequence[RunResults]) -> list[str]:
+    """Returns each run's name, followed by its description unless the name has it."""
+    pairs = zip(names(runs), descriptions(runs), strict=True)
+    return [name if text in name else f"{name} ({text})" for name, text in pairs]
+
+
+def names(runs: Sequence[RunResults]) -> list[str]:
+    """Returns the folders' names. Equal ones also get the parent folders that differ, such as a Slurm job's number."""
+    paths, found = [str(run.folder).split("/")[::-1] for run in runs], []
+    for run, path in zip(runs, paths, strict=True):
+        namesakes = [other for other in paths if other[0] == path[0]]
+        parents = [x for at, x in enumerate(path) if any(other[at : at + 1] != [x] for other in namesakes)]
+        found.append("/".join([*reversed(parents), run.folder.name]))
+    return found
+
+
+def descriptions(runs: Sequence[RunResults]) -> list[str]:
+    """Returns each run's method, and the settings that set it apart."""
+    settings = [_settings(run) for run in runs]
+    differing, texts = _differing(settings), []
+    share_optimizer = len(runs) > 1 and len({run._method.rpartition(" of ")[2] for run in runs}) == 1
+    for run, values in zip(runs, settings, strict=True):
+        words = [run._method.partition(" of ")[0] if share_optimizer else run._method]
+        for key, (form, unsaid) in _MAIN.items():
+            if key in differing and values.get(key, unsaid) != unsaid:
+                words.append(form.format(values[key]))
+        texts.append(" ".join(words))
+    found = []
+    for text, values in zip(texts, settings, strict=True):
+        keys = _differing([x for x, other in zip(settings, texts, strict=True) if other == text])
+        found.append(" ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
+    return found
+
+
+def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:
+    last = {key: x for values in settings for key, x in values.items()}
+    return {key for values in settings for key, x in values.items() if x != last[key]}
+
+
+def _settings(run: RunResults) -> dict[str, Any]:
+    """Returns the dotted settings that apply to a run. It is not validated, so that runs of any version compare."""
+    defaults, stored = (
+        {
+            f"{name}.{key}": x
+            for name, section in config.items()
+            if name != ABOUT
+            for key, x in section.items()
+        }
+        for config in (to_dict(Config()), run.config)
+    )
+    values = defaults | stored | migrate(stored)
+    values["workers"] = values["mesh.worker"] * values["mesh.data"]
+    topology = values.pop("outer.topology")
+    if values["outer.name"] not in _ALL_TO_ALL:
+        values["outer.topology"] = topology or "random_pairs"
+    ignored = (*_IGNORED, "outer.") if values["outer.name"] == "none" else _IGNORED
+    return {key: x for key, x in values.items() if not key.startswith(ignored)}
