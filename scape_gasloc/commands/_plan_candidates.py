@@ -25,7 +25,7 @@ from scape_gasloc.train._memory import _needed_bytes, what_fits
 from scape_gasloc.train._nodes import node_layout
 from scape_gasloc.train._overlap import EXTRA_STEPS
 
-ALONE, CONFIGURED = "alone", "configured"
+ALONE = "alone"
 _FEWEST_ROUNDS = 10
 _TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
@@ -63,7 +63,8 @@ class Search:
         name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
         if self._given.resume is not None:  # only bits and overlap may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
-            ways = {CONFIGURED: Changes()} | {name + "_2bit" * bool(x): {"optimizer.bits": x} for x in bits}
+            ways = {name + "_2bit" * bool(x): Changes({"optimizer.bits": x}) for x in bits}
+            ways = {_method_name(config, ways): Changes()} | ways
             if config.optimizer.bits and not config.optimizer.overlap:
                 ways[f"{name}_{config.optimizer.bits}bit_overlap"] = {
                     "optimizer.overlap": True,
@@ -76,7 +77,8 @@ class Search:
             found += self._with_method("onebit", nodes, onebit)
         workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
         steps = {"run.steps": steps_to_loss(config, config.run.steps)}
-        own = self._try(CONFIGURED, self.arguments, workers | steps)
+        label = _method_name(config, {*self.left_out, *(x.name for x in found)})
+        own = self._try(label, self.arguments, workers | steps)
         return found + [x for x in own if all(x.config != other.config for other in found)]
 
     def _variants_of(self, name: str) -> Iterator[Candidate]:
@@ -147,6 +149,17 @@ class Search:
             return self._try(label, arguments, changes | split) if split else []
         self.left_out.pop(label, None)
         return [Candidate(label, arguments, config, self.plan.for_config(config).predict_configured())]
+
+
+def _method_name(config: Config, taken: Collection[str]) -> str:
+    """Names the user's own run like the other candidates. The table has one row per name, so it avoids `taken`."""
+    optimizer, outer = config.optimizer, config.outer
+    if outer.name != "none":
+        name = outer.name + f"_{outer.payload_dtype}" * (outer.payload_dtype != "float32")
+    else:
+        name = optimizer.name + f"_d{optimizer.density:g}" * (optimizer.has_density and optimizer.density < 1)
+        name += f"_{optimizer.bits}bit" * bool(optimizer.bits) + "_overlap" * optimizer.overlap
+    return name + "_as_given" * (name in taken)
 
 
 def config_on(gpu: Device | None, arguments: Sequence[str]) -> Config:

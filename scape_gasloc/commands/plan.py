@@ -52,7 +52,7 @@ from scape_gasloc.simulate import Network, compare
 from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
-from scape_gasloc.simulate._time_to_loss import Candidate, fastest
+from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
 from scape_gasloc.train._memory import estimate_memory
@@ -136,8 +136,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         *_advice_text(candidates, plan.num_links),
     )
     if candidates:
-        title = f"Time to the loss of {config.run.steps:,} dense steps. Extra steps are those that small models needed."
+        title = f"Time to the loss of {config.run.steps:,} dense steps"
         show(title, report.CANDIDATE_COLUMNS, report.candidate_rows(candidates), console)
+        console.print(basis_of_steps(candidates), soft_wrap=True)
     if search.left_out:
         reasons = ", ".join(f"{method} ({why})" for method, why in search.left_out.items())
         console.print(f"Left out: {reasons}.", soft_wrap=True, markup=False)
@@ -378,7 +379,14 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
 
 def show(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], console: Console) -> None:
     """Prints a table; all columns but the first are aligned to the right."""
-    table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table = Table(
+        title=title,
+        title_justify="left",
+        box=box.SIMPLE_HEAD,
+        show_edge=False,
+        pad_edge=False,
+        padding=(0, 0, 0, 1),
+    )
     for number, name in enumerate(columns):
         table.add_column(name.replace(" ", "\n") if number else name, justify="right" if number else "left")
     for row in rows:

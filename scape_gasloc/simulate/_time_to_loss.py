@@ -55,6 +55,20 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     return outer.steps_per_round * math.ceil(round(factor * dense_steps) / outer.steps_per_round)
 
 
+def basis_of_steps(candidates: Sequence[Candidate]) -> str:
+    """Says on which runs the candidates' steps rest."""
+    text = (
+        "The steps are estimated from small runs, and may differ for your model: scripts/bench/race.py trains 0.3 M "
+        "parameters on four workers for about 1,000 steps. Those of overlap come from scripts/bench/compress.py."
+    )
+    if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
+        text += (
+            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps in that race. This factor is "
+            "applied to every sparse method and density, whereas the SCAPE paper reports no gap after 100,000 steps."
+        )
+    return text
+
+
 def fastest(candidates: Sequence[Candidate]) -> Candidate:
     """Returns the fastest of candidates that are ordered from the simplest on, or the first that ties with it."""
     best = min(x.total_secs for x in candidates)

@@ -41,7 +41,7 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     text = f"{RUNS[seed % len(RUNS)]} --workers {nodes * per_node} --nodes {nodes} --device {card} {link}"
     assert plan.main(text.split()) == 0
     name, total, command = re.search(
-        r"Take (\w+), which needs (.*?)\. .*\n.* train (.*)", capsys.readouterr().out
+        r"Take (\S+), which needs (.*?)\. .*\n.* train (.*)", capsys.readouterr().out
     ).groups()
     config, (made, candidates) = pretrain.parse(shlex.split(command))[0], candidates_of(text)
     (timed,) = (x for x in candidates if x.config == config)
@@ -97,3 +97,12 @@ def test_both_tables_agree_if_the_advice_needs_rematerialization(capsys):
     text = capsys.readouterr().out
     first, last = re.findall(r"(?m)^adamw +([\d,]+)", text)
     assert first == last and "Take adamw_bf16" in text
+
+
+@long
+def test_scape_has_its_name_and_its_steps_their_source(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert plan.main("--config llama500m --optimizer.density 0.01 --bandwidth 1gbit".split()) == 0
+    table, _, rest = capsys.readouterr().out.partition("The steps are estimated")
+    assert "\nscape_d0.01 " in table and "\nadamw_2bit_overlap " in table
+    assert "race.py" in rest and "Whitened SCAPE at density 0.1" in rest
