@@ -142,12 +142,17 @@ def graph_from_matrix(matrix: np.ndarray) -> Graph:
     return Graph(tuple(tuple(sorted(m.items())) for m in messages), weights, np.diag(matrix).copy())
 
 
+def both_directions(pairs: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    """Returns the message in which the workers of each pair send to each other."""
+    return tuple(sorted([*pairs, *((b, a) for a, b in pairs)]))
+
+
 def as_matchings(graph: Graph) -> Graph:
     """Returns a graph of even-length rings with a perfect matching as each message, and any other graph as it is."""
     if (found := graph.matchings()) is None:
         return graph
     matchings, brought = found
-    messages = tuple(tuple(sorted([*pairs, *((b, a) for a, b in pairs)])) for pairs in matchings)
+    messages = tuple(map(both_directions, matchings))
     return Graph(messages, np.take_along_axis(graph.receive_weights, brought, 0), graph.self_weights)
 
 

@@ -72,7 +72,7 @@ class Mixer:
 
     def __post_init__(self) -> None:
         check_topology(self.topology)
-        if self.averages and self.topology.name == "complete":
+        if not self._sends_parameters:
             return
         object.__setattr__(self, "payload", modulo.for_parameters(self.payload))
         if isinstance(self.payload, modulo.Modulo):
@@ -82,6 +82,11 @@ class Mixer:
                 f"payload_dtype {self.payload.dtype} is too coarse for parameters, which workers exchange with "
                 f"{self.topology.name}. Use jnp.int4, or gasloc_jax.diloco, whose workers send pseudo-gradients."
             )
+
+    @property
+    def _sends_parameters(self) -> bool:
+        """False if the workers stay equal, and so can all-reduce their pseudo-gradients."""
+        return not (self.averages and self.topology.name == "complete")
 
     def pool(self) -> Pool:
         """Returns the topology's graphs for the number of workers on the axis."""

@@ -15,7 +15,7 @@ without error feedback. `plain._modulo_mix` is the same in a few lines. Members 
 import dataclasses
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -38,6 +38,8 @@ NOISE = 0.053  # an estimate's squared error over the squared difference: _STEP*
 # Relative to the weights. Equal chunks differ by half of this if unlike hardware rotates them, and must not move.
 _RESOLUTION = 2.0**-21
 _PER_WORD = 8
+_STEP_BITS = 6  # significant bits of a step
+_CHUNKS_AT_ONCE = 32  # whose temporaries fit a core's cache
 
 
 class Rotated(NamedTuple):
@@ -116,13 +118,50 @@ def quantize(own: Rotated, peer_sample: jax.Array) -> Message:
     own_sample = sample(own)
     distance, size = _rms(peer_sample - own_sample), _rms(jnp.maximum(abs(peer_sample), abs(own_sample)))
     # On this coarse grid a pair agrees on the step even if its two sums round differently.
-    steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=5)
+    steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=_STEP_BITS - 1)
     steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * size), steps, 0.0)
     symbols = []
     for x, step in zip(own.chunks, _by_leaf(steps, own), strict=True):
         planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
         symbols.append(functools.reduce(jnp.bitwise_or, planes))
     return Message(steps, symbols, own.small)
+
+
+def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> Iterator[np.ndarray]:
+    """Yields the bytes of `quantize` piece by piece, given the sample, chunks and small leaves of a proposal.
+
+    It uses NumPy because in a swarm a sample may arrive during the next local steps, behind which a device would queue
+    the answer.
+    """
+    sample, *leaves, small = offered
+    yield (steps := _host_steps(sample, peer_sample))
+    scales = np.reciprocal(steps, out=np.zeros_like(steps), where=steps > 0)
+    for leaf in leaves:
+        for start in range(0, len(leaf), _CHUNKS_AT_ONCE):
+            chunks = leaf[start : start + _CHUNKS_AT_ONCE]
+            yield _host_low_bits(chunks, scales[: len(chunks), None])
+            scales = scales[len(chunks) :]
+    yield small
+
+
+@np.errstate(all="ignore")
+def _host_steps(sample: np.ndarray, peer_sample: np.ndarray) -> np.ndarray:
+    """Returns each chunk's step. It stays non-finite, for the peer to refuse, where 0 would pass for an equal chunk."""
+    distance, size = (
+        np.sqrt(np.mean(np.square(x), axis=1))
+        for x in (peer_sample - sample, np.maximum(abs(peer_sample), abs(sample)))
+    )
+    mantissa, exponent = np.frexp(_STEP * distance)
+    steps = np.ldexp(np.rint(np.ldexp(mantissa, _STEP_BITS)), exponent - _STEP_BITS)
+    return np.where(np.isfinite(size) & (distance <= _RESOLUTION * size), 0, steps)
+
+
+@np.errstate(all="ignore")
+def _host_low_bits(chunks: np.ndarray, scales: np.ndarray) -> np.ndarray:
+    words = np.zeros((len(chunks), chunks.shape[1] // _PER_WORD), np.uint32)
+    for i, plane in enumerate(np.split(chunks, _PER_WORD, axis=1)):
+        words |= (np.rint(plane * scales).astype(np.int32).view(np.uint32) & 15) << 4 * i
+    return words
 
 
 def difference(own: Rotated, messages: Sequence[Message], weights: Any) -> Rotated:

@@ -14,7 +14,14 @@ from typing import Any
 import numpy as np
 
 from gasloc_jax._checks import check_integer
-from gasloc_jax._gossip.graphs import Graph, LazyGraphs, Pool, graph_from_matrix, seeded_permutation
+from gasloc_jax._gossip.graphs import (
+    Graph,
+    LazyGraphs,
+    Pool,
+    both_directions,
+    graph_from_matrix,
+    seeded_permutation,
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,7 +79,7 @@ def _check_seed(seed: object) -> None:
 
 def _matching_graph(pairs: list[tuple[int, int]], num_workers: int) -> Graph:
     """Builds the graph in which the given pairs average, and an unpaired worker keeps its value."""
-    both = tuple(sorted([*pairs, *((b, a) for a, b in pairs)]))
+    both = both_directions(pairs)
     receive = np.zeros((1, num_workers))
     receive[0, [destination for _, destination in both]] = 0.5
     return Graph((both,), receive, 1.0 - receive[0])

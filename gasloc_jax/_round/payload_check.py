@@ -36,12 +36,13 @@ class PayloadCheck:
             return
         mixer, payload = worker.outer.mixer, worker.outer.mixer.payload
         self._codec, self._remedy = payload, "int4, whose step follows the workers' distance"
-        is_complete = mixer.topology.name == "complete"
         if isinstance(payload, Sparse):
             self._codec, self._remedy = payload.values, "int4 without a payload_density"
-        elif is_complete and not mixer.averages:  # where int4 turns DAdam into another rule
+        elif (
+            mixer.topology.name == "complete" and not mixer.averages
+        ):  # where int4 turns DAdam into another rule
             self._remedy = "float32, or int4 on a sparse graph"
-        sends_parameters = in_swarm or (num_workers > 1 and not (is_complete and mixer.averages))
+        sends_parameters = in_swarm or (num_workers > 1 and mixer._sends_parameters)
         self._is_done = not (sends_parameters and self._codec.dtype in (jnp.int8, jnp.bfloat16))
 
     def restart(self) -> None:

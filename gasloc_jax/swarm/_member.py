@@ -10,13 +10,14 @@ from typing import Any
 import numpy as np
 
 from gasloc_jax._gossip.graphs import Graph
+from gasloc_jax._gossip.modulo import quantize_on_host
 from gasloc_jax.swarm import _outliers, _roster
 from gasloc_jax.swarm._access import LEASE_SECS
 from gasloc_jax.swarm._arrivals import Arrival, Arrivals
 from gasloc_jax.swarm._codec import Codec
 from gasloc_jax.swarm._health import Health, rejected_ids
 from gasloc_jax.swarm._membership import Membership
-from gasloc_jax.swarm._modulo_codec import ModuloCodec, quantize_on_host
+from gasloc_jax.swarm._modulo_codec import ModuloCodec
 from gasloc_jax.swarm._network import wait_until
 from gasloc_jax.swarm._outliers import Drift
 from gasloc_jax.swarm._pace import Pace

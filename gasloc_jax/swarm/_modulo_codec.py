@@ -4,7 +4,7 @@ A member keeps its rotated proposal, and quantizes it for each peer once that pe
 its quantization steps, so an exchange that only one side completes is valid.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -18,8 +18,6 @@ from gasloc_jax._round.fragments import Fragments
 from gasloc_jax.swarm._codec import Codec, Offer
 from gasloc_jax.swarm._leader import global_norm
 from gasloc_jax.swarm._transfers import MessageSpec
-
-_CHUNKS_AT_ONCE = 32  # whose temporaries fit a core's cache
 
 
 def make_codec(params: Params, payload: Payload, fragments: Fragments) -> "Codec | ModuloCodec":
@@ -47,7 +45,7 @@ class ModuloCodec:
         return None
 
     def offer(self, proposal: Params, anchor: None, residual: None, round: int, sends: Scalar) -> Offer:
-        """Rotates a proposal. The leaves of the offer's message are what `quantize_on_host` takes."""
+        """Rotates a proposal. The leaves of the offer's message are what `modulo.quantize_on_host` takes."""
         own, sample = self._offer(proposal, np.int32(round))
         return Offer((sample, own), own, None, None)
 
@@ -76,39 +74,3 @@ class ModuloCodec:
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self._params)
         difference = modulo.difference(own, messages, weights)
         return fragments.put(zeros, modulo.unrotate(difference, fragments.take(zeros, number), round), number)
-
-
-def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> Iterator[np.ndarray]:
-    """Yields the bytes of `modulo.quantize` piece by piece, given the sample, chunks and small leaves of a proposal.
-
-    It uses NumPy because a sample may arrive during the next local steps, behind which a device would queue the answer.
-    """
-    sample, *leaves, small = offered
-    yield (steps := _steps(sample, peer_sample))
-    scales = np.reciprocal(steps, out=np.zeros_like(steps), where=steps > 0)
-    for leaf in leaves:
-        for start in range(0, len(leaf), _CHUNKS_AT_ONCE):
-            chunks = leaf[start : start + _CHUNKS_AT_ONCE]
-            yield _pack_low_bits(chunks, scales[: len(chunks), None])
-            scales = scales[len(chunks) :]
-    yield small
-
-
-@np.errstate(all="ignore")
-def _steps(sample: np.ndarray, peer_sample: np.ndarray) -> np.ndarray:
-    """Returns each chunk's step. It stays non-finite, for the peer to refuse, where 0 would pass for an equal chunk."""
-    distance, size = (
-        np.sqrt(np.mean(np.square(x), axis=1))
-        for x in (peer_sample - sample, np.maximum(abs(peer_sample), abs(sample)))
-    )
-    mantissa, exponent = np.frexp(modulo._STEP * distance)
-    steps = np.ldexp(np.rint(64 * mantissa) / 64, exponent)
-    return np.where(np.isfinite(size) & (distance <= modulo._RESOLUTION * size), 0, steps)
-
-
-@np.errstate(all="ignore")
-def _pack_low_bits(chunks: np.ndarray, scales: np.ndarray) -> np.ndarray:
-    words = np.zeros((len(chunks), chunks.shape[1] // 8), np.uint32)
-    for i, plane in enumerate(np.split(chunks, 8, axis=1)):
-        words |= (np.rint(plane * scales).astype(np.int32).view(np.uint32) & 15) << 4 * i
-    return words

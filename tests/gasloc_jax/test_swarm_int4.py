@@ -13,10 +13,11 @@ import pytest
 
 import gasloc_jax as gj
 from gasloc_jax._gossip import modulo
+from gasloc_jax._gossip.modulo import quantize_on_host
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax.swarm import _membership
 from gasloc_jax.swarm._access import LARGEST_MESSAGE_BYTES
-from gasloc_jax.swarm._modulo_codec import ModuloCodec, quantize_on_host
+from gasloc_jax.swarm._modulo_codec import ModuloCodec
 from gasloc_jax.swarm._transfers import STALL_SECS, Message, MessageSpec
 from tests.gasloc_jax import members
 from tests.gasloc_jax.members import LONG_SECS, H, address, at_once, member, until  # noqa: F401
