@@ -50,7 +50,7 @@ HARD = Run(
     "adamw", b1=0.9, workers=16, batch=8192, steps=400, local_steps=20, rate=0.0113, embedding_rate=0.0874,
     exchange="compress", bits=2,
 )  # fmt: skip
-PARTS = ("main", "limits", "control", "rivals", "hard", "overlap")
+PARTS = ("two_bits", "main", "limits", "control", "rivals", "hard", "overlap")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,9 +62,9 @@ class Settings:
     text: pathlib.Path | None = None
     """A folder that scape-gasloc prepare made. Without it nothing is trained."""
     parts: tuple[str, ...] = PARTS
-    """main has compress, limits varies the workers, text and batch, control shows what rounding alone does, rivals has
-    the other exchanges, hard has AdamW with b1 = 0.9, 16 workers and 400 large batches, and overlap repeats main and hard
-    with overlap."""
+    """main has compress, and two_bits only its default. limits varies the workers, text and batch, control shows what
+    rounding alone does, rivals has the other exchanges, hard has AdamW with b1 = 0.9, 16 workers and 400 large batches, and
+    overlap repeats main and hard with overlap."""
     sizes: tuple[float, ...] = tuple(SEEDS)
     """Millions of parameters."""
 
@@ -108,6 +108,8 @@ def tasks(settings: Settings) -> Iterator[list[Run]]:
                 runs = [limit_run(optimizer, x) for x in LIMITS if part == "limits" and size == min(SEEDS)]
                 dense = dense_run(optimizer, size)
                 runs += [replace(dense, exchange=x, bits=b) for of, x, b in EXCHANGES.values() if of == part]
+                if part == "two_bits":
+                    runs.append(replace(dense, exchange="compress", bits=2))
                 seeds = (0,) if part == "limits" else SEEDS[size]
                 yield from (
                     [replace(x, seed=seed) for seed in seeds] for run in runs for x in (twin(run), run)

@@ -1,10 +1,14 @@
 """Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends.
 
     JAX_PLATFORMS=cpu python scripts/bench/scape_paper.py --out docs/results/scape_paper
+    python scripts/bench/scape_paper.py --text data/ladder --out runs/scape_paper
 
-Eight workers train a Llama of 4,400 parameters on a text that they read seventy times, as the paper's runs do. The text has
-7 tokens for each parameter and the paper's 12, so the model's size limits the loss. A run counts with the lowest of its ten
-validation losses. Every run is a line of runs.jsonl and is not repeated; tables.json has the table.
+In the first command, eight workers train a Llama of 4,400 parameters on a text that they read seventy times, as the paper's
+runs do. The text has 7 tokens for each parameter and the paper's 12, so the model's size limits the loss. A run counts with
+the lowest of its ten validation losses. Every run is a line of runs.jsonl and is not repeated; tables.json has the table.
+
+The second command trains `llama500m` for the paper's 100,000 steps, shrunk to 0.3 M parameters and 1,536 tokens per step.
+Each run takes under three hours on one core. The command resumes where it was stopped, and several may fill one folder.
 """
 
 import dataclasses
@@ -23,11 +27,11 @@ from scape_gasloc import models
 from scape_gasloc.commands import _cli
 from scape_gasloc.config import Config, RunConfig
 from scape_gasloc.train.optimizers import make_optimizer
-from scripts.bench._lib import folder as _folder
 from scripts.bench._lib import loop
+from scripts.bench._lib.folder import bind_to_text, fill
 from scripts.bench._lib.small_task import folded, text, validation_loss
 from scripts.bench._lib.study import Row, Study
-from scripts.bench._papers import long_run as _long_run
+from scripts.bench._papers import long_report, long_run
 from scripts.bench.convergence import METHODS
 from scripts.bench.gossip import Task
 
@@ -126,10 +130,11 @@ def main(settings: Settings) -> None:
     if settings.text is None:
         Study(settings.out / "runs.jsonl", train, settings.seeds).write(TABLES, tuple(TABLES), Run())
         return
-    _folder.bind_to_text(settings.out, settings.text)
+    bind_to_text(settings.out, settings.text)
     work = settings.out / "unfinished"
-    study = Study(settings.out / "long.jsonl", functools.partial(_long_run.train, settings.text, work))
-    _folder.fill(study, map(_long_run.LongRun, settings.densities), work)
+    study = Study(settings.out / "long.jsonl", functools.partial(long_run.train, settings.text, work))
+    fill(study, map(long_run.LongRun, settings.densities), work)
+    long_report.write(study.journal)
 
 
 if __name__ == "__main__":

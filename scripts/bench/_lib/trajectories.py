@@ -40,7 +40,7 @@ def _problem() -> tuple[Any, np.ndarray]:
 
 
 def _loss(params: Any, targets: jax.Array) -> jax.Array:
-    return 10 * jnp.mean((params["layers"]["w"] + params["norm"] - targets)[:, 1:] ** 2)
+    return 10 * jnp.mean((params["layers"]["w"] + params["norm"][None, None] - targets)[:, 1:] ** 2)
 
 
 def _sample(params: Any) -> list[float]:

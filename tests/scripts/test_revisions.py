@@ -1,0 +1,89 @@
+"""A changed rule raises its method's revision, after which neither a study nor the docs accept the earlier runs."""
+
+import json
+import re
+
+import pytest
+
+from scripts.bench import compress, update_docs
+from scripts.bench._lib import english, journal, revisions, trajectories
+from scripts.bench._lib.study import Missing, Study
+from scripts.bench._race.task import Run as RaceRun
+from scripts.bench._race.timings import Timings
+from tests.helpers import long
+from tests.quick_compile import quickest_compile  # noqa: F401
+
+STORED = json.loads(revisions.TRAJECTORIES.read_text())
+BASELINES = re.compile("topk|demo|sparseloco|lion|noloco|local_gossip|spice|all-reduce in int[81]")
+DENSE, COMPRESSED = compress.Run(), compress.Run(exchange="compress", bits=2)
+
+
+@pytest.mark.parametrize(
+    "method", [pytest.param(x, marks=[long] if BASELINES.search(x) else []) for x in trajectories.METHODS]
+)
+def test_a_method_follows_the_trajectory_of_its_revision(method):
+    assert trajectories.updated(STORED.get(method), trajectories.METHODS[method]()) == STORED.get(method), (
+        "If the rule is meant to change, run python -m scripts.bench._lib.trajectories."
+    )
+
+
+def test_the_trajectories_tell_all_methods_apart():
+    entries = {name: x for name, x in STORED.items() if name != "uneven steps"}
+    for name, entry in entries.items():
+        raised = {
+            other: trajectories.updated(entry, x["trajectory"])["revision"] for other, x in entries.items()
+        }
+        assert raised == dict.fromkeys(entries, entry["revision"] + 1) | {name: entry["revision"]}
+
+
+@pytest.mark.parametrize("stamp", [{}, {"revisions": {"adamw": 1, "compress": 1}}])
+def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, capsys, stamp):
+    path = tmp_path / "runs.jsonl"
+    journal.add(path, {"point": vars(DENSE), "loss": 1.0})
+    journal.add(path, {"point": vars(COMPRESSED), "loss": 2.0} | stamp)
+    with pytest.raises(Missing):
+        Study(path).result(COMPRESSED)
+    for study in (Study(path, lambda run: {"loss": 3.0}), Study(path)):
+        assert [study.result(run)["loss"] for run in (DENSE, COMPRESSED)] == [1.0, 3.0]
+    _, _, new = journal.read(path)
+    assert new["commit"] == revisions.COMMIT
+    assert new["revisions"] == {x: STORED[x]["revision"] for x in ("adamw", "compress")}
+    assert capsys.readouterr().out.count("Ignoring the runs of compress") == 1
+
+
+def test_timings_and_unfinished_runs_end_with_their_revision(tmp_path, monkeypatch):
+    timings, runs = Timings(tmp_path / "timings.jsonl", 100), [RaceRun("DDP"), RaceRun("DDP, compress")]
+    for run in runs:
+        timings.add(run, "link", {"clock": [[30, 1.0]]})
+    keys = [english.key_of(run) for run in runs]
+    monkeypatch.setitem(revisions.CURRENT, "compress", 99)
+    assert [len(timings.clocks(run, "link")) for run in runs] == [1, 0]
+    assert [english.key_of(run) in keys for run in runs] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("flags", "methods"),
+    [
+        ("--optimizer.bits 0 --optimizer.whiten False", {"adamw"}),
+        ("--optimizer.name adamw --optimizer.name muon --optimizer.bits 2", {"muon", "compress"}),
+        ("--outer.name gasloc --outer.payload_dtype int4", {"adamw", "gasloc", "gossip in int4"}),
+        ("--outer.name diloco --outer.payload_dtype int4", {"adamw", "diloco", "all-reduce in int4"}),
+        ("--outer.name gasloc --outer.local_steps [4,2]", {"adamw", "gasloc", "uneven steps"}),
+    ],
+)
+def test_flags_name_their_methods(flags, methods):
+    assert revisions.of_flags(flags) == methods
+
+
+def test_the_check_of_the_docs_rejects_outdated_results(monkeypatch, capsys):
+    monkeypatch.setitem(revisions.CURRENT, "gasloc", 99)
+    assert update_docs.main(["--check"]) == 1
+    said = capsys.readouterr().err
+    assert "gasloc_paper/runs.jsonl" in said and "swarm/swarm.json" in said and "compress/" not in said
+
+
+def test_the_check_of_the_docs_rejects_runs_without_revisions(tmp_path, monkeypatch, capsys):
+    journal.add(tmp_path / "runs.jsonl", {"point": {}, "loss": 1.0})
+    monkeypatch.setattr(update_docs, "RESULTS", tmp_path)
+    assert update_docs.main(["--check"]) == 1
+    assert "record no revisions" in capsys.readouterr().err
