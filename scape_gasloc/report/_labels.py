@@ -62,8 +62,12 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
 
 
 def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:
-    last = {key: x for values in settings for key, x in values.items()}
-    return {key for values in settings for key, x in values.items() if x != last[key]}
+    return {
+        key
+        for values in settings
+        for key in {*values, *settings[0]}
+        if values.get(key) != settings[0].get(key)
+    }
 
 
 def _settings(run: RunResults) -> dict[str, Any]:
