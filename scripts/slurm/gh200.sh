@@ -31,21 +31,25 @@ sys.exit(not (place(sys.argv[1]) / "config.json").is_file())' "$1"
 }
 
 # train FLAGS: starts a new run, or after a requeue with the same job id resumes the run of this job; one log for each task.
+# With --resume FOLDER among the flags, it continues the run of an earlier job.
 train() {
-    local code=0 folder="" before="" word
+    local code=0 folder="" before="" resumes="" word
     # The tasks run in the job's folder. DATA may also be a bucket, or stdlib.
     if [[ $CODE != /* ]]; then CODE=$PWD/$CODE; fi
     if [[ $PYTHON != /* && $PYTHON == */* ]]; then PYTHON=$PWD/$PYTHON; fi
     if [[ $DATA != /* && -d $DATA ]]; then DATA=$PWD/$DATA; fi
     for word; do
         if [[ $before == --run.folder || $word == --run.folder=* ]]; then folder=${word#--run.folder=}; fi
+        if [[ $word == --resume || $word == --resume=* ]]; then resumes=1; fi
         before=$word
     done
     mkdir -p "$OUT/$SLURM_JOB_ID"
     cd "$OUT/$SLURM_JOB_ID"
     # Name the platform, because JAX itself uses the CPU if it cannot start the GPUs.
     local platform=(--mesh.platform "${PLATFORM:-gpu}")
-    if [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 ]] && has_run "$folder"; then
+    if [[ -n $resumes ]]; then
+        set -- "${platform[@]}" "$@"
+    elif [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 ]] && has_run "$folder"; then
         set -- --resume "$folder" "${platform[@]}"
     elif compgen -G "runs/*/checkpoints/[0-9]*" > /dev/null; then
         set -- --resume "${platform[@]}"

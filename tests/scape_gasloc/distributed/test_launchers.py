@@ -13,6 +13,7 @@ from scape_gasloc.report import metrics
 from tests.helpers import long
 from tests.scape_gasloc.distributed.cluster import running, until
 from tests.scape_gasloc.runs_for_tests import ROOT, write_corpus
+from tests.scripts.test_reproduce import TINY
 
 pytestmark = long
 
@@ -113,6 +114,31 @@ def test_gasloc_continues_after_a_task_is_killed(cluster, project):
     assert "process 1 (node2 " in (job.folder / "task-0.log").read_text()
     assert "task 1: Killed" in (project / f"gasloc551m-{job.number}.log").read_text()
     assert job.steps_logged() == list(range(10, 3001, 10))
+
+
+def test_two_commands_give_a_papers_table(cluster, project):
+    flags = "--config gasloc134m --rows gasloc-1peer adamw --workers 2 --run.steps 3000 --checkpoint.every 0 --slurm"
+    table = project / "runs" / "gasloc134m"
+
+    def start():
+        return cluster.run("python", "scripts/reproduce.py", *flags.split(), *TINY, cwd=project)
+
+    def wait_for(condition):
+        until(condition, lambda: "\n".join(log.read_text()[-3000:] for log in project.rglob("*.log")), 300)
+
+    first, second = re.findall(r"submitted as job (\d+)", start())
+    cluster.run("scontrol", "hold", second)
+    wait_for(lambda: metrics.read(table / "gasloc-1peer-w2"))
+    cluster.run("scancel", first)
+    wait_for(lambda: cluster.job(first)["JobState"] == "CANCELLED")
+    logged, again = metrics.read(table / "gasloc-1peer-w2")[0], start()
+    assert f"job {first} FAILED or was cancelled" in again and f"job {second} is pending" in again
+    cluster.run("scontrol", "release", second)
+    wait_for(lambda: not cluster.run("squeue", "--noheader"))
+    assert start().count("finished with") == 2
+    assert metrics.read(table / "gasloc-1peer-w2")[0] == logged  # with its time, so it was not trained again
+    shown = cluster.run("scape-gasloc", "compare", *table.iterdir(), cwd=project)
+    assert len(re.findall(r"-w2 +3000 ", shown)) == 2
 
 
 def documented(launcher):
