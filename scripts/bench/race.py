@@ -24,6 +24,7 @@ from scripts.bench._lib.english import SHAPES
 from scripts.bench._lib.folder import bind_to_text
 from scripts.bench._lib.processes import torchft_versions
 from scripts.bench._lib.study import Missing, Study, write_table
+from scripts.bench._race import contestants as _contestants
 from scripts.bench._race import curves, plan, report
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import LINE, Run
@@ -44,7 +45,7 @@ class Settings:
     peer_python: pathlib.Path | None = None
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     contestants: tuple[str, ...] = dataclasses.field(
-        default=plan.DEFAULT_CONTESTANTS, metadata={"choices": plan.CONTESTANTS}
+        default=_contestants.DEFAULT_CONTESTANTS, metadata={"choices": _contestants.CONTESTANTS}
     )
     """Methods to train and time, beside DDP. The last five choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
@@ -68,7 +69,7 @@ class Settings:
 
 
 def _check(settings: Settings) -> None:
-    for name, known in (("contestants", plan.CONTESTANTS), ("optimizers", plan.OPTIMIZERS)):
+    for name, known in (("contestants", _contestants.CONTESTANTS), ("optimizers", plan.OPTIMIZERS)):
         if unknown := [x for x in getattr(settings, name) if x not in known]:
             raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
     if settings.size not in SHAPES:
@@ -88,7 +89,7 @@ def _check(settings: Settings) -> None:
 def _field(study: Study[Run], base: Run, names: tuple[str, ...]) -> Field:
     """The contestants whose runs are there, or can be trained."""
     field = {}
-    for name in (plan.BASELINE, *names):
+    for name in (_contestants.BASELINE, *names):
         with contextlib.suppress(Missing):
             field[name] = plan.entries(study, base, name)
     return field
@@ -104,22 +105,27 @@ def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings,
         print(
             f"{run.contestant}, {link}: {timings.secs(run, link)[-1]:.0f} s for {run.steps} steps", flush=True
         )
-    for entry in (*field[plan.BASELINE], *timings.fastest(field, plan.EVEN).values()):
+    for entry in (*field[_contestants.BASELINE], *timings.fastest(field, plan.EVEN).values()):
         for seed in plan.SEEDS:
             study.result(dataclasses.replace(entry.tuned, seed=seed))
 
 
 def _at_speed(settings: Settings, timings: Timings) -> None:
     study = Study[Run](settings.out / "runs.jsonl")
-    bases = {x: Run(plan.BASELINE, x, settings.size, settings.rows, settings.steps) for x in plan.OPTIMIZERS}
+    bases = {
+        x: Run(_contestants.BASELINE, x, settings.size, settings.rows, settings.steps)
+        for x in plan.OPTIMIZERS
+    }
     if settings.text:
         bind_to_text(settings.out, settings.text)
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
         for optimizer in settings.optimizers:
             _race(settings, track, Study(study.journal, track.train), timings, bases[optimizer])
-    found = {optimizer: _field(study, base, tuple(plan.CONTESTANTS)) for optimizer, base in bases.items()}
-    if not (fields := {x: field for x, field in found.items() if plan.BASELINE in field}):
-        raise ValueError(f"{settings.out} lacks runs of {plan.BASELINE}. Give --text to train them.")
+    found = {
+        optimizer: _field(study, base, tuple(_contestants.CONTESTANTS)) for optimizer, base in bases.items()
+    }
+    if not (fields := {x: field for x, field in found.items() if _contestants.BASELINE in field}):
+        raise ValueError(f"{settings.out} lacks runs of {_contestants.BASELINE}. Give --text to train them.")
     fields = {x: field for x, field in fields.items() if timings.has_any(x)} or fields
     for name, table in (
         ("race", report.table(fields, study, timings)),
@@ -141,7 +147,7 @@ def _over_speeds(settings: Settings) -> None:
             settings.text.absolute(), settings.peer_python, settings.compiled, curves.ROUND_TRIP_SECS
         )
         study = Study(study.journal, track.train)
-    base = Run(plan.BASELINE, "adamw", settings.size, settings.rows, settings.steps)
+    base = Run(_contestants.BASELINE, "adamw", settings.size, settings.rows, settings.steps)
     try:
         field = curves.field_of(study, base, settings.contestants)
     except Missing:

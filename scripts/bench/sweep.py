@@ -26,10 +26,11 @@ import gasloc_jax
 from scape_gasloc.commands import _cli
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train._sharing import mesh_for
-from scripts.bench._lib import journal
+from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.study import rank
 from scripts.bench.gossip import Task, train_point
 
+_METHODS = ("diloco", "gasloc")
 TOPOLOGIES: dict[str, Callable[[int], gasloc_jax.Topology]] = {
     "random_pairs": gasloc_jax.random_pairs,
     "random_ring": gasloc_jax.random_ring,
@@ -163,7 +164,8 @@ def main(settings: Settings) -> None:
     mesh_for({"worker": max(settings.workers)})  # the devices of all points
     path, console = settings.out / "sweep.jsonl", console_on()
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
-    done = {Point(**run["point"]): run for run in journal.read(path) if run["task"] == task}
+    runs = [run for run in journal.read(path) if revisions.is_reusable(run, _METHODS, path)]
+    done = {Point(**run["point"]): run for run in runs if run["task"] == task}
     grid = settings.grid()
     for number, point in enumerate(grid, 1):
         name = ", ".join(f"{k} {v}" for k, v in dataclasses.asdict(point).items())
@@ -173,6 +175,7 @@ def main(settings: Settings) -> None:
         console.print(f"{number} of {len(grid)}, {name}: compiling, then training ...")
         result = train_point(task=settings, outer=point.outer(settings.seed), local_steps=point.local_steps,
                              workers=point.workers)  # fmt: skip
+        result |= revisions.stamp(_METHODS)
         done[point] = journal.add(path, {"point": dataclasses.asdict(point), "task": task, **result})
         console.print(f"{number} of {len(grid)}, {name}: {result['loss']:.4f}, {result['secs']:.0f} s")
     results = {point: done[point] for point in grid}

@@ -23,7 +23,8 @@ from scape_gasloc._broken_pipe import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.study import Row, markdown
-from scripts.bench._race.plan import CONTESTANTS, EVEN, LINKS
+from scripts.bench._race.contestants import CONTESTANTS
+from scripts.bench._race.plan import EVEN, LINKS
 from scripts.bench._race.report import PLOTTED
 from scripts.bench._whitening.plan import FIXED_ROUNDS
 

@@ -15,7 +15,16 @@ from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
 from scripts.bench._race import curves, plan, report
-from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, EVEN, FREE, UNEVEN
+from scripts.bench._race.contestants import (
+    BASELINE,
+    BFLOAT16,
+    COMPRESS,
+    CONTESTANTS,
+    DOUBLED,
+    OVERLAP,
+    Contestant,
+)
+from scripts.bench._race.plan import EVEN, FREE, UNEVEN
 from scripts.bench._race.run import Track, clock_of
 from scripts.bench._race.task import Run
 from scripts.bench._race.timings import Timings, secs_at
@@ -25,7 +34,7 @@ from tests.scape_gasloc.launch.test_links import namespaces_or_skip
 BASE = Run(BASELINE)
 DILOCO, GASLOC, ONEBIT = "torchft's DiLoCo", "GASLoC", "onebit"
 SENT = {BASELINE: 2e6, BFLOAT16: 1e6, COMPRESS: 2e5, DILOCO: 1e6, GASLOC: 3e5, ONEBIT: 7e4}
-ALL_SENT = SENT | dict.fromkeys((plan.OVERLAP, plan.DOUBLED), SENT[COMPRESS])
+ALL_SENT = SENT | dict.fromkeys((OVERLAP, DOUBLED), SENT[COMPRESS])
 
 
 def needing(times):
@@ -170,7 +179,7 @@ def test_the_folder_of_a_race_on_uneven_terms_is_refused(tmp_path):
 @pytest.mark.parametrize("optimizer", plan.OPTIMIZERS)
 def test_both_sides_train_the_same_model_with_the_same_optimizer(monkeypatch, optimizer):
     namespaces_or_skip().close()
-    monkeypatch.setitem(plan.CONTESTANTS, "dense", plan.Contestant("", "--mesh.data 4"))
+    monkeypatch.setitem(CONTESTANTS, "dense", Contestant("", "--mesh.data 4"))
     track = Track(prepare_stdlib().train.path.parent, pathlib.Path(sys.executable), compiled=False)
     run = Run(BASELINE, optimizer, size=0.1, rows=1, steps=60, rate=0.002)
     theirs = track.time(run, 4 * [100], math.inf)

@@ -33,7 +33,7 @@ _TOLERANCE = 2e-3
 def _problem() -> tuple[Any, np.ndarray]:
     """Returns the parameters, and the targets as (steps, workers, rows, columns)."""
     rng = np.random.RandomState(0)  # whose stream NumPy never changes
-    normal = lambda *shape: rng.standard_normal(shape).astype(np.float32)  # noqa: E731
+    normal = lambda *shape: np.asarray(rng.standard_normal(shape), np.float32)  # noqa: E731
     params = {"layers": {"w": 0.02 * normal(1, _SIDE, _SIDE)}, "norm": 0.02 * normal(_SIDE)}
     scales = np.exp(normal(_SIDE, 1) / 2 + normal(_SIDE) / 2)
     return params, scales * (0.5 + normal(_SIDE, _SIDE) + normal(_STEPS, _WORKERS, _SIDE, _SIDE))

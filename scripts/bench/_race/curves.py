@@ -10,7 +10,8 @@ from matplotlib.figure import Figure
 
 from scripts.bench._lib.study import Missing, Row, Study
 from scripts.bench._race import plan
-from scripts.bench._race.plan import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, EVEN, OVERLAP, PEERS
+from scripts.bench._race.contestants import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, OVERLAP, PEERS
+from scripts.bench._race.plan import EVEN
 from scripts.bench._race.report import secs_cell, variant
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import Run

@@ -13,20 +13,8 @@ from scape_gasloc import models
 from scape_gasloc.config import preset
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, flops_per_token
 from scripts.bench._lib.study import Missing, Row, Study, with_error
-from scripts.bench._race.plan import (
-    BASELINE,
-    BFLOAT16,
-    COMPRESS,
-    CONTESTANTS,
-    EVEN,
-    FREE,
-    LINKS,
-    LONGEST,
-    OPTIMIZERS,
-    PEERS,
-    SEEDS,
-    UNEVEN,
-)
+from scripts.bench._race.contestants import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, PEERS
+from scripts.bench._race.plan import EVEN, FREE, LINKS, LONGEST, OPTIMIZERS, SEEDS, UNEVEN
 from scripts.bench._race.task import WORKERS, Run
 from scripts.bench._race.timings import Field, Timings, secs_at
 

@@ -24,8 +24,8 @@ from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._lib import english
 from scripts.bench._lib.common import shaped
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
-from scripts.bench._race.plan import CONTESTANTS, OVERLAP
-from scripts.bench._race.task import DENSITY_WARMUP, LENGTH, Run, threads
+from scripts.bench._race.contestants import CONTESTANTS, DENSITY_WARMUP, OVERLAP
+from scripts.bench._race.task import LENGTH, Run, threads
 
 _HELD_OUT_ROWS = 512
 _ON_OWN_CORES = 'exec taskset -c "$(printenv "CORES$JAX_PROCESS_ID")" "$@"'

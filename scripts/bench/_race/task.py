@@ -9,7 +9,6 @@ LENGTH = 64
 LINE = 30  # fewest steps between two lines of the log
 CURVE = 6  # evaluations of a run
 MUON_MOMENTUM = 0.95
-DENSITY_WARMUP = 0.1  # of a run
 
 
 def threads(workers: int = WORKERS) -> int:
@@ -22,7 +21,7 @@ class Run:
     """A contestant's run.
 
     Attributes:
-      contestant: a key of `plan.CONTESTANTS`.
+      contestant: a key of `contestants.CONTESTANTS`.
       optimizer: adamw, muon, or the contestant's own.
       size: millions of parameters, a key of `english.SHAPES`.
       rows: sequences in a worker's step.
@@ -51,7 +50,7 @@ class Run:
     workers: int = WORKERS
 
     def _methods(self) -> set[str]:
-        from scripts.bench._race.plan import CONTESTANTS  # which needs JAX
+        from scripts.bench._race.contestants import CONTESTANTS  # which needs JAX
 
         return CONTESTANTS[self.contestant].methods(self.optimizer)
 

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from scripts.bench._lib import journal, revisions
-from scripts.bench._race.plan import BASELINE, EVEN, FREE, OPTIMIZERS, UNEVEN, Entry
+from scripts.bench._race.contestants import BASELINE
+from scripts.bench._race.plan import EVEN, FREE, OPTIMIZERS, UNEVEN, Entry
 from scripts.bench._race.run import steady_from
 from scripts.bench._race.task import Run
 
