@@ -9,6 +9,7 @@ from scripts.bench._lib.trainer import Command
 
 # The topology, and the local steps that the paper gives the worker with a tenth of the bandwidth.
 _CASES = {"1 peer": ("random_pairs", 15), "2 peers": ("random_ring", 1)}
+_RATES = {"rate": (0.001, 0.002, 0.004, 0.008, 0.016, 0.032)}
 
 
 def table(study: Study[Command]) -> Iterator[Row]:
@@ -16,8 +17,9 @@ def table(study: Study[Command]) -> Iterator[Row]:
     common = (
         f"--config gasloc134m {trainer.shrunk(0.1, 32)} --outer.name gasloc --outer.evaluate_workers False"
     )
+    pairs = study.tuned(Command(f"{common} --outer.topology random_pairs", rate=0.008), _RATES)
     for name, (topology, fewer) in _CASES.items():
-        even = Command(f"{common} --outer.topology {topology}", rate=0.008)
+        even = Command(f"{common} --outer.topology {topology}", pairs.rate)
         uneven = replace(even, flags=f"{even.flags} --outer.local_steps [{'30,' * 7}{fewer}]")
         yield {
             "GASLoC": name,
