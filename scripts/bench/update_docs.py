@@ -23,6 +23,7 @@ from scape_gasloc._broken_pipe import until_closed
 from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.study import Row, markdown
+from scripts.bench._papers import claims
 from scripts.bench._race.contestants import CONTESTANTS
 from scripts.bench._race.plan import EVEN, LINKS
 from scripts.bench._race.report import PLOTTED
@@ -157,8 +158,8 @@ def _torch_hook() -> Iterator[Row]:
 
 
 def _of(file: str, name: str) -> Callable[[], Iterable[Row]]:
-    """A table that a bench has written."""
-    return lambda: read(file)[name]
+    """A table that a bench has written. It is empty while it has no runs of the present rules."""
+    return lambda: read(file).get(name, [])
 
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
@@ -166,6 +167,11 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "memory": lambda: (
         row for row in memory() if re.match("llama500m|llama1p8b|gasloc", row["configuration or model"])
     ),
+    "scape_claims": lambda: claims.scape(read),
+    "gasloc_claims": lambda: claims.gasloc(read),
+    "gasloc_paper": lambda: claims.gasloc_rows(read),
+    "local_dadam": lambda: claims.local_dadam(read),
+    "gasloc_uneven": _of("gasloc_paper/tables.json", "uneven"),
     "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
     "compress_overlap": _of("compress/tables.json", "overlap"),
@@ -201,7 +207,9 @@ def filled(text: str) -> str:
     def table(found: re.Match[str]) -> str:
         if found[1] not in TABLES:
             raise ValueError(f"there is no table {found[1]}. The tables are {', '.join(TABLES)}.")
-        return f"<!-- table {found[1]} -->\n{markdown(list(TABLES[found[1]]()))}\n<!-- end {found[1]} -->"
+        if not (rows := list(TABLES[found[1]]())):
+            raise ValueError(f"docs/results has no runs for the table {found[1]}. Run its benchmark.")
+        return f"<!-- table {found[1]} -->\n{markdown(rows)}\n<!-- end {found[1]} -->"
 
     return re.sub(r"(?s)<!-- table (\w+) -->.*?<!-- end \1 -->", table, text)
 

@@ -197,6 +197,15 @@ def test_powersgd_of_rank_16_tries_no_other_rank(tmp_path):
     assert [run.rank for run in plan.tuned(study, BASE, "DDP, PowerSGD of rank 16")] == [16]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("folder", ["race", "race_rounds"])
+def test_the_stored_races_follow_from_their_runs(tmp_path, folder):
+    for name in ("runs.jsonl", "timings.jsonl"):
+        shutil.copy(RESULTS / folder / name, tmp_path)
+    race.main(race.Settings(tmp_path))
+    assert (tmp_path / "tables.json").read_text() == (RESULTS / folder / "tables.json").read_text()
+
+
 def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path):
     stored = RESULTS / "curves"
     for name in ("runs.jsonl", "timings.jsonl"):

@@ -50,7 +50,8 @@ def test_the_tables_follow_from_the_committed_runs(bench):
     folder = RESULTS / bench.__name__.rpartition(".")[2]
     study = Study(folder / "runs.jsonl", never, bench.Settings.seeds)
     made = {name: list(table(study, bench.Run())) for name, table in bench.TABLES.items()}
-    assert made == json.loads((folder / "tables.json").read_text())
+    stored = json.loads((folder / "tables.json").read_text())
+    assert made == {name: stored[name] for name in bench.TABLES}
 
 
 @long

@@ -18,6 +18,10 @@ def test_every_table_stands_once():
     assert len(shown) == len(set(shown)) > 0
 
 
+def test_every_stored_plot_is_shown():
+    assert [x for x in update_docs.RESULTS.glob("*/*.png") if f"{x.parent.name}/{x.name})" not in TEXT] == []
+
+
 def test_an_unknown_table_is_an_error():
     with pytest.raises(ValueError, match="there is no table comm"):
         update_docs.filled("<!-- table comm -->\n<!-- end comm -->")
@@ -30,5 +34,6 @@ def test_an_old_table_is_found_and_replaced():
 
 def test_summaries_outside_the_pages_can_be_made():
     assert all(list(rows()) for rows in (update_docs.methods, update_docs.gossip, update_docs.shared_memory))
-    assert all(list(rows()) for rows in update_docs.TABLES.values())
+    empty = {name for name, rows in update_docs.TABLES.items() if not list(rows())}
+    assert empty <= {"compress_limits", "nodes_advice"}
     assert update_docs.picture().axes

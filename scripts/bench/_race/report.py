@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 
 from scape_gasloc import models
 from scape_gasloc.config import preset
@@ -129,7 +130,8 @@ def headline_picture(field: Field, study: Study[Run], timings: Timings) -> Figur
 
 def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
     """The validation loss over the time of training, for each optimizer and link, up to four times the best time."""
-    drawing, legend = Figure(figsize=(11, 0.9 + 3 * len(fields)), layout="constrained"), {}
+    drawing = Figure(figsize=(11, 0.9 + 3 * len(fields)), layout="constrained")
+    legend: dict[str, Line2D] = {}
     rows = drawing.subplots(len(fields), 2, sharey="row", squeeze=False)
     for panels, (optimizer, field) in zip(rows, fields.items(), strict=True):
         goal = study.result(field[BASELINE][0].tuned)["loss"]
@@ -140,7 +142,8 @@ def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
                     continue
                 secs, losses = _curve(study, timings, run, link)
                 ends.append(secs[-1])
-                colour, label = f"C{list(CONTESTANTS).index(name)}", CONTESTANTS[name].label.replace("`", "")
+                label = CONTESTANTS[name].label.replace("`", "")
+                colour = f"C{[*legend, label].index(label)}"
                 (legend[label],) = axes.plot(secs, losses, colour + ("--" if name in PEERS else "-"))
                 axes.plot(secs[-1], losses[-1], colour + ("o" if timings.endings(run, link) else "*"))
             axes.axhline(goal, color="grey", linewidth=0.8)

@@ -247,9 +247,11 @@ def test_two_runs_that_wait_for_each_other_end_with_one_model(corpus, tmp_path):
 
 
 @long
-@pytest.mark.parametrize("processes", [1, 2])
-def test_a_run_joins_and_all_end_with_one_model(corpus, tmp_path, processes):
-    config = member(corpus, run__folder="run", run__steps=400, log__every=20, swarm__round_secs=0.5)
+@pytest.mark.parametrize(("processes", "payload"), [(1, "float32"), (2, "float32"), (2, "int4")])
+def test_a_run_joins_and_all_end_with_one_model(corpus, tmp_path, processes, payload):
+    # The run must outlast the joiner's compilation, which is longer for int4.
+    rounds = {"outer__payload_dtype": payload, "swarm__round_secs": 1.0 if payload == "int4" else 0.5}
+    config = member(corpus, run__folder="run", run__steps=400, log__every=20, **rounds)
     with group(tmp_path / "ada", [*options(config), "--swarm.name=ada"]) as ada:
         wait_for(ada, "step 20/")
         with group(

@@ -1,0 +1,97 @@
+"""Sets the papers' main claims beside our stored results, for docs/reproduce.md. The verdicts are written by hand."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from scripts.bench._lib.study import Row
+from scripts.bench._links.straggler_report import to_base
+
+Read = Callable[[str], Any]  # a file of docs/results -> its JSON
+_TINY = "33,000 parameters"
+
+
+def _claim(*cells: str) -> Row:
+    return dict(zip(("claim", "published", "ours", "our size", "holds?", "command"), cells, strict=True))
+
+
+def _by_method(rows: list[Row], **wanted: Any) -> dict[str, Row]:
+    return {row["method"]: row for row in rows if wanted.items() <= row.items()}
+
+
+def scape(read: Read) -> Iterator[Row]:
+    runs = _by_method(read("scape_paper/tables.json")["repeated_text"])
+    for density, published, verdict in ((0.1, "+0.00, -0.02", "nearly"), (0.01, "+0.03, -0.01", "no")):
+        yield _claim(
+            f"At density {density}, the loss equals dense AdamS's.",
+            published,
+            runs[f"SCAPE, d = {density}"]["to dense"],
+            "4,400 parameters, 8,960 steps",
+            verdict,
+            "1",
+        )
+
+    def speedup(mbit: int) -> str:
+        cells = _by_method(read("comm/comm.json")["cells"], bandwidth=1e6 * mbit)
+        return (
+            f"{cells['adams']['step_secs'] / cells['scape_d0.01_index']['step_secs']:.1f}× at {mbit:,} Mbit/s"
+        )
+
+    yield _claim(
+        "At density 0.01, a step is faster than a dense one.",
+        "1.9× at 500 M and 3.3× at 1.8 B, on 64 GPUs",
+        f"{speedup(1000)}, {speedup(100)}",
+        "5 M parameters, 4 CPU processes",
+        "yes",
+        "2",
+    )
+    yield _claim("Downstream accuracy is preserved.", "at both densities", "", "", "not tested", "")
+
+
+def gasloc(read: Read) -> Iterator[Row]:
+    tables = read("gasloc_paper/tables.json")
+    by_workers = [_by_method(tables["rounds"], workers=x) for x in (8, 16, 32)]
+    one, two, diloco = "GASLoC, 1 peer", "GASLoC, 2 peers", "DiLoCo = GASLoC, complete"
+
+    def gaps(method: str, other: str, groups: list[dict[str, Row]] = by_workers) -> Iterator[str]:
+        for key in ("paper: loss", "loss"):
+            yield ", ".join(f"{float(rows[method][key]) - float(rows[other][key]):+z.2f}" for rows in groups)
+
+    one_step = [by_workers[0] | _by_method(tables["every_step"])]
+    for claim, figures, verdict in (
+        ("With two peers, GASLoC ends close to DiLoCo.", gaps(two, diloco), "yes"),
+        ("With one peer, it ends a little further above.", gaps(one, diloco), "yes"),
+        ("With many workers, a fixed ring ends above random ones.", gaps("GASLoC, fixed ring", two), "yes"),
+        ("Local-DAdam ends far above GASLoC (one peer).", gaps("Local-DAdam, 1 peer", one), "no"),
+        ("GASLoC ends moderately above AdamW (one peer).", gaps(one, "AdamW"), "our gap is larger"),
+        ("With one local step, it matches AdamW (two peers).", gaps(two, "AdamW", one_step), "nearly"),
+        ("With one local step, DAdam ends above it.", gaps("DAdam, 2 peers", two, one_step), "no"),
+    ):
+        yield _claim(claim, *figures, _TINY, verdict, "3")
+    runs = read("straggler/straggler.json")["runs"]
+    _, share = to_base(_by_method(runs, share=0.1)["gasloc_1peer_adapt"], runs)
+    yield _claim(
+        "With a straggler that takes fewer steps, it is faster than DiLoCo.",
+        "curves only",
+        f"{share:.2f} of DiLoCo's time",
+        "0.1 M parameters, 4 processes",
+        "yes",
+        "4",
+    )
+
+
+def gasloc_rows(read: Read) -> Iterator[Row]:
+    """Yields the paper's Table 1b: DiLoCo's loss and the others' minus it, each with the published figure."""
+    rows: dict[str, Row] = {}
+    for row in read("gasloc_paper/tables.json")["rounds"]:
+        key, name = "to DiLoCo" if row["to DiLoCo"] else "loss", row["method"].partition(" =")[0]
+        rows.setdefault(name, {"method": name})[f"{row['workers']} workers"] = (
+            f"{row[key]} ({row[f'paper: {key}']})"
+        )
+    yield rows.pop("DiLoCo")
+    yield from rows.values()
+
+
+def local_dadam(read: Read) -> Iterator[Row]:
+    for row in read("gasloc_paper/tables.json")["pull"]:
+        inner, outer = row["rates"].partition(",")[0].split("; ")
+        yield {"inner learning rate": inner, "outer learning rate": outer, "loss gap": row["to DiLoCo"]}
