@@ -60,6 +60,8 @@ _TABLES = {"gpt345m": _SCAPE, "llama500m": _SCAPE, "gasloc134m": _GASLOC, "gaslo
 _OUTER_STEP = ("outer.learning_rate", "outer.momentum")
 # A row's values of these are starting points. Its others define it, so no flag overrides them.
 _TUNABLE = (*_OUTER_STEP, "outer.peers", "outer.payload_density")
+# These would turn a row that lacks them into another method, or have no effect on it.
+_OF_SOME_ROWS = ("outer.peers", "outer.payload_density", "optimizer.density")
 _OPTION_FOR = {"run.folder": "--out", "mesh.data": "--workers", "mesh.worker": "--workers"}
 # These leave a row the same experiment, so a repeated command may change them.
 _MAY_CHANGE = (
@@ -120,7 +122,7 @@ def _takes(row: _Settings, key: str) -> bool:
     outer = row.get("outer.name")
     if (outer == "none" and key.startswith("outer.")) or (outer in WITHOUT_STEP and key in _OUTER_STEP):
         return False
-    return key not in row or key in _TUNABLE
+    return key in _TUNABLE if key in row else key not in _OF_SOME_ROWS
 
 
 def _select(options: argparse.Namespace, given: _Settings) -> dict[str, _Settings]:

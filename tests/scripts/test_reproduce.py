@@ -119,6 +119,7 @@ def test_a_row_that_slurm_refuses_does_not_stop_the_others(capsys):
         ("--workers 8 0", "mesh.worker"),
         ("--mesh.worker 32", "Use --workers"),
         ("--outer.name noloco", "none of these rows"),
+        ("--rows gasloc-2peer --outer.peers 4", "none of these rows"),
         ("--outer.delay 2", "row gasloc-h1"),
         ("--data.source absent", "no train.tokens"),
     ],
@@ -126,6 +127,13 @@ def test_a_row_that_slurm_refuses_does_not_stop_the_others(capsys):
 def test_nothing_is_submitted_if_any_row_is_wrong(flags, message, capsys):
     assert not submit(f"--config gasloc134m {flags}", code=2)
     assert message in capsys.readouterr().err and not Path("runs").exists()
+
+
+def test_the_settings_of_spice_leave_dense_gossip_alone():
+    jobs = submit(
+        "--config gasloc134m --rows gasloc-2peer spice --outer.peers 6 --outer.payload_density 0.03"
+    )
+    assert {"6", "0.03"} <= set(jobs["spice"]) and not {"6", "0.03"} & set(jobs["gasloc-2peer"])
 
 
 @long
