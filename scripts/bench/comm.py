@@ -22,6 +22,7 @@ from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
 from scape_gasloc.report._terminal import console_on
 from scripts.bench._lib import common as bench
+from scripts.bench._lib import revisions
 from scripts.bench._links import comm_report as report
 from scripts.bench._links.comm_worker import Task
 
@@ -88,6 +89,11 @@ def measure(
     } | sent
 
 
+def _methods(method: str) -> set[str]:
+    name, *options = method.split("_")
+    return {name} | {f"gossip in {x}" for x in options if x in ("int8", "int4")}
+
+
 def main(settings: Settings) -> dict[str, Any]:
     unknown = [name for name in settings.methods if name not in report.METHODS]
     if unknown or settings.workers < 2 or not settings.speeds or min(settings.speeds) <= 0:
@@ -100,6 +106,7 @@ def main(settings: Settings) -> dict[str, Any]:
     task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
     del task["cache"]
     result = bench.kept(path, task | {"workers": settings.workers}, "cells")
+    result["cells"] = [c for c in result["cells"] if revisions.is_reusable(c, _methods(c["method"]), path)]
     prepare_stdlib()
     wanted = [
         (method, mbit)
@@ -118,7 +125,7 @@ def main(settings: Settings) -> dict[str, Any]:
             for mbit in (speed for name, speed in wanted if name == method):
                 cell = measure(workers, settings, method, mbit, made)
                 cell |= {name: made_by[name] for name in ("date", "command")}
-                result["cells"].append(cell)
+                result["cells"].append(cell | revisions.stamp(_methods(method)))
                 bench.save(path, result, indent=1)
                 console.print(f"  {report.line(cell)}")
     result["cells"].sort(key=lambda c: (-c["bandwidth"], report.METHODS.index(c["method"])))

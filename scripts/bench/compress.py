@@ -177,8 +177,7 @@ def main(settings: Settings) -> None:
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
     tables = {"sizes": sizes_table, "limits": limits_table, "hard": hard_table, "overlap": overlap_table}
     for name, table in tables.items():
-        if rows := list(table(Study[Run](journal))):
-            write_table(settings.out, name, rows)
+        write_table(settings.out, name, list(table(Study[Run](journal))))
 
 
 if __name__ == "__main__":

@@ -199,7 +199,8 @@ def common_settings(settings: Settings) -> dict[str, Any]:
 def stored(out: pathlib.Path) -> list[dict[str, Any]]:
     """The runs in a folder that are up to date. The releases wrote a file for each."""
     of_releases = [_json.loads(path.read_text()) for path in out.glob("runs/*.json")]
-    runs = of_releases + journal.read(out / "runs.jsonl")
+    runs = [revisions.of_first_release(_methods(run["method"])) | run for run in of_releases]
+    runs += journal.read(out / "runs.jsonl")
     return [run for run in runs if revisions.is_reusable(run, _methods(run["method"]), out)]
 
 

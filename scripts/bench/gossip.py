@@ -225,7 +225,12 @@ def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
     if (out / "gossip.json").exists():  # the releases wrote no journal
         result = _json.loads((out / "gossip.json").read_text())
         runs += [
-            {"settings": result["settings"], "point": point, "seed": seed, "result": found}
+            {
+                "settings": result["settings"],
+                "point": point,
+                "seed": seed,
+                "result": revisions.of_first_release(_methods(point)) | found,
+            }
             for point, seeds in result["points"].items()
             for seed, found in seeds.items()
         ]

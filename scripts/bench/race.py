@@ -131,8 +131,7 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
         ("race", report.table(fields, study, timings)),
         ("ratios", report.ratios(fields, timings)),
     ):
-        if rows := list(table):
-            write_table(settings.out, name, rows)
+        write_table(settings.out, name, list(table))
     if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
         headline = report.headline_picture(next(iter(fields.values())), study, timings)

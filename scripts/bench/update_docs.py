@@ -232,7 +232,7 @@ def _stale_results(results: pathlib.Path) -> Iterator[str]:
         if path.suffix == ".jsonl" and any('"revisions"' not in _json.dumps(row) for row in stored):
             yield f"{name} has runs that record no revisions"
         for method in sorted(set(_outdated_methods(stored))):
-            yield f"{name} has runs of {method} in another revision than {revisions.CURRENT.get(method)}"
+            yield f"{name} has results of {method} in another revision than {revisions.CURRENT.get(method)}"
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -246,7 +246,7 @@ def main(arguments: list[str] | None = None) -> int:
     )
     check = parser.parse_args(arguments).check
     if stale := list(_stale_results(RESULTS)):
-        advice = "Delete these runs, and repeat the benchmark's command with the same --out."
+        advice = "Delete the outdated runs, and repeat the benchmark's command with that --out, which rewrites its tables."
         print(*(f"error: docs/results/{x}." for x in stale), advice, sep="\n", file=sys.stderr)
         return 1
     for page in PAGES:

@@ -21,7 +21,7 @@ from scripts.bench._lib import revisions
 from scripts.bench._lib.common import save
 from scripts.bench._lib.english import key_of
 from scripts.bench._lib.folder import bind_to_text, claim
-from scripts.bench._lib.study import Row, Study, markdown
+from scripts.bench._lib.study import Row, Study, markdown, write_table
 from scripts.bench._whitening import cost, outer, plan, tables
 from scripts.bench._whitening.point import Run
 from scripts.bench._whitening.run import train
@@ -93,9 +93,9 @@ def main(settings: Settings) -> None:
         fill(settings, _Shared(journal, functools.partial(train, settings.text, unfinished)), unfinished)
     elif not journal.exists():
         raise ValueError(f"{settings.out} has no runs yet. Give --text to train them.")
-    save(settings.out / "tables.json", found := tables_of(settings.out), indent=1)
-    for name, rows in found.items():
-        print(f"\n{name}\n\n{markdown(rows)}")
+    found = tables_of(settings.out)
+    for name in tables.TABLES:
+        write_table(settings.out, name, found.get(name, []))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
 """The table of scripts/bench/finetune.py."""
 
-import dataclasses
 import json
 
 import pytest
 
 from scripts.bench import finetune
-from scripts.bench._lib import journal
+from scripts.bench._lib.study import Study
 from scripts.bench.update_docs import RESULTS
 
 
@@ -16,7 +15,7 @@ def test_a_method_appears_at_its_better_rate_once_it_has_both(tmp_path):
     def add(method, rate, loss, sent):
         point = finetune.Run(settings.model, method, rate, settings.steps * bool(method))
         result = {"before": 4.0, "loss": loss, "other": 2.5, "bytes": sent}
-        journal.add(tmp_path / "runs.jsonl", {"point": dataclasses.asdict(point)} | result)
+        Study(tmp_path / "runs.jsonl", lambda _: result).result(point)
 
     add("", 0.0, 2.0, 0)
     add("AdamW", 3e-4, 3.0, 300)

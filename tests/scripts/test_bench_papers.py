@@ -25,7 +25,7 @@ def test_long_runs_are_resumed_and_compared_step_by_step(tmp_path, monkeypatch):
     study = Study(tmp_path / "long.jsonl", train)
     dense, sparse = (study.result(LongRun(x, steps=20, size=0.1, rows=8)) for x in (1.0, 0.1))
     first, second = (x["steps"] for x in sparse["segments"])
-    assert (first[0], first[1] + 1, second[1]) == (1, second[0], 20)
+    assert first == [1, 11] and 11 < second[0] < second[1] == 20
     long_report.write(study.journal)
     rows = json.loads((tmp_path / "tables.json").read_text())["long_runs"]
     assert rows[1]["validation loss"] == f"{sparse['loss'] - dense['loss']:+.3f}"

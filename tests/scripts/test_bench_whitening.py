@@ -71,7 +71,7 @@ def test_the_search_finds_the_form_of_the_rounds_with_the_same_effort(tmp_path):
         gain = run.outer_rate / (1 - run.outer_momentum)
         off = math.log2(run.rate * gain / 0.016) ** 2 + (run.outer_momentum - 0.7) ** 2 + 0.01 * run.delay
         return {
-            "loss": 3 + off - 0.1 * run.whiten - 0.1 * (run.graph == "exponential" or run.payload == "int4")
+            "loss": 3 + off - 0.1 * run.whiten - 0.1 * (run.graph == "exponential" or "int4" in run.payload)
         }
 
     study = Study(tmp_path / "runs.jsonl", made_up)
@@ -79,7 +79,7 @@ def test_the_search_finds_the_form_of_the_rounds_with_the_same_effort(tmp_path):
     assert (gossip.graph, gossip.local_steps, diloco.payload, diloco.local_steps) == (
         "exponential",
         15,
-        "int4",
+        budget.PLAIN_INT4,
         13,
     )
     for run in (gossip, diloco):
@@ -94,7 +94,8 @@ def test_every_form_keeps_near_its_budget(method):
     dense = gasloc_jax.diloco().bytes_per_round(params, Run.workers)
     for times in budget.BUDGETS:
         for run in (budget.Choice(times, form).run() for form in budget.FORMS[method]):
-            outer = gasloc_jax.gasloc(None, getattr(gasloc_jax, run.graph)(), payload_dtype=run.payload)
+            dtype = run.payload.partition(",")[0]
+            outer = gasloc_jax.gasloc(None, getattr(gasloc_jax, run.graph)(), payload_dtype=dtype)
             assert dense * run.local_steps / outer.bytes_per_round(params, Run.workers) == pytest.approx(
                 times, rel=0.2
             )

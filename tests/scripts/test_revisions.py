@@ -7,7 +7,7 @@ import pytest
 
 from scripts.bench import compress, update_docs
 from scripts.bench._lib import english, journal, revisions, trajectories
-from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.study import Missing, Study, write_table
 from scripts.bench._race.task import Run as RaceRun
 from scripts.bench._race.timings import Timings
 from tests.helpers import long
@@ -25,6 +25,12 @@ def test_a_method_follows_the_trajectory_of_its_revision(method):
     assert trajectories.updated(STORED.get(method), trajectories.METHODS[method]()) == STORED.get(method), (
         "If the rule is meant to change, run python -m scripts.bench._lib.trajectories."
     )
+
+
+@long
+@pytest.mark.parametrize("method", trajectories.VARIANTS)
+def test_so_do_its_variants(method):
+    assert trajectories.updated(STORED[method], trajectories.trajectory(method)) == STORED[method]
 
 
 def test_the_trajectories_tell_all_methods_apart():
@@ -87,3 +93,14 @@ def test_the_check_of_the_docs_rejects_runs_without_revisions(tmp_path, monkeypa
     monkeypatch.setattr(update_docs, "RESULTS", tmp_path)
     assert update_docs.main(["--check"]) == 1
     assert "record no revisions" in capsys.readouterr().err
+
+
+def test_a_table_is_outdated_until_it_is_rewritten_even_if_its_runs_are_deleted(tmp_path, monkeypatch):
+    Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}).result(COMPRESSED)
+    write_table(tmp_path, "sizes", [{"loss": 1.0}])
+    monkeypatch.setitem(revisions.CURRENT, "compress", 99)
+    (tmp_path / "runs.jsonl").write_text("")
+    assert "compress" in next(update_docs._stale_results(tmp_path))
+    write_table(tmp_path, "sizes", [])
+    assert not list(update_docs._stale_results(tmp_path))
+    assert json.loads((tmp_path / "tables.json").read_text()) == {}

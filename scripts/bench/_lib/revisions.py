@@ -30,6 +30,12 @@ def outdated(row: Mapping[str, Any], methods: Iterable[str] = ()) -> list[str]:
     return [name for name, revision in stored.items() if revision != CURRENT.get(name)]
 
 
+def of_first_release(methods: Iterable[str]) -> dict[str, Any]:
+    """Returns the revisions to assume in the formats of commit c301b51, some of whose rules precede revision 1."""
+    earlier = ("onebit", "local_dadam", "all-reduce")
+    return {"revisions": {name: 0 if name.startswith(earlier) else 1 for name in methods}}
+
+
 def is_reusable(row: Mapping[str, Any], methods: Iterable[str], source: pathlib.Path) -> bool:
     """Returns whether a row is up to date, and says once for each file and method if it is not."""
     for name in (changed := outdated(row, methods)):

@@ -97,10 +97,24 @@ def rank(result: Row) -> float:
 
 
 def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
-    """Prints a table, and keeps its rows beside the others in tables.json."""
-    path = folder / "tables.json"
-    save(path, (_json.loads(path.read_text()) if path.exists() else {}) | {name: rows}, indent=1)
-    print(f"\n{name}\n\n{markdown(rows)}", flush=True)
+    """Prints a table, and keeps its rows beside the others in tables.json. An empty one removes its earlier rows."""
+    save_table(folder, name, rows)
+    if rows:
+        print(f"\n{name}\n\n{markdown(rows)}", flush=True)
+
+
+def save_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
+    """Stores a table with the revisions of the folder's runs, so that it cannot outlive them unnoticed."""
+    runs = [
+        run for path in folder.glob("*.jsonl") for run in _journal.read(path) if not revisions.outdated(run)
+    ]
+    used = {method: revision for run in runs for method, revision in run.get("revisions", {}).items()}
+    for file, entry in (
+        ("tables.json", rows),
+        ("table_revisions.json", {"revisions": dict(sorted(used.items()))}),
+    ):
+        stored = _json.loads(path.read_text()) if (path := folder / file).exists() else {}
+        save(path, {key: x for key, x in (stored | {name: entry}).items() if rows or key != name}, indent=1)
 
 
 def methods_of(point: Any) -> set[str]:

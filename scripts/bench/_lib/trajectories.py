@@ -66,13 +66,17 @@ def _in_steps(overlap: bool = False, **settings: Any) -> list[list[float]]:
     return [samples[2], samples[-1]]
 
 
-def _in_rounds(make: Callable[..., gasloc_jax.OuterOptimizer], **options: Any) -> list[list[float]]:
+def _in_rounds(
+    make: Callable[..., gasloc_jax.OuterOptimizer], delay: int = 0, **options: Any
+) -> list[list[float]]:
     local_step = gasloc_jax.make_local_step(_loss, optax.sgd(1.0))
-    run_round = gasloc_jax.make_round(local_step, make(axis_name="worker", **options), _mesh("worker"))
+    run_round = gasloc_jax.make_round(
+        local_step, make(axis_name="worker", **options), _mesh("worker"), delay=delay
+    )
     params, targets = _problem()
     state, samples = run_round.init(params), []
     for batch in targets[:_ROUNDS]:
-        state, _ = run_round(state, batch[:, None, None], 1)
+        state, _ = run_round(state, batch[:, None, None].repeat(1 + delay, 1), 1 + delay)
         samples.append(_sample(jax.tree.map(lambda x: np.asarray(x)[0], state.params)))
     return [samples[0], samples[-1]]
 
@@ -80,7 +84,7 @@ def _in_rounds(make: Callable[..., gasloc_jax.OuterOptimizer], **options: Any) -
 _gossip = functools.partial(_in_rounds, topology=gasloc_jax.random_pairs())
 _PAYLOADS: dict[str, Any] = {f"int{bits}": f"int{bits}" for bits in (8, 4, 2, 1)}
 _PAYLOADS[PLAIN_INT4] = gasloc_jax.make_payload("int4", random_signs=False)
-METHODS: dict[str, Callable[[], list[list[float]]]] = {
+METHODS: dict[str, Callable[..., list[list[float]]]] = {
     **{name: functools.partial(_in_steps, name=name) for name in OPTIMIZERS},
     "onebit": functools.partial(_in_steps, name="onebit", density=0.5),
     "whiten": functools.partial(_in_steps, name="adamw", whiten=True),
@@ -102,6 +106,20 @@ METHODS: dict[str, Callable[[], list[list[float]]]] = {
     },
     "uneven steps": lambda: spread_steps(6, 6, [6, 3, 2])[:2].tolist(),
 }
+# Options on which figures rest. Their steps follow those of the method's own trajectory.
+VARIANTS: dict[str, list[dict[str, Any]]] = {
+    "compress": [{"bits": 1}],
+    "scape": [{"staleness_power": 1.0}],
+    "onebit": [{"density": 1.0, "linger": 3}],
+    "gasloc": [
+        {"delay": 1},
+        *({"topology": getattr(gasloc_jax, x)()} for x in ("exponential", "random_ring", "ring")),
+    ],
+}
+
+
+def trajectory(method: str) -> list[list[float]]:
+    return [step for options in ({}, *VARIANTS.get(method, ())) for step in METHODS[method](**options)]
 
 
 def distance(found: list[list[float]], stored: list[list[float]]) -> float:
@@ -115,16 +133,16 @@ def distance(found: list[list[float]], stored: list[list[float]]) -> float:
 
 def updated(stored: dict[str, Any] | None, found: list[list[float]]) -> dict[str, Any]:
     """Returns a method's entry, which has the next revision if the trajectory has changed."""
-    if stored and distance(found, stored["trajectory"]) <= _TOLERANCE:
-        return stored
+    if stored and distance(found[: len(known := stored["trajectory"])], known[: len(found)]) <= _TOLERANCE:
+        return stored | {"trajectory": known + found[len(known) :]}  # a new variant changes no rule
     return {"revision": stored["revision"] + 1 if stored else 1, "trajectory": found}
 
 
 def main() -> None:
     stored, lines = json.loads(TRAJECTORIES.read_text()), []
-    for name, trajectory in METHODS.items():
-        if (entry := updated(stored.get(name), trajectory())) != stored.get(name):
-            print(f"{name} now has revision {entry['revision']}.")
+    for name in METHODS:
+        if (entry := updated(stored.get(name), trajectory(name))) != stored.get(name):
+            print(f"{name} has a new trajectory, and revision {entry['revision']}.")
         lines.append(f"{json.dumps(name)}: {json.dumps(entry)}")
     TRAJECTORIES.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

@@ -1,4 +1,4 @@
-"""Sets the papers' main claims beside our stored results, for docs/reproduce.md. The verdicts are written by hand."""
+"""Sets the papers' main claims beside our stored results, for docs/reproduce.md. The verdicts are fixed text."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -60,7 +60,7 @@ def gasloc(read: Read) -> Iterator[Row]:
     for claim, figures, verdict in (
         ("With two peers, GASLoC ends close to DiLoCo.", gaps(two, diloco), "yes"),
         ("With one peer, it ends a little further above.", gaps(one, diloco), "yes"),
-        ("With many workers, a fixed ring ends above random ones.", gaps("GASLoC, fixed ring", two), "yes"),
+        ("With 32 workers, a fixed ring ends above random ones.", gaps("GASLoC, fixed ring", two), "yes"),
         ("Local-DAdam ends far above GASLoC (one peer).", gaps("Local-DAdam, 1 peer", one), "no"),
         ("GASLoC ends moderately above AdamW (one peer).", gaps(one, "AdamW"), "our gap is larger"),
         ("With one local step, it matches AdamW (two peers).", gaps(two, "AdamW", one_step), "nearly"),
@@ -68,11 +68,11 @@ def gasloc(read: Read) -> Iterator[Row]:
     ):
         yield _claim(claim, *figures, _TINY, verdict, "3")
     runs = read("straggler/straggler.json")["runs"]
-    _, share = to_base(_by_method(runs, share=0.1)["gasloc_1peer_adapt"], runs)
+    even, fewer = (to_base(_by_method(runs, share=0.1)[f"gasloc_1peer{x}"], runs)[1] for x in ("", "_adapt"))
     yield _claim(
-        "With a straggler that takes fewer steps, it is faster than DiLoCo.",
+        "With a straggler, it is faster than DiLoCo.",
         "curves only",
-        f"{share:.2f} of DiLoCo's time",
+        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} if the straggler takes fewer steps",
         "0.1 M parameters, 4 processes",
         "yes",
         "4",

@@ -29,7 +29,7 @@ def losses(runs: Runs) -> Iterator[Row]:
 
 
 def resources(runs: Runs) -> Iterator[Row]:
-    """Yields the step time of each segment between two resumes, and its memory near the start and at the end."""
+    """Yields the step time of each segment between two resumes, and its memory in its first and last third."""
     for density, run in runs.items():
         for segment in run["segments"]:
             yield {

@@ -5,9 +5,11 @@ import itertools
 import pathlib
 import re
 import subprocess
+import time
 from typing import Any
 
 import numpy as np
+import psutil
 
 from scripts.bench._lib import english, journal
 from scripts.bench._lib.trainer import PRETRAIN, shrunk
@@ -38,54 +40,51 @@ def _flags(run: LongRun) -> list[str]:
 def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any]:
     """Returns the final loss, the validation curve, and the step time and memory of each segment between resumes."""
     folder = work / english.key_of(run)
-    starts = folder.with_suffix(".jsonl")
+    samples = folder.with_suffix(".jsonl")
     new = ["--config", "llama500m", *_flags(run), "--data.source", str(text), "--run.folder", str(folder)]
     while not (folder / "summary.json").exists():
         arguments = ["--resume", str(folder)] if (folder / "config.json").exists() else new
-        _train_segment(arguments, run.steps, starts)
+        _train_segment(arguments, run.steps, samples)
     metrics = journal.read(folder / "metrics.jsonl")
     *curve, (_, loss) = [
         (x["step"], round(x["validation_loss"], 5)) for x in metrics if "validation_loss" in x
     ]
-    edges = sorted({x["step"] for x in journal.read(starts)} | {run.steps + 1})
+    segments = [list(x) for _, x in itertools.groupby(journal.read(samples), lambda x: x["pid"])]
     logged = [x for x in metrics if "tokens_per_sec" in x]
     return {
         "loss": loss,  # on the whole validation split, of which the curve has a part
         "curve": curve,
         "training_loss": float(np.mean([x["loss_mean"] for x in logged if x["step"] > 0.99 * run.steps])),
         "bytes": metrics[-1]["bytes_sent_total"],
-        "segments": [
-            _resources([x for x in logged if first <= x["step"] < end], run.rows * english.LENGTH)
-            for first, end in itertools.pairwise(edges)
-        ],
+        "segments": [_resources(x) for x in segments if len(x) > 2],
     }
 
 
-def _train_segment(arguments: list[str], steps: int, starts: pathlib.Path) -> None:
+def _train_segment(arguments: list[str], steps: int, samples: pathlib.Path) -> None:
     """Trains up to the next fifth of the run, and then preempts the trainer with SIGTERM, as Slurm does."""
-    length, end, preempted = max(steps // _SEGMENTS, 1), None, False
+    length, end, preempted = max(steps // _SEGMENTS, 1), 0, False
     command = [*PRETRAIN, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as trainer:
         for line in trainer.stdout or ():
             print(line, end="", flush=True)
-            if preempted or not (found := re.match(r"step ([\d,]+)/", line)):
+            if preempted or not (found := re.match(r"step (\d+)/", line)):
                 continue
-            step = int(found[1].replace(",", ""))
-            if end is None:
-                journal.add(starts, {"step": step})
-                end = (step // length + 1) * length
-            if preempted := end <= step < steps:
+            # The trainer logs its peak memory, in which a leak would hide below that of the compilation.
+            step, rss = int(found[1]), psutil.Process(trainer.pid).memory_info().rss
+            journal.add(samples, {"pid": trainer.pid, "step": step, "secs": time.monotonic(), "rss": rss})
+            end = end or (step // length + 1) * length
+            if preempted := end < step < steps:  # at `end` itself it would interrupt an evaluation
                 trainer.terminate()
     if trainer.returncode and not preempted:
         raise subprocess.CalledProcessError(trainer.returncode, command)
 
 
-def _resources(logged: list[dict[str, Any]], tokens: int) -> dict[str, Any]:
-    # The fastest decile leaves out evaluations, checkpoints and other load on the machine.
-    secs = tokens / np.quantile([x["tokens_per_sec"] for x in logged], 0.9)
-    memory = [round(x["memory_bytes"] / 1e6) for x in logged]
+def _resources(samples: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns a segment's step time, and the median resident memory in each third of it."""
+    steps, secs, rss = ([x[key] for x in samples] for key in ("step", "secs", "rss"))
     return {
-        "steps": [logged[0]["step"], logged[-1]["step"]],
-        "step_ms": round(1e3 * float(secs), 1),
-        "memory_mb": [memory[len(memory) // 10], memory[len(memory) // 2], memory[-1]],
+        "steps": [steps[0], steps[-1]],
+        # The fastest decile leaves out evaluations, checkpoints and other load on the machine.
+        "step_ms": round(1e3 * float(np.quantile(np.diff(secs) / np.diff(steps), 0.1)), 1),
+        "memory_mb": [round(float(np.median(x)) / 1e6) for x in np.array_split(rss, 3)],
     }
