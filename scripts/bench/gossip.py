@@ -268,7 +268,7 @@ def table(settings: Settings, points: dict[str, Any]) -> str:
         method, steps = parse(point)
         diloco = points.get(f"diloco:{steps}", {})
         gaps = np.array([r["loss"] - diloco[seed]["loss"] for seed, r in runs.items() if seed in diloco])
-        names = [name for name in next(iter(runs.values())) if name != "curve"]
+        names = [name for name in next(iter(runs.values())) if name not in ("curve", "commit", "revisions")]
         mean = {name: np.mean([r[name] for r in runs.values()]) for name in names}
         lines.append(
             f"| {method} | {steps} | {len(runs)} | {mean['loss']:.4f} | {_spread(gaps)} "

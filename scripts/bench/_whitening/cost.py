@@ -10,12 +10,17 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.simulate.compiled_memory import _compile_step
+from scape_jax._compress.subspace import REFRESH_EVERY
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib.study import Row
 
 WAYS: dict[str, tuple[str, dict[str, object]]] = {
     "AdamW": ("llama500m", {"optimizer.name": "adamw"}),
-    "AdamW with compress": ("llama500m", {"optimizer.name": "adamw", "optimizer.bits": 2}),
+    # A program does not show the products inside its kernels.
+    "AdamW with compress": (
+        "llama500m",
+        {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.implementation": "xla"},
+    ),
     "onebit": ("llama500m-onebit", {"optimizer.whiten": False}),
     "whitened onebit": ("llama500m-onebit", {"optimizer.whiten": True}),
     "whitened SCAPE": ("llama500m", {"optimizer.whiten": True}),
@@ -38,7 +43,7 @@ def rows() -> Iterator[Row]:
         }
 
 
-def operations(text: str) -> float:
+def operations(text: str, refresh_every: int = EVERY) -> float:
     """Of the matrix products of a program, as a mean over the steps. Attention by cuDNN does not count."""
     computations = _parse_hlo_computations(text)
 
@@ -59,11 +64,11 @@ def operations(text: str) -> float:
                 each = inside(_called_computation_names(rest, "body")[0])
                 assert times or not each, "a loop of unknown length has products"
                 total += each * int(times[1]) if times else 0
-            elif opcode == "conditional":  # the only ones with products renew the roots
+            elif opcode == "conditional":  # the only ones with products refresh roots or subspaces
                 names = _called_computation_names(
                     rest, "branch_computations", "false_computation", "true_computation"
                 )
-                total += max(map(inside, names)) / EVERY
+                total += max(map(inside, names)) / refresh_every
             elif opcode in ("call", "fusion"):
                 total += sum(map(inside, _called_computation_names(rest, "to_apply", "calls")))
         return total
@@ -80,7 +85,7 @@ def main(way: str) -> None:
     memory, parameters = program.memory_analysis(), models.num_params(config.model.build())
     assert memory is not None
     found = {
-        "operations": operations(program.as_text() or ""),
+        "operations": operations(program.as_text() or "", REFRESH_EVERY if config.optimizer.bits else EVERY),
         "state_bytes": memory.argument_size_in_bytes / parameters - 4,
     }
     print(json.dumps(found), flush=True)
