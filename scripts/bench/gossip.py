@@ -239,7 +239,7 @@ def finished(out: pathlib.Path, settings: dict[str, Any]) -> dict[str, Any]:
         other = [f"{k} was {v}, is {settings[k]}" for k, v in run["settings"].items() if v != settings[k]]
         if other:
             raise SystemExit(f"{out} holds points of another task: {'; '.join(other)}. Use another --out.")
-        if revisions.is_reusable(run["result"], _methods(run["point"]), out):
+        if revisions.is_reusable(run["result"], _methods(run["point"]), out / "gossip.json"):
             points.setdefault(run["point"], {})[str(run["seed"])] = run["result"]
     return points
 

@@ -104,3 +104,10 @@ def test_a_table_is_outdated_until_it_is_rewritten_even_if_its_runs_are_deleted(
     write_table(tmp_path, "sizes", [])
     assert not list(update_docs._stale_results(tmp_path))
     assert json.loads((tmp_path / "tables.json").read_text()) == {}
+
+
+def test_a_file_that_will_lose_its_outdated_runs_is_copied_once(tmp_path):
+    (path := tmp_path / "straggler.json").write_text('{"runs": [{}]}')
+    assert revisions.is_reusable({}, [], path) and list(tmp_path.iterdir()) == [path]
+    assert not any(revisions.is_reusable({}, ["uneven steps"], path) for _ in range(2))
+    assert [x.read_text() for x in tmp_path.glob("*-outdated-*.json")] == [path.read_text()]

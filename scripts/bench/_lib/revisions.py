@@ -4,6 +4,7 @@ A method's revision is stored with a short trajectory, and rises when that chang
 """
 
 import functools
+import hashlib
 import itertools
 import json
 import pathlib
@@ -37,10 +38,23 @@ def of_first_release(methods: Iterable[str]) -> dict[str, Any]:
 
 
 def is_reusable(row: Mapping[str, Any], methods: Iterable[str], source: pathlib.Path) -> bool:
-    """Returns whether a row is up to date, and says once for each file and method if it is not."""
+    """Returns whether a row is up to date, and says once for each file and method if it is not.
+
+    Unlike a journal, a JSON file is rewritten without its outdated rows, so a copy of it is kept.
+    """
     for name in (changed := outdated(row, methods)):
         _report(source, name)
+    if changed and source.suffix == ".json" and source.is_file():
+        _keep_copy(source)
     return not changed
+
+
+def _keep_copy(source: pathlib.Path) -> None:
+    content = source.read_bytes()
+    copy = source.with_stem(f"{source.stem}-outdated-{hashlib.sha256(content).hexdigest()[:8]}")
+    if not copy.exists():
+        copy.write_bytes(content)
+        print(f"The earlier results are kept in {copy}.")
 
 
 @functools.cache
