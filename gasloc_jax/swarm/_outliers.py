@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 _LONGER = 4.0  # times as far as another member's round, from which a round is an outlier
 _SHRUNK = 0.1  # of the parameters' size, beyond three times what another member's round takes off
+_INFLATED = 4.0  # times the norm of another member's parameters
 _STILL = 1 / 32  # of another member's movement in a step
 _FAR = 16.0  # rounds' worth of movement, within which models that train together stay
 _ROUNDING = 0.02  # of the model's size: as far as int8 alone takes two messages apart
@@ -98,9 +99,12 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
       distance: from this member's proposal of the same round.
       own: this member's recent rounds, the latest last.
     """
-    share, reason = 1.0, ""
+    share, reason, is_inflated = 1.0, "", False
     is_cleared = peer is not None and peer.rise is not None and peer.rise < _NOISE
     if peer is not None and (score := outlier_score(peer, own))[0] > 1:
+        # Normalization layers hide exploding weights from the loss, but not from a model that is averaged with them.
+        is_inflated = peer.size > _INFLATED * own[-1].size > 0
+        is_cleared = is_cleared and not is_inflated
         # A round that has done its own loss no harm is cut to the limit. Any other counts the less, the longer it is.
         share, reason = (1 / score[0]) ** (1 if is_cleared else 2), f"its round {score[1]}"
     near = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
@@ -108,7 +112,8 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
         share = near / distance
         reason = f"it lies {_FAR * distance / near:.3g} rounds' worth of movement away"
     # Healthy models are far apart after a network partition. They converge at the pace of the limit.
-    if (is_far or (share < _NOTHING and not is_cleared)) and is_worse(loss, own[-1].loss):
+    is_extreme = is_far or is_inflated or (share < _NOTHING and not is_cleared)
+    if is_extreme and is_worse(loss, own[-1].loss, 0.0 if is_inflated else _WORSE):
         loss_text = "not finite" if loss is None else f"{loss:.4g}"
         return Verdict(0.0, f"{reason}, and its loss is {loss_text} against {own[-1].loss:.4g}")
     return Verdict(max(share, 1e-30), reason)

@@ -48,12 +48,21 @@ def test_a_long_round_that_lowers_its_loss_is_limited_and_not_refused():
     assert _outliers.weigh_proposal(bold, bold.loss, 40.0, [USUAL]).share == pytest.approx(0.1)
 
 
+def test_weights_that_explode_behind_a_normalization_layer_do_not_pull():
+    """Early in a run, such a member's loss still falls, and stays near the others'."""
+    inflated = DIVERGED._replace(rise=-0.02)
+    assert _outliers.weigh_proposal(inflated, 1.02 * USUAL.loss, inflated.moved, [USUAL]).share == 0
+    with_easier_text = _outliers.weigh_proposal(inflated, 1.0, inflated.moved, [USUAL])
+    assert 0 < with_easier_text.share * inflated.moved < 0.01 * USUAL.moved
+    assert _outliers.weigh_proposal(USUAL, 1.2 * USUAL.loss, 1.0, [STALLED._replace(size=0.0)]).share > 0
+
+
 @given(st.floats(0, 1e30), st.none() | st.floats(0, 1e30), st.sampled_from([None, USUAL, DIVERGED]))
 def test_no_proposal_pulls_far_and_only_a_worse_one_is_refused(distance, loss, told):
     """Also one of an earlier version, which tells nothing of its round."""
     share, reason = _outliers.weigh_proposal(told, loss, distance, [USUAL])
     assert 0 <= share <= 1 and share * distance <= 18.01 * USUAL.moved and bool(reason) == (share < 1)
-    assert share > 0 or loss is None or loss > 1.5 * USUAL.loss
+    assert share > 0 or loss is None or loss > (1 if told is DIVERGED else 1.5) * USUAL.loss
 
 
 def test_a_member_leaves_after_three_harmful_rounds_in_a_row():
