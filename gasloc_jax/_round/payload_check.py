@@ -38,9 +38,8 @@ class PayloadCheck:
         self._codec, self._remedy = payload, "int4, whose step follows the workers' distance"
         if isinstance(payload, Sparse):
             self._codec, self._remedy = payload.values, "int4 without a payload_density"
-        elif (
-            mixer.topology.name == "complete" and not mixer.averages
-        ):  # where int4 turns DAdam into another rule
+        elif mixer.topology.name == "complete" and not mixer.averages:
+            # On this graph, int4 turns DAdam into another rule.
             self._remedy = "float32, or int4 on a sparse graph"
         sends_parameters = in_swarm or (num_workers > 1 and mixer._sends_parameters)
         self._is_done = not (sends_parameters and self._codec.dtype in (jnp.int8, jnp.bfloat16))

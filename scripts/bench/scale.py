@@ -42,9 +42,8 @@ def _measure(out: pathlib.Path, function: Callable[..., Any], *arguments: Any) -
     print("measuring", *call, "...", flush=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         result = process.submit(function, *arguments).result()
-    return journal.add(out / "runs.jsonl", {"call": call, "result": result} | revisions.stamp(_METHODS))[
-        "result"
-    ]
+    row = journal.add(out / "runs.jsonl", {"call": call, "result": result} | revisions.stamp(_METHODS))
+    return row["result"]
 
 
 def _rows(part: str, out: pathlib.Path, layers: int) -> Iterator[tuple[str, str]]:

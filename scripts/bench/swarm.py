@@ -132,7 +132,7 @@ def main(settings: Settings) -> dict[str, Any]:
         for plan in plans_of(settings)
         if settings.again
         or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
-        or revisions.outdated(result["runs"][plan.name])
+        or not revisions.is_reusable(result["runs"][plan.name], _methods(plan.stored()), path)
     ]
     command = f"python scripts/bench/swarm.py {shlex.join(sys.argv[1:])}"
     if settings.peer_python:  # where it lies is a matter of this machine

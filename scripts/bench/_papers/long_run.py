@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import psutil
 
+from scape_gasloc.report import metrics
 from scripts.bench._lib import english, journal
 from scripts.bench._lib.trainer import PRETRAIN, shrunk
 
@@ -45,17 +46,16 @@ def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any
     while not (folder / "summary.json").exists():
         arguments = ["--resume", str(folder)] if (folder / "config.json").exists() else new
         _train_segment(arguments, run.steps, samples)
-    metrics = journal.read(folder / "metrics.jsonl")
-    *curve, (_, loss) = [
-        (x["step"], round(x["validation_loss"], 5)) for x in metrics if "validation_loss" in x
-    ]
+    records = metrics.read(folder)
+    steps, losses = metrics.series(records, "validation_loss")
+    *curve, (_, loss) = [(step, round(x, 5)) for step, x in zip(steps, losses, strict=True)]
     segments = [list(x) for _, x in itertools.groupby(journal.read(samples), lambda x: x["pid"])]
-    logged = [x for x in metrics if "tokens_per_sec" in x]
+    logged = [x for x in records if "tokens_per_sec" in x]
     return {
         "loss": loss,  # on the whole validation split, of which the curve has a part
         "curve": curve,
         "training_loss": float(np.mean([x["loss_mean"] for x in logged if x["step"] > 0.99 * run.steps])),
-        "bytes": metrics[-1]["bytes_sent_total"],
+        "bytes": records[-1]["bytes_sent_total"],
         "segments": [_resources(x) for x in segments if len(x) > 2],
     }
 

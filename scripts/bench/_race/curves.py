@@ -1,6 +1,5 @@
 """Races two workers with a core each at several link speeds, for the curves of the README."""
 
-import contextlib
 import math
 import pathlib
 from collections.abc import Iterator, Sequence
@@ -40,8 +39,10 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
     field = {}
     for name in (x for x in rules if x in names or _CHOSEN_WITH.get(x) in names):
-        with contextlib.suppress(Missing):
+        try:
             field[name] = plan.entries(study, base, name, rules | dense)
+        except Missing:
+            print(f"{name} is left out, because {study.journal} lacks its runs. Give --text to train them.")
     if not field:
         raise Missing
     return field
