@@ -86,6 +86,7 @@ def describe_harm(own: Drift, others: Sequence[Drift]) -> str:
 
 def is_stalled(own: Drift, others: Sequence[Drift]) -> bool:
     """Returns whether a round barely changed the model, although this member is not ahead of the others."""
+    others = [x for x in others if not _is_inflated(x, own) or is_worse(own.loss, x.loss, _HARM)]
     # A higher loss that falls may be that of harder text.
     is_ahead = any(is_worse(x.loss, own.loss, 2 * _HARM) and (x.rise or 0.0) > -_NOISE for x in others)
     return _barely_moved(own, others) and abs(own.rise or 0.0) < _NOISE and not is_ahead
@@ -102,8 +103,7 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     share, reason, is_inflated = 1.0, "", False
     is_cleared = peer is not None and peer.rise is not None and peer.rise < _NOISE
     if peer is not None and (score := outlier_score(peer, own))[0] > 1:
-        # Normalization layers hide exploding weights from the loss, but not from a model that is averaged with them.
-        is_inflated = peer.size > _INFLATED * own[-1].size > 0
+        is_inflated = _is_inflated(peer, own[-1])
         is_cleared = is_cleared and not is_inflated
         # A round that has done its own loss no harm is cut to the limit. Any other counts the less, the longer it is.
         share, reason = (1 / score[0]) ** (1 if is_cleared else 2), f"its round {score[1]}"
@@ -117,6 +117,13 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
         loss_text = "not finite" if loss is None else f"{loss:.4g}"
         return Verdict(0.0, f"{reason}, and its loss is {loss_text} against {own[-1].loss:.4g}")
     return Verdict(max(share, 1e-30), reason)
+
+
+def _is_inflated(peer: Drift, own: Drift) -> bool:
+    """Returns whether a peer's weights explode, which normalization layers can hide from its loss."""
+    # A model that starts at zero has the norm of its first rounds, which is no reference.
+    has_scale = own.size > _INFLATED * own.moved
+    return has_scale and peer.size > _INFLATED * own.size and peer.moved > own.size
 
 
 def _step_ratio(steps: int, drift: Drift) -> float:

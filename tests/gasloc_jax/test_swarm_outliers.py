@@ -54,7 +54,21 @@ def test_weights_that_explode_behind_a_normalization_layer_do_not_pull():
     assert _outliers.weigh_proposal(inflated, 1.02 * USUAL.loss, inflated.moved, [USUAL]).share == 0
     with_easier_text = _outliers.weigh_proposal(inflated, 1.0, inflated.moved, [USUAL])
     assert 0 < with_easier_text.share * inflated.moved < 0.01 * USUAL.moved
-    assert _outliers.weigh_proposal(USUAL, 1.2 * USUAL.loss, 1.0, [STALLED._replace(size=0.0)]).share > 0
+    assert not _outliers.is_stalled(USUAL._replace(rise=-0.005), [inflated]), "it would follow that member"
+
+
+@pytest.mark.parametrize(
+    "own, peer",
+    [((0.1, 0.1), (0.5, 0.5)), ((0.0, 0.0), (0.5, 0.5)), ((0.2, 20.0), (1.0, 100.0))],
+    ids=["starts at zero", "stalled at zero", "shrunk"],
+)
+def test_a_member_with_a_small_norm_refuses_no_sound_peer_with_harder_text(own, peer):
+    own, peer = (USUAL._replace(moved=moved, size=size, rise=-0.02) for moved, size in (own, peer))
+    assert _outliers.weigh_proposal(peer, 1.2 * own.loss, peer.size - own.size, [own]).share > 0
+
+
+def test_a_member_that_stalls_near_zero_follows_a_better_one():
+    assert _outliers.is_stalled(STALLED._replace(size=1e-3, loss=3.0), [USUAL])
 
 
 @given(st.floats(0, 1e30), st.none() | st.floats(0, 1e30), st.sampled_from([None, USUAL, DIVERGED]))

@@ -135,7 +135,7 @@ class Chaos:
                         bag.remove(kind)
                         self._strike(kind, host)
                         break
-            # The number of polls depends on timing, so drawing from `_rng` would change a seed's faults.
+            # The number of polls depends on timing, so they do not draw from the faults' generator.
             self._watch(random.uniform(0.3, 0.7))
         summaries = [host.folder / SUMMARY_FILE for host in self._hosts[:MEMBERS]]
         return [json.loads(path.read_text())["validation_loss"] for path in summaries]
