@@ -70,18 +70,25 @@ help:
 	@echo "make example-maxtext  the same with MaxText, after examples/maxtext.patch"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
-# All four runs have the same model, text, batch and steps. compress takes the settings of the dense run.
+# All four runs have the same model, text, batch and steps. scripts/bench/demo.py has tuned their learning rates and b1
+# with equal effort, and has measured the variation between seeds. compress takes the settings of the dense run.
 DEMO_FOLDER := runs/comparison-$(shell date +%Y%m%d-%H%M%S)
-DEMO_RUN = --run.steps 300 --eval.every 50 --log.every 50 --run.folder $(DEMO_FOLDER)
-DEMO_ADAMW = --config demo --mesh.data 4 --optimizer.name adamw --schedule.learning_rate 0.003 --schedule.warmup_fraction 0.2
-DEMO_GASLOC = --mesh.worker 4 --outer.payload_dtype int4 --outer.local_steps 2 --outer.evaluate_workers False
+DEMO_RUN = --run.steps 300 --schedule.warmup_fraction 0.2 --eval.every 50 --log.every 50 --run.folder $(DEMO_FOLDER)
+DEMO_ADAMW = --config demo --mesh.data 4 --optimizer.name adamw --schedule.learning_rate 0.0015 --optimizer.b1 0.8
+DEMO_SCAPE = --mesh.data 4 --schedule.learning_rate 0.006 --optimizer.b1 0.5
+DEMO_GASLOC = --mesh.worker 4 --schedule.learning_rate 0.006 --optimizer.b1 0.8 \
+	--outer.payload_dtype int4 --outer.local_steps 2 --outer.evaluate_workers False
 demo: $(VENV)/.installed-test
 	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) $(DEMO_RUN)/dense
 	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) --optimizer.bits 2 $(DEMO_RUN)/compress
-	$(VENV)/bin/scape-gasloc train --config scape-demo --mesh.data 4 $(DEMO_RUN)/scape
+	$(VENV)/bin/scape-gasloc train --config scape-demo $(DEMO_SCAPE) $(DEMO_RUN)/scape
 	$(VENV)/bin/scape-gasloc train --config gasloc-demo $(DEMO_GASLOC) $(DEMO_RUN)/gasloc
-	@echo "SCAPE and GASLoC also whiten their gradients here, so only compress has the optimizer of the dense run."
-	@echo "The workers share one machine, so the times show only computation. SCAPE needs longer runs to catch up."
+	@echo
+	@echo "Differences in loss of up to 0.03 are chance: a run's gap to the dense run"
+	@echo "varies that much between three seeds, and SCAPE's varies by 0.07."
+	@echo "SCAPE and GASLoC also whiten their gradients here, which can lower the loss."
+	@echo "The workers share one machine, so the times show only computation."
+	@echo
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png
 
 test: $(VENV)/.installed-test

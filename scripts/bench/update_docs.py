@@ -172,6 +172,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "gasloc_paper": lambda: claims.gasloc_rows(read),
     "local_dadam": lambda: claims.local_dadam(read),
     "gasloc_uneven": _of("gasloc_paper/tables.json", "uneven"),
+    "demo": _of("demo/tables.json", "demo"),
     "largest": _of("memory.json", "largest"),
     "compress": _of("compress/tables.json", "sizes"),
     "compress_overlap": _of("compress/tables.json", "overlap"),
