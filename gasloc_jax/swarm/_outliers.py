@@ -86,6 +86,7 @@ def describe_harm(own: Drift, others: Sequence[Drift]) -> str:
 
 def is_stalled(own: Drift, others: Sequence[Drift]) -> bool:
     """Returns whether a round barely changed the model, although this member is not ahead of the others."""
+    # Beside exploding weights any sound round looks small, so such a peer counts only if its loss is clearly lower.
     others = [x for x in others if not _is_inflated(x, own) or is_worse(own.loss, x.loss, _HARM)]
     # A higher loss that falls may be that of harder text.
     is_ahead = any(is_worse(x.loss, own.loss, 2 * _HARM) and (x.rise or 0.0) > -_NOISE for x in others)
