@@ -257,7 +257,7 @@ def test_a_run_joins_and_all_end_with_one_model(corpus, tmp_path, processes, pay
         with group(
             tmp_path / "bob", [*options(config), "--swarm.name=bob", "--mesh.worker=2"], processes
         ) as bob:
-            assert bob.codes(250.0) == [0] * processes, bob.told(0)
+            assert bob.codes(500 * config.swarm.round_secs) == [0] * processes, bob.told(0)
             assert "took the model of ada" in bob.told(0)
         assert ada.codes(60.0) == [0], ada.told(0)
     of_ada, of_bob = last_losses(tmp_path / "ada", tmp_path / "bob")
