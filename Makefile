@@ -52,7 +52,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_s
 	example-tunix example-maxtext clean
 
 help:
-	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (five minutes, no GPU)"
+	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (5 to 10 minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     run the long tests too, as jobs that resume (JOBS='swarm-* oldest' for some)"
 	@echo "make test-gpu-stub  run the README's script and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
