@@ -127,6 +127,11 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
     if not (fields := {x: field for x, field in found.items() if _contestants.BASELINE in field}):
         raise ValueError(f"{settings.out} lacks runs of {_contestants.BASELINE}. Give --text to train them.")
     fields = {x: field for x, field in fields.items() if timings.has_any(x)} or fields
+    for optimizer, field in fields.items():
+        if lacking := "; ".join(x for x in settings.contestants if x not in field):
+            print(
+                f"With {optimizer}, these lack runs and are left out: {lacking}. Give --text to train them."
+            )
     for name, table in (
         ("race", report.table(fields, study, timings)),
         ("ratios", report.ratios(fields, timings)),

@@ -146,6 +146,12 @@ def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
     assert [x.get_marker() for x in drawing.axes[0].lines if len(x.get_xdata()) == 1] == ["*", "o"]
 
 
+def test_a_contestant_without_runs_is_named(raced, tmp_path, capsys):
+    shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
+    race.main(race.Settings(tmp_path, contestants=(BFLOAT16, "GASLoC, int4")))
+    assert "With adamw, these lack runs and are left out: GASLoC, int4. " in capsys.readouterr().out
+
+
 def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, tmp_path):
     shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
     study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))
