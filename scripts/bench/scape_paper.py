@@ -8,7 +8,7 @@ runs do. The text has 7 tokens for each parameter and the paper's 12, so the mod
 the lowest of its ten validation losses. Every run is a line of runs.jsonl and is not repeated; tables.json has the table.
 
 The second command trains `llama500m` for the paper's 100,000 steps, shrunk to 0.3 M parameters and 1,536 tokens per step.
-Each run takes under three hours on one core. The command resumes where it was stopped, and several may fill one folder.
+Each run takes about three hours on one core. The command resumes where it was stopped, and several may fill one folder.
 """
 
 import dataclasses

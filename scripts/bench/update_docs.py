@@ -168,6 +168,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
         row for row in memory() if re.match("llama500m|llama1p8b|gasloc", row["configuration or model"])
     ),
     "scape_claims": lambda: claims.scape(read),
+    "scape_long": _of("scape_paper/tables.json", "long_runs"),
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_paper": lambda: claims.gasloc_rows(read),
     "local_dadam": lambda: claims.local_dadam(read),

@@ -2,10 +2,12 @@
 
 import functools
 import json
+import shutil
 
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset
 from scape_gasloc.data.corpus import prepare_stdlib
+from scripts.bench import update_docs
 from scripts.bench._lib.study import Study
 from scripts.bench._papers import long_report, long_run
 from scripts.bench._papers.long_run import LongRun
@@ -30,3 +32,13 @@ def test_long_runs_are_resumed_and_compared_step_by_step(tmp_path, monkeypatch):
     rows = json.loads((tmp_path / "tables.json").read_text())["long_runs"]
     assert rows[1]["validation loss"] == f"{sparse['loss'] - dense['loss']:+.3f}"
     assert sparse["bytes"] < dense["bytes"] and (tmp_path / "gap.png").exists()
+
+
+def test_the_stored_tables_follow_from_the_long_runs(tmp_path):
+    shutil.copy(update_docs.RESULTS / "scape_paper" / "long.jsonl", tmp_path)
+    long_report.write(tmp_path / "long.jsonl")
+    made, stored = (
+        json.loads((tmp_path / "tables.json").read_text()),
+        update_docs.read("scape_paper/tables.json"),
+    )
+    assert made == {name: stored[name] for name in ("long_runs", "resumes")}

@@ -19,16 +19,17 @@ def _by_method(rows: list[Row], **wanted: Any) -> dict[str, Row]:
 
 
 def scape(read: Read) -> Iterator[Row]:
-    runs = _by_method(read("scape_paper/tables.json")["repeated_text"])
-    for density, published, verdict in ((0.1, "+0.00, -0.02", "nearly"), (0.01, "+0.03, -0.01", "no")):
-        yield _claim(
-            f"At density {density}, the loss equals dense AdamS's.",
-            published,
-            runs[f"SCAPE, d = {density}"]["to dense"],
-            "4,400 parameters, 8,960 steps",
-            verdict,
-            "1",
-        )
+    tables = read("scape_paper/tables.json")
+    long = {row["run"]: row["validation loss"] for row in tables["long_runs"]}
+    tiny = {row["method"]: row["to dense"] for row in tables["repeated_text"]}
+    published = {0.1: "+0.00, -0.02", 0.01: "+0.03, -0.01"}
+    for density, gaps, *size_verdict_command in (
+        (0.1, long, "0.3 M parameters, 100,000 steps", "no", "1a"),
+        (0.1, tiny, "4,400 parameters, 8,960 steps", "nearly", "1b"),
+        (0.01, tiny, "4,400 parameters, 8,960 steps", "no", "1b"),
+    ):
+        claim = f"At density {density}, the loss equals dense AdamS's."
+        yield _claim(claim, published[density], gaps[f"SCAPE, d = {density}"], *size_verdict_command)
 
     def speedup(mbit: int) -> str:
         cells = _by_method(read("comm/comm.json")["cells"], bandwidth=1e6 * mbit)

@@ -20,7 +20,7 @@ _SEGMENTS = 5
 
 @dataclasses.dataclass(frozen=True)
 class LongRun:
-    """SCAPE at a density, or dense AdamS at density 1. The defaults take under three hours on one core."""
+    """SCAPE at a density, or dense AdamS at density 1. The defaults take about three hours on one core."""
 
     density: float = 1.0
     steps: int = 100_000
