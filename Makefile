@@ -85,7 +85,8 @@ demo: $(VENV)/.installed-test
 	$(VENV)/bin/scape-gasloc train --config gasloc-demo $(DEMO_GASLOC) $(DEMO_RUN)/gasloc
 	@echo
 	@echo "Differences in loss of up to 0.03 are chance: a run's gap to the dense run"
-	@echo "varies that much between three seeds, and SCAPE's varies by 0.07."
+	@echo "varies that much between three seeds. SCAPE's varies more, but it is real:"
+	@echo "with those seeds, SCAPE ends 0.05 to 0.13 above the dense run."
 	@echo "SCAPE and GASLoC also whiten their gradients here, which can lower the loss."
 	@echo "The workers share one machine, so the times show only computation."
 	@echo

@@ -64,7 +64,8 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
     if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (
             f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps in that race. This factor is "
-            "applied to every sparse method and density, whereas the SCAPE paper reports no gap after 100,000 steps."
+            "applied to every sparse method and density. The SCAPE paper reports almost no gap after 100,000 steps, "
+            "but our small model keeps one."
         )
     return text
 

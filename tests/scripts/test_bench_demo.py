@@ -30,9 +30,10 @@ def test_each_run_has_its_tuned_settings_and_the_default_seed(recipe):
 
 def test_the_size_of_chance_is_the_range_over_the_seeds(recipe):
     losses = {name: STUDY.over_seeds(run) for name, run in demo._tuned(STUDY).items()}
-    ranges = {name: np.ptp(x - losses["dense"]) for name, x in losses.items()}
-    assert f"SCAPE's varies by {ranges.pop('scape'):.2f}." in recipe
-    assert f"up to {max(ranges.values()):.2f} are chance" in recipe
+    gaps = {name: x - losses["dense"] for name, x in losses.items()}
+    scape = gaps.pop("scape")
+    assert f"SCAPE ends {scape.min():.2f} to {scape.max():.2f} above" in recipe
+    assert f"up to {max(map(np.ptp, gaps.values())):.2f} are chance" in recipe
     assert max(map(len, re.findall(r'echo "(.*)"', recipe.partition("gasloc train")[2]))) <= 80
 
 
