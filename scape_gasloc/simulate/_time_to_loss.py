@@ -11,10 +11,13 @@ from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
 from scape_gasloc.train._overlap import EXTRA_STEPS
 
-# Steps to the dense loss over the dense run's, as means of AdamW and Muon in scripts/bench/race.py, by the steps of a round.
-_ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.15, 10: 1.22, 30: 1.49, 60: 1.65}
-_GOSSIP_ROUNDS = {1: 1.0, 5: 1.18, 10: 1.37, 30: 1.69}
-# The same for whitened onebit and SCAPE, which stand for all methods of their kind.
+# Steps to the dense loss over the dense run's, with AdamW in scripts/bench/race.py, by the steps of a round. All runs sent
+# int4, except for gossip's rounds of 5 and 30 in int8.
+_ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.29, 10: 1.32, 30: 1.74}
+_GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
+# Two workers, for which gossip is an all-reduce, lost far less in the race with --curves.
+_TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.06, 30: 1.18}
+# The means of AdamW and Muon for whitened onebit and SCAPE, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
@@ -44,8 +47,12 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
         factor = _SPARSE
     if outer.name == "none":
         return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
-    all_reduces = outer.name in _ALL_TO_ALL or outer.topology == "complete" or config.mesh.worker == 2
-    measured = _ALL_REDUCE_ROUNDS if all_reduces else _GOSSIP_ROUNDS
+    if config.mesh.worker == 2:
+        measured = _TWO_WORKER_ROUNDS
+    elif outer.name in _ALL_TO_ALL or outer.topology == "complete":
+        measured = _ALL_REDUCE_ROUNDS
+    else:
+        measured = _GOSSIP_ROUNDS
     lengths, factors = np.log(list(measured)), list(measured.values())
     length, slope = (
         math.log(outer.steps_per_round * outer.fragments),
@@ -59,7 +66,8 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
     """Says on which runs the candidates' steps rest."""
     text = (
         "The steps are estimated from small runs, and may differ for your model: scripts/bench/race.py trains 0.3 M "
-        "parameters on four workers for about 1,000 steps. Those of overlap come from scripts/bench/compress.py."
+        "parameters on four workers for about 1,000 steps, and 1 M for rounds between two workers. "
+        "The steps of overlap come from scripts/bench/compress.py."
     )
     if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (

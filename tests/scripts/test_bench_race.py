@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from scape_gasloc.data.corpus import prepare_stdlib
+from scape_gasloc.simulate._time_to_loss import _ALL_REDUCE_ROUNDS, _GOSSIP_ROUNDS, _TWO_WORKER_ROUNDS
 from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
@@ -210,6 +211,19 @@ def test_the_stored_races_follow_from_their_runs(tmp_path, folder):
         shutil.copy(RESULTS / folder / name, tmp_path)
     race.main(race.Settings(tmp_path))
     assert (tmp_path / "tables.json").read_text() == (RESULTS / folder / "tables.json").read_text()
+
+
+def test_plan_estimates_the_steps_of_rounds_from_the_stored_races():
+    def stored(folder, name):
+        return plan.entries(Study(RESULTS / folder / "runs.jsonl"), Run(BASELINE), name)
+
+    def factors(entries):
+        return {1: 1.0} | {run.local_steps: round(run.steps / tuned.steps, 2) for tuned, run in entries}
+
+    assert factors(stored("race_rounds", "DiLoCo")) == _ALL_REDUCE_ROUNDS
+    assert factors(stored("race", "GASLoC") + stored("race_rounds", "GASLoC, int4")) == _GOSSIP_ROUNDS
+    pair = curves.field_of(Study(RESULTS / "curves/runs.jsonl"), Run(BASELINE, size=1.0, rows=16), ["DiLoCo"])
+    assert factors(pair["DiLoCo"]) == _TWO_WORKER_ROUNDS
 
 
 def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path):
