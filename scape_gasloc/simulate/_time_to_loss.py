@@ -69,11 +69,13 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
         "parameters on four workers for about 1,000 steps, and 1 M for rounds between two workers. "
         "The steps of overlap come from scripts/bench/compress.py."
     )
+    if any(x.config._bits == 1 for x in candidates):
+        text += " One bit takes the factor of whitened onebit."
     if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (
-            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps in that race. This factor is "
-            "applied to every sparse method and density. The SCAPE paper reports almost no gap after 100,000 steps, "
-            "but our small model keeps one."
+            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps in that race, on average over "
+            "AdamW and Muon. This factor is applied to every sparse method and density. The SCAPE paper reports "
+            "almost no gap after 100,000 steps, but our small model keeps one."
         )
     return text
 
