@@ -36,6 +36,8 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
         rules[name] = CONTESTANTS[name]._replace(
             ladders=("outer_momentum", "rate"), start=_INNER | _OUTER, variants=lengths
         )
+    # Between two workers it differs from our DiLoCo only in its codec, and DiLoCo's tuning ends where it starts.
+    rules[_GASLOC] = rules[_GASLOC]._replace(ladders=())
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
     field = {}
     for name in (x for x in rules if x in names or _CHOSEN_WITH.get(x) in names):
