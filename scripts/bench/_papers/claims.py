@@ -26,6 +26,7 @@ def scape(read: Read) -> Iterator[Row]:
     for density, gaps, *size_verdict_command in (
         (0.1, long, "0.3 M parameters, 100,000 steps", "no", "1a"),
         (0.1, tiny, "4,400 parameters, 8,960 steps", "nearly", "1b"),
+        (0.01, long, "0.3 M parameters, 100,000 steps", "no", "1a"),
         (0.01, tiny, "4,400 parameters, 8,960 steps", "no", "1b"),
     ):
         claim = f"At density {density}, the loss equals dense AdamS's."
