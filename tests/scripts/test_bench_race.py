@@ -258,6 +258,8 @@ def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp
     assert rows[2][:2] == ["`compress` with twice the batch", "510"]
     plotted = curves.picture(field, path, settings.speeds).axes[0].lines[-1].get_ydata()
     assert [f"{x:.0f}" for x in plotted] == [rows[4][2], rows[3][3].rstrip("*")]
+    untimed = curves.field_of(study, BASE, [BFLOAT16])
+    assert len(curves.picture(field | untimed, path, settings.speeds).axes[0].lines) == 3
     curves.time_all(track, field, path, settings.speeds, 15, turns=2)
     repeated = {run.contestant for run, _, _ in track.timed[5 * 3 + 4 :]}
     assert DILOCO in repeated and COMPRESS not in repeated

@@ -86,11 +86,17 @@ def picture(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Figure
     """Plots the time of each contestant's fastest variant against the link's speed."""
     figure, speeds = Figure(figsize=(8, 3.6), layout="constrained"), sorted(speeds)
     axes = figure.subplots()
-    # Between two workers gossip is an all-reduce, so GASLoC's curve would cover that of our DiLoCo.
-    hidden = {DOUBLED, "DiLoCo"} if field.get(_GASLOC) else {DOUBLED}
+    timed = {}
     for name, entries in field.items():
-        if entries and name not in hidden:
-            secs = [min(Timings(path, x).median(run, EVEN) for _, run in entries) for x in speeds]
+        secs = [
+            min((Timings(path, x).median(run, EVEN) for _, run in entries), default=math.inf) for x in speeds
+        ]
+        if min(secs) < math.inf:
+            timed[name] = secs
+    # Between two workers gossip is an all-reduce, so GASLoC's curve would cover that of our DiLoCo.
+    hidden = {DOUBLED, "DiLoCo"} if _GASLOC in timed else {DOUBLED}
+    for name, secs in timed.items():
+        if name not in hidden:
             axes.loglog(
                 speeds, secs, "--o" if name in PEERS else "-o", label=CONTESTANTS[name].label.replace("`", "")
             )
