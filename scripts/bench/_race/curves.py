@@ -36,12 +36,16 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
         rules[name] = CONTESTANTS[name]._replace(
             ladders=("outer_momentum", "rate"), start=_INNER | _OUTER, variants=lengths
         )
-    # Between two workers it differs from our DiLoCo only in its codec, and DiLoCo's tuning ends where it starts.
-    rules[_GASLOC] = rules[_GASLOC]._replace(ladders=())
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
     field = {}
     for name in (x for x in rules if x in names or _CHOSEN_WITH.get(x) in names):
         try:
+            if name == _GASLOC:  # between two workers it differs from our DiLoCo only in its codec
+                tuned = plan.tuned(study, base, "DiLoCo", rules | dense)
+                variants = tuple(
+                    {x: getattr(run, x) for x in (*_INNER, *_OUTER, "local_steps")} for run in tuned
+                )
+                rules[name] = rules[name]._replace(ladders=(), start={}, variants=variants)
             field[name] = plan.entries(study, base, name, rules | dense)
         except Missing:
             print(f"{name} is left out, because {study.journal} lacks its runs. Give --text to train them.")
