@@ -73,8 +73,9 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
         text += " One bit takes the factor of whitened onebit."
     if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (
-            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps in that race, on average over "
-            "AdamW and Muon. This factor is applied to every sparse method and density. The SCAPE paper reports "
+            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on average over "
+            "AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the larger factor "
+            "for every sparse method, density and number of workers. The SCAPE paper reports "
             "almost no gap after 100,000 steps, but our small model keeps one."
         )
     return text

@@ -9,7 +9,7 @@ import pytest
 from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.config import preset, update
 from scape_gasloc.simulate import _report as report
-from scape_gasloc.simulate._time_to_loss import fastest
+from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest, steps_to_loss
 from scape_gasloc.train._hardware import compression_secs, device_of, usable_share
 from scape_gasloc.train._memory import estimate_memory
 from tests.helpers import long
@@ -86,6 +86,13 @@ def test_the_workers_of_a_node_share_its_link():
 
 def test_a_card_without_bfloat16_compresses_at_its_float32_peak():
     assert 0.2 < compression_secs(device_of("t4"), preset("llama500m").model.build()) < 0.5
+
+
+@pytest.mark.parametrize(("bits", "steps"), [(1, 1050), (2, 1000)])
+def test_one_bit_says_whose_steps_it_borrows(bits, steps):
+    config = update(preset("llama500m-compressed"), {"optimizer.bits": bits})
+    assert steps_to_loss(config, 1000) == steps
+    assert ("whitened onebit" in basis_of_steps([Candidate("run", [], config, None)])) == (bits == 1)
 
 
 @long
