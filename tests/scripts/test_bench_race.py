@@ -230,12 +230,24 @@ def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path
     stored = RESULTS / "curves"
     for name in ("runs.jsonl", "timings.jsonl"):
         shutil.copy(stored / name, tmp_path)
-    race.main(race.Settings(tmp_path, size=1.0, rows=16, speeds=(10, 30, 100, 300), curves=True))
+    names = BFLOAT16, DILOCO, COMPRESS, "SCAPE", GASLOC
+    race.main(
+        race.Settings(tmp_path, contestants=names, size=1.0, rows=16, speeds=(10, 30, 100), curves=True)
+    )
     assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
     goal = min(x["loss"] for x in journal.read(stored / "runs.jsonl") if x["point"]["contestant"] == BASELINE)
     timed = journal.read(stored / "timings.jsonl")
     reached = {x["run"]["contestant"] for x in timed if x["loss"] is not None and x["loss"] <= goal}
     assert reached == {x["run"]["contestant"] for x in timed}
+
+
+def test_gasloc_between_two_workers_takes_the_tuned_settings_of_diloco(tmp_path):
+    def train(run):
+        best = {0: 0.0, 10: 0.8, 30: 0.5}[run.local_steps]
+        return {"loss": 10 * run.steps**-0.3 + abs(run.outer_momentum - best)}
+
+    (entries,) = curves.field_of(Study(tmp_path / "runs.jsonl", train), BASE, [GASLOC]).values()
+    assert [(run.local_steps, run.outer_momentum) for run, _ in entries] == [(10, 0.8), (30, 0.5)]
 
 
 def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp_path):
