@@ -237,8 +237,9 @@ def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path
     assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
     goal = min(x["loss"] for x in journal.read(stored / "runs.jsonl") if x["point"]["contestant"] == BASELINE)
     timed = journal.read(stored / "timings.jsonl")
-    reached = {x["run"]["contestant"] for x in timed if x["loss"] is not None and x["loss"] <= goal}
-    assert reached == {x["run"]["contestant"] for x in timed}
+    complete = [x for x in timed if x["loss"] is not None]
+    assert {x["run"]["contestant"] for x in complete} == {x["run"]["contestant"] for x in timed}
+    assert max(x["loss"] for x in complete) <= goal + 0.001, "the page states this bound"
 
 
 def test_gasloc_between_two_workers_takes_the_tuned_settings_of_diloco(tmp_path):
