@@ -15,8 +15,8 @@ from scape_gasloc.train._overlap import EXTRA_STEPS
 # int4, except for gossip's rounds of 5 and 30 in int8.
 _ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.29, 10: 1.32, 30: 1.74}
 _GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
-# Two workers, for which gossip is an all-reduce, lost far less in the race with --curves.
-_TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.06, 30: 1.18}
+# Two workers, for which gossip is an all-reduce, lost far less with GASLoC in the race with --curves.
+_TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 # The means of AdamW and Muon for whitened onebit and SCAPE, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
 ROUND_LENGTHS = (5, 10, 30, 60)

@@ -222,8 +222,8 @@ def test_plan_estimates_the_steps_of_rounds_from_the_stored_races():
 
     assert factors(stored("race_rounds", "DiLoCo")) == _ALL_REDUCE_ROUNDS
     assert factors(stored("race", "GASLoC") + stored("race_rounds", "GASLoC, int4")) == _GOSSIP_ROUNDS
-    pair = curves.field_of(Study(RESULTS / "curves/runs.jsonl"), Run(BASELINE, size=1.0, rows=16), ["DiLoCo"])
-    assert factors(pair["DiLoCo"]) == _TWO_WORKER_ROUNDS
+    pair = curves.field_of(Study(RESULTS / "curves/runs.jsonl"), Run(BASELINE, size=1.0, rows=16), [GASLOC])
+    assert factors(pair["GASLoC, int4"]) == _TWO_WORKER_ROUNDS
 
 
 def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path):
