@@ -19,7 +19,7 @@ from scripts.bench._race.timings import Field, Timings
 ROUND_TRIP_SECS = 0.001
 _NO_LIMIT = 0.0
 _GASLOC = "GASLoC, int4"
-_IN_ROUNDS = "torchft's DiLoCo", "DiLoCo", _GASLOC
+_TUNED_ROUNDS = "torchft's DiLoCo", "DiLoCo"
 _CHOSEN_WITH = {OVERLAP: COMPRESS, DOUBLED: COMPRESS, _GASLOC: "GASLoC"}
 # The tuning of all rounds starts from torchft's best settings among four workers, with half the rate for the wider model.
 _INNER = {"rate": 0.016, "embedding_factor": 32.0, "b1": 0.5, "b2": 0.999, "weight_decay": 0.025}
@@ -31,21 +31,21 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
     base = replace(base, workers=2, embedding_factor=8.0, weight_decay=0.025)
     rules = {name: CONTESTANTS[name] for name in (BFLOAT16, COMPRESS, OVERLAP, DOUBLED)}
     rules["SCAPE"] = CONTESTANTS["SCAPE"]._replace(start={**CONTESTANTS["SCAPE"].start, "rate": 0.00566})
-    for name in _IN_ROUNDS:
+    for name in _TUNED_ROUNDS:
         lengths = {"local_steps": 10}, {"local_steps": 30}
         rules[name] = CONTESTANTS[name]._replace(
             ladders=("outer_momentum", "rate"), start=_INNER | _OUTER, variants=lengths
         )
     dense = {BASELINE: CONTESTANTS[BASELINE]._replace(ladders=("rate",))}
     field = {}
-    for name in (x for x in rules if x in names or _CHOSEN_WITH.get(x) in names):
+    for name in (x for x in (*rules, _GASLOC) if x in names or _CHOSEN_WITH.get(x) in names):
         try:
             if name == _GASLOC:  # between two workers it differs from our DiLoCo only in its codec
                 tuned = plan.tuned(study, base, "DiLoCo", rules | dense)
                 variants = tuple(
                     {x: getattr(run, x) for x in (*_INNER, *_OUTER, "local_steps")} for run in tuned
                 )
-                rules[name] = rules[name]._replace(ladders=(), start={}, variants=variants)
+                rules[name] = CONTESTANTS[name]._replace(ladders=(), start={}, variants=variants)
             field[name] = plan.entries(study, base, name, rules | dense)
         except Missing:
             print(f"{name} is left out, because {study.journal} lacks its runs. Give --text to train them.")
