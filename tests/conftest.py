@@ -6,6 +6,7 @@ devices can only be set before one exists.
 
 import atexit
 import functools
+import gc
 import inspect
 import os
 import shutil
@@ -29,6 +30,9 @@ from tests import s3_server
 
 # No test may reach a cloud, or use the keys of whoever runs it. Nothing listens at this port.
 os.environ.update(s3_server.variables(9))
+
+# Tracing allocates so many objects that Python's default of 700 spends a tenth of the tests' time on garbage collection.
+gc.set_threshold(50_000, 20, 100)
 
 jax.config.update("jax_num_cpu_devices", 8)
 # (3,) + (4, 3) is almost always a forgotten axis; code under test writes its broadcasts out.
@@ -66,6 +70,13 @@ def _drop_compiled_programs(request: pytest.FixtureRequest) -> Iterator[None]:
     for shared in vars(request.module).values():
         if isinstance(shared, functools._lru_cache_wrapper):
             shared.cache_clear()
+    gc.collect()
+
+
+def pytest_collection_finish() -> None:
+    """Keeps the imported modules out of later garbage collections."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
