@@ -116,7 +116,7 @@ def test_whoever_is_within_twice_the_best_time_runs_to_the_end_in_each_turn(race
         assert sorted(run.contestant for run, on, is_whole in timed if is_whole and on == link) == sorted(
             2 * close
         )
-    assert [link for run, link, _ in timed if run.contestant == ONEBIT] == 3 * [EVEN] + 3 * [UNEVEN] + [FREE]
+    assert [link for run, link, _ in timed if run.contestant == ONEBIT] == 3 * [UNEVEN] + 3 * [EVEN] + [FREE]
 
 
 def test_the_table_has_the_fastest_variant_for_each_link(raced):
