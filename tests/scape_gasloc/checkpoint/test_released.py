@@ -26,7 +26,8 @@ from tests.scape_gasloc.runs_for_tests import environment, pretrain
 
 def unpacked(name, folder):
     with tarfile.open(Path(__file__).with_name(f"{name}.tar.xz")) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added filters
+        archive.extractall(folder)
     return folder
 
 
