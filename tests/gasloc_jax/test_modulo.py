@@ -91,6 +91,7 @@ def test_a_full_chunk_has_the_rotation_that_all_versions_must_share():
     assert modulo.sample_positions(1280)[:6].tolist() == [0, 445, 709, 808, 1053, 34]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("place", PLACES)
 def test_a_pair_keeps_its_mean_and_comes_closer(place):
     for distance, seed in itertools.product(np.logspace(-6, 1, 8), range(4)):

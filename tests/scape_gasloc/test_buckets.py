@@ -246,6 +246,7 @@ def test_what_else_lies_in_the_folder_is_left_alone(bucket):
     assert bucket.names() == ["big.tar", "checkpoints/5000/model.pt"]
 
 
+@long
 def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
     bucket, corpus, tmp_path, monkeypatch
 ):

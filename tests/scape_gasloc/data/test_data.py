@@ -323,6 +323,7 @@ def _seconds(call):
     return time.perf_counter() - start
 
 
+@pytest.mark.long
 def test_a_mixture_gives_each_file_its_share(tmp_path):
     """Each file goes through its own epochs: every window once before any comes again."""
     files = [numbered(tmp_path, sequences) for sequences in (40, 12, 7)]

@@ -26,6 +26,7 @@ def test_the_share_is_measured_in_timed_rounds_and_else_estimated():
     assert not CommunicationShare(config_of(ROUNDS), None).metrics(timed, 10, 4.0, [1e6])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("flags", "link", "more", "advised"),
     [

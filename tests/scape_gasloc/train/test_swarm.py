@@ -154,6 +154,7 @@ def test_alone_it_is_an_ordinary_run_and_resumes_as_one(corpus, tmp_path, monkey
     assert_close(*map(np.array, curves), "model")
 
 
+@long
 def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     config = member(corpus, swarm__name="ada")
