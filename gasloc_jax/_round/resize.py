@@ -52,11 +52,12 @@ def resize_round_state(state: RoundState, like: RoundState, drift: Literal["merg
 
 def _tile_workers(x: jax.Array, num_workers: int) -> jax.Array:
     """Gives worker i the values of worker i mod W, with a new PRNG key if it is a new worker."""
-    number = jnp.arange(num_workers)
-    values = tile_worker_axis(x, num_workers)
-    return (
-        jax.vmap(per_worker_keys)(values, jnp.where(number < x.shape[0], 0, number)) if is_key(x) else values
-    )
+    if not is_key(x):
+        return tile_worker_axis(x, num_workers)
+    # JAX cannot pad typed keys.
+    key_data = tile_worker_axis(jax.random.key_data(x), num_workers)
+    keys, number = jax.random.wrap_key_data(key_data, impl=jax.random.key_impl(x)), jnp.arange(num_workers)
+    return jax.vmap(per_worker_keys)(keys, jnp.where(number < x.shape[0], 0, number))
 
 
 def _resize_outer_state(state: OptState, like: PyTree, num_workers: int) -> Any:

@@ -94,7 +94,6 @@ def test_frozen_parts_are_not_exchanged_and_keep_their_bits():
     assert metrics["wire_bytes"] == run_round.wire_bytes(model) == only_adapters.wire_bytes(adapters) > 0
 
 
-@pytest.mark.long
 def test_joining_workers_get_distinct_random_keys():
     local_step = gasloc_jax.make_local_step(loss_fn, optax.sgd(0.1))
     state = make_round(local_step, 1).init(Net(nnx.Rngs(0)))
