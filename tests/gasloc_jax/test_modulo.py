@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import scipy.linalg
 
 import gasloc_jax as gj
 from gasloc_jax import plain, reference
@@ -57,9 +56,11 @@ def in_a_pair(tree, round=0):
 
 
 def across(blocks):
+    # Without SciPy, which JAX 0.12.2 does not install: `make test-libraries` runs this file beside JAX alone.
     if not blocks & (blocks - 1):
-        return scipy.linalg.hadamard(blocks) / blocks**0.5
-    fourier = scipy.linalg.dft(blocks, "sqrtn")
+        factors = [np.array([[1, 1], [1, -1]])] * (blocks.bit_length() - 1)
+        return functools.reduce(np.kron, factors, np.ones((1, 1))) / blocks**0.5
+    fourier = np.fft.fft(np.eye(blocks), norm="ortho")
     return fourier.real - fourier.imag
 
 
