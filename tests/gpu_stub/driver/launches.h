@@ -62,16 +62,17 @@ API cuLaunchKernelEx(const LaunchConfig *config, Kernel *kernel, void **values) 
   const auto [grid, threads, shared_bytes] = *config;
   if (sticky_error) return sticky_error;
   if (!grid.size() || grid.x > INT32_MAX || grid.y > 65535 || grid.z > 65535) return INVALID_VALUE;
+  if (grid.x % kernel->cluster_blocks) return INVALID_VALUE;
   if (threads.size() > 1024 || shared_bytes > u32(max_shared_bytes())) return INVALID_VALUE;
   Launch launch{*kernel};
   bind_arguments(launch, values);
   launch.shared.resize(kernel->shared_bytes + shared_bytes);
   launch.local.resize(threads.size() * round_up(kernel->local_bytes, 16));
-  // Of a grid that is too large, the last block still shows how far the kernel reaches.
-  const u64 first = is_too_large(grid.size() * threads.size() * 16) ? grid.size() - 1 : 0;
+  // Of a grid that is too large, the last cluster still shows how far the kernel reaches.
+  const u64 first = is_too_large(grid.size() * threads.size() * 16) ? grid.size() - kernel->cluster_blocks : 0;
   try {
     if (kernel->code.empty()) throw std::runtime_error("the stub has no PTX for it");
-    for (u64 block = first; block < grid.size(); block++) run_block(launch, grid, threads, block);
+    for (u64 block = first; block < grid.size(); block += kernel->cluster_blocks) run_cluster(launch, grid, threads, block);
   } catch (const std::exception &error) {
     log_event("fault", {{"message", quoted(kernel->name + ": " + error.what())}});
     return sticky_error = ILLEGAL_ADDRESS;

@@ -1,4 +1,5 @@
-// Runs one block of a kernel. Each warp runs alone up to its next barrier, which is the most uneven legal schedule.
+// Runs one cluster of a kernel's blocks. Each warp and each block runs alone up to its next barrier, which is the most
+// uneven legal schedule.
 #pragma once
 #include "ptx_warp.h"
 
@@ -77,8 +78,8 @@ struct Warp {
     return std::min_element(paths.begin(), paths.end(), [&](auto &a, auto &b) { return urgency(a) < urgency(b); });
   }
 
-  // Returns whether it has stopped at a barrier of the block, rather than at its end.
-  bool run(Launch &launch) {
+  // Returns the barrier at which it has stopped, or null at its end.
+  const Instruction *run(Launch &launch) {
     const auto &code = launch.kernel.code;
     while (!paths.empty()) {
       auto [next, threads] = std::pair<u32, u32>(*choose_path(code));
@@ -91,13 +92,13 @@ struct Warp {
         if (!step.active) continue;
         if (in.words[0] == "bra"_w) paths[step(0)[0]] |= step.active;
         if (in.words[0] == "bra"_w || in.words[0] == "ret"_w || in.words[0] == "exit"_w) threads &= ~step.active;
-        else if (is_barrier(in) && in.is_collective) waits = !in.has("warp"_w);
+        else if (is_barrier(in) && in.is_collective) waits = !in.has("warp"_w) && !in.has("arrive"_w);
         else execute(step);
       } while (threads && !waits && (paths.empty() || !(paths.count(next) || code[next].is_collective)));
       if (threads) paths[next] |= threads;
-      if (waits) return true;
+      if (waits) return &code[next - 1];
     }
-    return false;
+    return nullptr;
   }
 };
 
@@ -107,24 +108,54 @@ struct Dim3 {
   Dim3 unravel(u32 i) const { return {i % x, i / x % y, i / x / y}; }
 };
 
-inline void run_block(Launch &launch, Dim3 grid, Dim3 threads, u64 block) {
-  static thread_local vector<Lanes> registers;
-  vector<Warp> warps(round_up(threads.size(), WARP) / WARP);
-  registers.resize(std::max(registers.size(), warps.size() * launch.kernel.registers));
-  std::fill(launch.shared.begin(), launch.shared.end(), -1);  // NaN for a kernel that reads what it has not written
-  for (u32 thread = 0; thread < threads.size(); thread++) {
-    const u32 index = thread / WARP, lane = thread % WARP;
-    Warp &warp = warps[index];
-    warp.index = index;
-    warp.paths[0] |= 1u << lane;
-    Lanes *special = warp.registers = &registers[index * launch.kernel.registers];
-    for (Dim3 vector : {threads.unravel(thread), grid.unravel(block), threads, grid})
-      for (u32 value : {vector.x, vector.y, vector.z}) (*special++)[lane] = value;
-    (*special)[lane] = lane;
+struct Block {
+  vector<Lanes> registers;
+  vector<Warp> warps;
+  vector<char> shared, local;
+
+  void start(const Launch &launch, Dim3 grid, Dim3 threads, u64 block) {
+    warps.assign(round_up(threads.size(), WARP) / WARP, {});
+    registers.resize(std::max(registers.size(), warps.size() * launch.kernel.registers));
+    shared.assign(launch.shared.size(), -1);  // NaN for a kernel that reads what it has not written
+    local.resize(launch.local.size());
+    for (u32 thread = 0; thread < threads.size(); thread++) {
+      const u32 index = thread / WARP, lane = thread % WARP;
+      Warp &warp = warps[index];
+      warp.index = index;
+      warp.paths[0] |= 1u << lane;
+      Lanes *special = warp.registers = &registers[index * launch.kernel.registers];
+      for (Dim3 vector : {threads.unravel(thread), grid.unravel(block), threads, grid})
+        for (u32 value : {vector.x, vector.y, vector.z}) (*special++)[lane] = value;
+      (*special)[lane] = lane;
+    }
+    if (block % 2) std::reverse(warps.begin(), warps.end());  // a race then shows whichever warp has to win it
   }
-  if (block % 2) std::reverse(warps.begin(), warps.end());  // a race then shows whichever warp has to win it
+
+  // Returns whether it has stopped at a barrier of the cluster, rather than at its end.
+  bool run(Launch &launch) {
+    const Instruction *barrier;
+    swap_memory(launch);
+    do {
+      barrier = nullptr;
+      for (Warp &warp : warps)
+        if (auto *reached = warp.run(launch)) barrier = reached;
+    } while (barrier && !barrier->has("cluster"_w));
+    swap_memory(launch);
+    return barrier;
+  }
+
+  void swap_memory(Launch &launch) {
+    launch.shared.swap(shared);
+    launch.local.swap(local);
+  }
+};
+
+inline void run_cluster(Launch &launch, Dim3 grid, Dim3 threads, u64 first) {
+  static thread_local vector<Block> blocks;
+  blocks.resize(launch.kernel.cluster_blocks);
+  for (Block &block : blocks) block.start(launch, grid, threads, first++);
   for (bool is_running = true; is_running;) {
     is_running = false;
-    for (Warp &warp : warps) is_running |= warp.run(launch);
+    for (Block &block : blocks) is_running |= block.run(launch);
   }
 }

@@ -45,6 +45,7 @@ struct Kernel {
   vector<Instruction> code;
   vector<Lanes> constants;
   u64 registers = 0, parameter_bytes = 0, shared_bytes = 0, local_bytes = 0;
+  u64 cluster_blocks = 1;  // consecutive blocks that run together and can wait for each other
 };
 
 struct Module {
@@ -183,7 +184,7 @@ class Parser {
     for (size_t start = 0; start < x.name.size(); start += strcspn(&x.name[start], ".") + 1)
       x.words.push_back(hash({&x.name[start], strcspn(&x.name[start], ".:")}));
     x.types = parse_types(x.name);
-    x.is_collective = x.has("sync"_w);
+    x.is_collective = x.has("sync"_w) || (x.words[0] == "barrier"_w && x.has("cluster"_w));
     while (!accept(";")) {
       x.operands.push_back(parse_operand());
       accept(",");
@@ -198,7 +199,8 @@ class Parser {
     symbols.clear();
     for (auto &name : SPECIAL_REGISTERS) slot(name);
     while (!accept("{")) {
-      if (next() == ".param") kernel->parameters.push_back(place(parse_variable(), kernel->parameter_bytes));
+      if (accept(".reqnctapercluster")) kernel->cluster_blocks = number(next());  // XLA's clusters extend along x alone
+      else if (next() == ".param") kernel->parameters.push_back(place(parse_variable(), kernel->parameter_bytes));
     }
     for (int depth = 1; depth;) {
       if (accept("{")) depth++;
