@@ -159,7 +159,7 @@ test-libraries:
 	$(LIBRARY_PIP) freeze | diff .venv-libraries/before.txt - | awk '{ print } /^</ { n = 9 } /^>/ { n++ } END { exit n > 4 }'
 	$(LIBRARY_PIP) check
 	$(LIBRARY_PIP) install --quiet -c constraints.txt pytest pytest-xdist hypothesis eclipse-zenoh
-	cp -R tests examples pyproject.toml .venv-libraries
+	cp -R tests examples docs pyproject.toml .venv-libraries
 	cd .venv-libraries && export ONLY_LIBRARIES=1 && bin/python tests/alone.py && \
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS) && \
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/pallas_kernels/test_mosaic.py

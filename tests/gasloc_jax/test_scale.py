@@ -32,7 +32,8 @@ def test_packed_messages_give_the_same_mix(name, workers, island, payload, monke
 
 def test_each_graph_has_one_collective_for_many_leaves():
     mixer = mix.Mixer(gj.random_pairs(), "worker", gj.make_payload(None))
-    mesh, specs = jax.sharding.AbstractMesh((32,), ("worker",)), jax.P("worker")
+    mesh = jax.sharding.AbstractMesh((32,), ("worker",), (jax.sharding.AxisType.Auto,))
+    specs = jax.P("worker")
     mixed = jax.shard_map(
         lambda x, t: mixer.mix(x, None, t), mesh=mesh, in_specs=(specs, jax.P()), out_specs=specs
     )
