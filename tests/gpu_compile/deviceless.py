@@ -73,6 +73,7 @@ def run(module: str, *arguments: str) -> list[dict[str, Any]]:
             *arguments,
             flags=flags,
             environment=dict.fromkeys(("GPU_COMPILE_PTX", "MOSAIC_GPU_DUMP_TO"), dump),
+            timeout_secs=1500,  # only against a hang: on busy cores, the largest updates exceed the default
         )
 
 

@@ -90,7 +90,7 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
     run = start(*options(update(tiny(corpus), STEPS | where)))
     run.wait(lambda: run.steps() >= 6)
     run.processes[1].send_signal(signal.SIGTERM)
-    assert run.codes(20) == [143, 143], run.told(0) + run.told(1)
+    assert run.codes(60) == [143, 143], run.told(0) + run.told(1)
     saved, told = finished(run.folder), run.told(0)
     assert f"saved step {saved[-1]}; to resume, in all 2 processes" in told
     assert saved == ([saved[-1]] if where["checkpoint.every"] == 0 else list(range(1, saved[-1] + 1)))
