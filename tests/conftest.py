@@ -31,6 +31,9 @@ from tests import s3_server
 # No test may reach a cloud, or use the keys of whoever runs it. Nothing listens at this port.
 os.environ.update(s3_server.variables(9))
 
+# `make PYTHON=...` exports the interpreter that makes the environments. Slurm jobs would train with it, and it has no JAX.
+os.environ.pop("PYTHON", None)
+
 # Tracing allocates so many objects that Python's default of 700 spends a tenth of the tests' time on garbage collection.
 gc.set_threshold(50_000, 20, 100)
 

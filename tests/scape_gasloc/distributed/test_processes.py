@@ -39,7 +39,7 @@ def free_port():
         return s.getsockname()[1]
 
 
-def together(*arguments_of_each, variables=({}, {}), cwd=ROOT, secs=100):
+def together(*arguments_of_each, variables=({}, {}), cwd=ROOT, secs=300):
     """Runs the processes at the same time; returns (exit code, output, errors) of each."""
     processes = [
         subprocess.Popen(
@@ -161,8 +161,8 @@ def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path, overlap):
     }
     config = tiny(write_corpus(tmp_path, vocab_size=257, tokenizer="byte"), **bits, model__vocab_size=257)
     train = lambda name: ["scape_gasloc", "train", *options(config), "--run.folder", tmp_path / name]  # noqa: E731
-    ended = together(train("two"), train("two"), variables=group(), secs=300)
-    ended += together(train("one"), variables=[{}], secs=300)
+    ended = together(train("two"), train("two"), variables=group())
+    ended += together(train("one"), variables=[{}])
     ended += together(
         ["scape_gasloc", "export", tmp_path / "two", "--out", tmp_path / "model"], variables=[{}]
     )
