@@ -4,7 +4,7 @@
 
 #include <functional>
 
-#include "ptx_arithmetic.h"
+#include "launches.h"
 
 struct UniqueId {
   u64 words[16];
@@ -29,7 +29,10 @@ struct Communicator {
   void receive(int peer, char *data, u64 bytes) {
     string path = next_path(received, peer, rank);
     int file;
-    for (int pause = 50; (file = open(path.c_str(), O_RDONLY)) < 0; pause = std::min(2 * pause, 10000)) usleep(pause);
+    for (int pause = 50; (file = open(path.c_str(), O_RDONLY)) < 0; pause = std::min(2 * pause, 10000)) {
+      if (sticky_error) return;  // the sender has failed, and the next launch reports it
+      usleep(pause);
+    }
     if (read(file, data, bytes) != i64(bytes) || lseek(file, 0, SEEK_END) != i64(bytes))
       log_event("fault", {{"message", quoted("ranks disagree on the size of a message")}});
     close(file);

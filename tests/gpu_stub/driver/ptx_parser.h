@@ -72,7 +72,7 @@ inline vector<Type> parse_types(const string &words) {
 
 class Parser {
  public:
-  explicit Parser(const char *text) : at(text) { next(); }
+  explicit Parser(const char *text) : text(text), at(text) { next(); }
 
   Module *parse() {
     while (!token.empty()) {
@@ -90,7 +90,12 @@ class Parser {
     Type type;
     u64 alignment = 8, size = 0;
   };
-  const char *at;
+  // A call of a device function is inlined. Its registers and labels get a suffix, and its parameters are local memory.
+  struct Scope {
+    string suffix;                        // empty in the kernel itself
+    std::map<string, string> parameters;  // name in the text -> the local variable
+  };
+  const char *text, *at;
   string token;
   Module *module = new Module;
   vector<Variable> module_shared;
@@ -98,6 +103,8 @@ class Parser {
   Kernel *kernel;
   std::map<string, int> slots;
   std::map<string, u64> symbols;  // addresses of variables and labels
+  Scope scope;
+  int suffixes = 0;
 
   static bool is_word(char c) { return isalnum(c) || (c && strchr("_%$.-", c)); }
 
@@ -162,11 +169,19 @@ class Parser {
     return found->second;
   }
 
+  string new_suffix() { return "#" + to_string(suffixes++); }
+
+  string in_scope(const string &name) const {
+    if (scope.parameters.count(name)) return scope.parameters.at(name);
+    bool is_special = std::count(SPECIAL_REGISTERS.begin(), SPECIAL_REGISTERS.end(), name);
+    return name.rfind("$L", 0) == 0 || (name[0] == '%' && !is_special) ? name + scope.suffix : name;
+  }
+
   Operand parse_operand() {
     Operand x;
     x.negated = accept("!");
     bool is_list = accept("{") || accept("(") || accept("[");
-    do x.slots.push_back(slot(next()));
+    do x.slots.push_back(slot(in_scope(next())));
     while (accept(is_list ? "," : "|"));
     if (accept("+")) x.offset = number(next());
     if (is_list) next();
@@ -178,18 +193,70 @@ class Parser {
     if (accept("@")) x.guard = parse_operand();
     x.name = next();
     if (accept(":")) {
-      symbols[x.name] = kernel->code.size();
+      symbols[in_scope(x.name)] = kernel->code.size();
       return;
+    }
+    if (x.name.rfind("call", 0) == 0 && x.guard.slots.empty() && inline_call()) return;
+    if (x.name == "ret" && !scope.suffix.empty()) {
+      x.name = "bra";
+      x.operands.push_back({{slot(in_scope("$L_return"))}});
     }
     for (size_t start = 0; start < x.name.size(); start += strcspn(&x.name[start], ".") + 1)
       x.words.push_back(hash({&x.name[start], strcspn(&x.name[start], ".:")}));
     x.types = parse_types(x.name);
     x.is_collective = x.has("sync"_w) || (x.words[0] == "barrier"_w && x.has("cluster"_w));
     while (!accept(";")) {
+      if (token == "[" && scope.parameters.count(string(at, strcspn(at, "+]"))))
+        std::replace(x.words.begin(), x.words.end(), "param"_w, "local"_w);
       x.operands.push_back(parse_operand());
       accept(",");
     }
     kernel->code.push_back(std::move(x));
+  }
+
+  // Reads "(results) function, (arguments)" of a call or a definition. Returns the function, and all other names in order.
+  std::pair<string, vector<string>> parse_signature() {
+    vector<string> names;
+    auto parse_list = [&] {
+      if (!accept("(")) return;
+      for (; !accept(")"); accept(",")) names.push_back(accept(".param") ? parse_variable().name : next());
+    };
+    parse_list();
+    accept(",");
+    string function = next();
+    accept(",");
+    parse_list();
+    return {function, names};
+  }
+
+  // Returns false, having read nothing, if the module does not define the function.
+  bool inline_call() {
+    const auto call = std::pair(at, token);
+    const auto [function, arguments] = parse_signature();
+    const auto after = std::pair(at, token);
+    for (const char *found = text; (found = strstr(found, ".func"));) {
+      at = found += strlen(".func");
+      next();
+      const auto [name, parameters] = parse_signature();
+      if (name != function || !accept("{")) continue;
+      Scope other{new_suffix()};
+      for (size_t i = 0; i < parameters.size(); i++) other.parameters[parameters[i]] = in_scope(arguments.at(i));
+      std::swap(scope, other);
+      parse_body();
+      symbols[in_scope("$L_return")] = kernel->code.size();
+      std::swap(scope, other);
+      std::tie(at, token) = after;
+      return true;
+    }
+    std::tie(at, token) = call;
+    return false;
+  }
+
+  void parse_argument() {
+    Variable x = parse_variable();
+    const string name = x.name;
+    scope.parameters[name] = x.name += new_suffix();
+    place(x, kernel->local_bytes);
   }
 
   void parse_kernel() {
@@ -197,21 +264,27 @@ class Parser {
     kernel->name = next();
     slots.clear();
     symbols.clear();
+    scope = {};
     for (auto &name : SPECIAL_REGISTERS) slot(name);
     while (!accept("{")) {
       if (accept(".reqnctapercluster")) kernel->cluster_blocks = number(next());  // XLA's clusters extend along x alone
       else if (next() == ".param") kernel->parameters.push_back(place(parse_variable(), kernel->parameter_bytes));
     }
+    parse_body();
+    resolve_symbols();
+  }
+
+  void parse_body() {
     for (int depth = 1; depth;) {
       if (accept("{")) depth++;
       else if (accept("}")) depth--;
       else if (accept(";")) continue;
       else if (accept(".shared")) place(parse_variable(), kernel->shared_bytes);
       else if (accept(".local")) place(parse_variable(), kernel->local_bytes);
+      else if (accept(".param")) parse_argument();
       else if (token[0] == '.') parse_directive();
       else parse_instruction_or_label();
     }
-    resolve_symbols();
   }
 
   // Only the registers of inline assembly matter, whose names have no %.
