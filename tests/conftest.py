@@ -4,23 +4,20 @@ Warnings are errors too, by pyproject.toml. Importing this file must not start a
 devices can only be set before one exists.
 """
 
-import atexit
 import functools
 import gc
 import inspect
 import os
-import shutil
 import sys
-import tempfile
 from collections.abc import Iterator
 
+from tests import compile_cache
+
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
-if "JAX_COMPILATION_CACHE_DIR" not in os.environ:
-    # Many tests compile the same programs, in one process or another. Kept for longer, the cache would leave nothing to
-    # compile to the tests that stop a process while it compiles.
-    os.environ["JAX_COMPILATION_CACHE_DIR"] = tempfile.mkdtemp(prefix="jax-cache-")
-    os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.5"
-    atexit.register(shutil.rmtree, os.environ["JAX_COMPILATION_CACHE_DIR"], ignore_errors=True)
+if "JAX_COMPILATION_CACHE_DIR" not in os.environ:  # pytest's workers inherit it
+    compile_cache.use()
+# The figure of report.html takes a third of a small run. The fixture `figures` draws it.
+os.environ["_SCAPE_NO_FIGURE"] = "1"
 
 import hypothesis
 import jax
@@ -82,9 +79,22 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture
+def figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("_SCAPE_NO_FIGURE")
+
+
+@pytest.fixture
+def empty_cache(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Gives the processes that a test starts an empty compilation cache, for tests that need them to compile."""
+    monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(tmp_path_factory.mktemp("programs")))
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     sampled = set()
     for item in items:
+        if item.get_closest_marker("weekly"):
+            item.add_marker("long")
         if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
             if (test := item.nodeid.partition("[")[0]) in sampled:
                 item.add_marker("long")

@@ -1,7 +1,8 @@
 """Shared tools of the tests: one table of tolerances, closeness checks that include the dtype, CPU meshes."""
 
+import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -16,6 +17,20 @@ long = pytest.mark.long
 def marked_long(cases: Iterable[str], *slow: str) -> list[Any]:
     """Names of cases for `parametrize`, those that `slow` tells marked `long`."""
     return [pytest.param(name, marks=long) if name in slow else name for name in cases]
+
+
+def pairs(*axes: Sequence[Any]) -> list[tuple]:
+    """Returns cases of the product of `axes` in which every value meets every value of each other axis.
+
+    The first case has the first value of each axis. Most faults need one value or two, and a product grows much faster.
+    """
+    product = itertools.product(*(range(len(axis)) for axis in axes))
+    covers = {case: set(itertools.combinations(enumerate(case), 2)) for case in product}
+    left, chosen = set().union(*covers.values()), []
+    while left:
+        chosen.append(max(covers, key=lambda case: len(covers[case] & left)))
+        left -= covers[chosen[-1]]
+    return [tuple(axis[i] for axis, i in zip(axes, case, strict=True)) for case in chosen]
 
 
 class Tolerance(NamedTuple):

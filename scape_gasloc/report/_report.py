@@ -11,6 +11,7 @@ import io
 import itertools
 import json
 import math
+import os
 import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -89,8 +90,10 @@ def write_report(folder: str | Path) -> Path:
     run = read_run(folder)
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
+    # The tests start hundreds of small runs, of which drawing would take a third.
+    figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else svg(run_figure(run))
     body = (
-        f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{svg(run_figure(run))}"
+        f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{figure}"
         f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )

@@ -47,6 +47,7 @@ def two_nodes(folder, processes=1, devices=2):
     ("flags", "processes", "mesh"),
     [("--optimizer.name muon --optimizer.bits 2", 2, (1, 2, 2)), ("", 1, (1, 2, 2)), (ROUNDS, 2, (2, 2, 1))],
 )
+@pytest.mark.usefixtures("figures")
 def test_a_node_trains_like_one_worker_and_times_its_link(flags, processes, mesh, corpus, tmp_path):  # noqa: F811
     arguments, run = [*f"{TINY} {flags}".split(), "--data.source", str(corpus)], tmp_path / "run"
     told = trained(tmp_path, arguments, two_nodes(tmp_path, processes, 2 // processes))[0]

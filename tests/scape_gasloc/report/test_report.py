@@ -42,7 +42,7 @@ def make_run(folder, *, finished=True, optimizer="scape", shift=0.0):
     return folder
 
 
-def test_report_is_self_contained_and_complete(tmp_path):
+def test_report_is_self_contained_and_complete(tmp_path, figures):
     text = report.write_report(make_run(tmp_path / "a")).read_text()
     assert text.count("<svg") == 1 and "<?xml" not in text and "<!DOCTYPE svg" not in text
     # nothing is fetched: no scripts, images, style sheets or links; the rest are XML names
@@ -60,7 +60,7 @@ def test_report_is_self_contained_and_complete(tmp_path):
 
 
 @pytest.mark.long
-def test_unfinished_run_gets_a_report(tmp_path):
+def test_unfinished_run_gets_a_report(tmp_path, figures):
     text = report.write_report(make_run(tmp_path / "a", finished=False)).read_text()
     assert "not finished" in text and "<svg" in text
 

@@ -22,7 +22,7 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import make_loader
-from scape_gasloc.report import metrics
+from scape_gasloc.report import metrics, write_report
 from scape_gasloc.train import State, _worker_metrics, abstract_state, build, restore, start, train
 from scape_gasloc.train._run_clock import CLOCK
 from scape_gasloc.train._validation import validate
@@ -208,8 +208,8 @@ def test_scape_with_nothing_to_send_is_told_of(corpus):
     assert ["saves no bytes. Use --optimizer.name adamw" in text for text in told] == [False, True, False]
 
 
-def test_report_shows_the_workers(whole):
-    text = (whole[0] / "report.html").read_text()
+def test_report_shows_the_workers(whole, figures):
+    text = write_report(whole[0]).read_text()
     for words in ("loss of single workers", "consensus distance", "validation loss of single workers"):
         assert words in text, words
 

@@ -11,7 +11,7 @@ import pytest
 
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import preset, update
-from scape_gasloc.report import metrics
+from scape_gasloc.report import metrics, read_run, run_figure
 from scape_gasloc.train import _memory, build, train
 from scape_gasloc.train._sharing import devices_for, prepare_for
 from tests.helpers import assert_close, marked_long
@@ -51,10 +51,8 @@ def test_same_metrics_and_checkpoints_that_pass_both_ways(name, tmp_path):
         found.append(lines(first, folder))
         shutil.rmtree(folder / "checkpoints" / "6")
         found.append(lines(second, folder, resume=True))
-    assert (
-        found[0][-1]["simulated_secs"] > 0.6
-        and "loss over simulated time" in (folder / "report.html").read_text()
-    )
+    assert found[0][-1]["simulated_secs"] > 0.6
+    assert "loss over simulated time" in [axes.get_title() for axes in run_figure(read_run(folder)).axes]
     for other in found[1:]:
         assert_close(other, found[0], "model")
 

@@ -119,7 +119,7 @@ def test_run_leaves_everything_that_is_promised(whole):
     }  # fmt: skip
     assert [r["step"] for r in whole.records if "validation_loss" in r] == [5, 10]
     assert json.loads((folder / "summary.json").read_text()) == summary
-    assert "<svg" in (folder / "report.html").read_text()
+    assert f"{summary['validation_loss']:.4f}" in (folder / "report.html").read_text()
     for line in ("4 x cpu", "per worker and step", "tokens per step", "step 10/10", "memory", "parameters"):
         assert line in whole.told, line
     assert summary["validation_loss"] < logged[0]["loss"] - 0.02  # it learns
