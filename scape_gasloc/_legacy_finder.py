@@ -20,7 +20,16 @@ class _Finder:
     ) -> ModuleSpec | None:
         if fullname not in PACKAGES:
             return None
-        return PathFinder.find_spec(fullname, [str(Path(__file__).with_name(FOLDER))])
+        return PathFinder.find_spec(fullname, [str(_checkout() or Path(__file__).with_name(FOLDER))])
+
+
+def _checkout() -> Path | None:
+    """Returns the checkout whose script is running. Its scripts find docs/ and examples/ by their own place."""
+    script_folder = Path(sys.path[0] if sys.path else "").absolute()
+    for folder in (script_folder, *script_folder.parents):
+        if folder.name == "scripts" and (folder.parent / "scape_gasloc" / Path(__file__).name).is_file():
+            return folder.parent
+    return None
 
 
 sys.meta_path.append(_Finder)

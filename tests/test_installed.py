@@ -7,6 +7,7 @@ import site
 import subprocess
 import sys
 import venv
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,7 +15,10 @@ import pytest
 
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
-from tests.test_project import ROOT, tracked_files
+from tests.test_project import PACKAGES, ROOT, tracked_files
+from tests.test_readme import PAGES
+
+pytestmark = long
 
 MINE = {
     "models/mine.py": "layers = 3",
@@ -31,14 +35,20 @@ PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
 
 
 @pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Builds both distributions, and returns their wheels by name."""
-    source, built = (tmp_path_factory.mktemp(name) for name in ("source", "wheels"))
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("clone")
     for path in tracked_files():
-        (source / path.parent).mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(ROOT / path, source / path)
+        (folder / path.parent).mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(ROOT / path, folder / path)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def wheels(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Builds both distributions, and returns their wheels by name."""
+    built = tmp_path_factory.mktemp("wheels")
     build = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", built]
-    subprocess.run([*build, source, source / "libraries"], check=True)
+    subprocess.run([*build, clone, clone / "libraries"], check=True)
     return {path.name.partition("-")[0]: path for path in built.iterdir()}
 
 
@@ -75,7 +85,6 @@ def install(new: Path, *wheels: Path) -> Callable[..., str]:
     return run
 
 
-@long
 @pytest.mark.parametrize("regular", [False, True], ids=["without __init__.py", "with __init__.py"])
 def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_path: Path, regular: bool):
     for name, text in MINE.items():
@@ -86,7 +95,6 @@ def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_pat
     assert installed(tmp_path, "python", "-m", "scripts.base_train") == "3 2 True\n"
 
 
-@long
 def test_legacy_names_import_unless_shadowed(installed: Callable[..., str], tmp_path: Path):
     code = (
         "import models, scripts.generate, training.tokenizer; from training import presets;"
@@ -96,13 +104,37 @@ def test_legacy_names_import_unless_shadowed(installed: Callable[..., str], tmp_
     assert "Predicts the time" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
 
 
+def test_the_wheel_has_every_file_of_its_packages(wheels):
+    with zipfile.ZipFile(wheels["scape_gasloc"]) as wheel:
+        packed = {name.removeprefix("scape_gasloc/_earlier/") for name in wheel.namelist()}
+    assert {path.as_posix() for path in tracked_files() if path.parts[0] in PACKAGES} <= packed
+
+
+# Each script is forked, as if Python had been started with it, after the imports that all of them need.
+HELP = """
+import os, runpy, sys, jax, optax, scape_gasloc.train
+for script in sys.argv[1:]:
+    if not os.fork():
+        sys.argv, sys.path[0] = [script, "--help"], os.path.abspath(os.path.dirname(script))
+        runpy.run_path(script, run_name="__main__")
+        sys.exit()
+    assert not os.wait()[1], script
+"""
+
+
+def test_the_manuals_scripts_start_in_the_clone(installed: Callable[..., str], clone: Path):
+    named = {x for page in PAGES for x in re.findall(r"python (scripts/[\w/]+\.py)", page.read_text())}
+    assert installed(clone, "python", "-c", HELP, *sorted(named)).count("usage: ") == len(named) > 25
+    # It makes the tables from docs/results, which no wheel has, by modules that it imports.
+    installed(clone, "python", "scripts/bench/update_docs.py", "--check")
+
+
 TINY = (
     "train", "--config", "tiny", "--mesh.data", "1", "--data.global_batch", "4", "--optimizer.name", "adamw",
     "--eval.batches", "1", "--run.steps", "4",
 )  # fmt: skip
 
 
-@long
 def test_the_command_trains_and_names_one_that_continues(installed: Callable[..., str], tmp_path: Path):
     (tmp_path / "models").mkdir()
     source = ("--data.source", str(write_corpus(tmp_path / "text")))
@@ -112,10 +144,10 @@ def test_the_command_trains_and_names_one_that_continues(installed: Callable[...
     assert "scape-gasloc prepare --source TEXT" in told and "scripts/" not in told
 
 
-@long  # on the text that comes with Python
 def test_a_second_start_compiles_no_step(
     installed: Callable[..., str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
+    """On the text that comes with Python."""
     monkeypatch.delenv("JAX_COMPILATION_CACHE_DIR")
     found = []
     for _ in range(2):
@@ -127,7 +159,6 @@ def test_a_second_start_compiles_no_step(
     )
 
 
-@long
 def test_help_lists_the_commands(installed: Callable[..., str], tmp_path: Path):
     assert re.search(r"^  prepare +makes token files", installed(tmp_path, "scape-gasloc"), re.MULTILINE)
     told = installed(tmp_path, "python", "-m", "scape_gasloc", "trian", code=2)
@@ -135,7 +166,6 @@ def test_help_lists_the_commands(installed: Callable[..., str], tmp_path: Path):
     assert "usage: scape-gasloc compare" in installed(tmp_path, "scape-gasloc", "compare", "--help")
 
 
-@long
 def test_types_find_a_wrong_argument(installed: Callable[..., str], tmp_path: Path):
     """In a program of a user who checks it with mypy."""
     pytest.importorskip("mypy", reason="not here: make lint")
@@ -149,7 +179,6 @@ def test_types_find_a_wrong_argument(installed: Callable[..., str], tmp_path: Pa
     assert 'Argument "accumulate" to "make_train_step" has incompatible type "str"' in told
 
 
-@long
 @pytest.mark.parametrize("removed", ["scape_gasloc", "scape_gasloc_libraries"])
 def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed, tmp_path):
     run = install(tmp_path / "new", *wheels.values())
@@ -160,7 +189,6 @@ def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed,
     run(tmp_path, "python", str(ROOT / "tests" / "alone.py"), "--hide", "scape")
 
 
-@long
 def test_libraries_import_from_a_target_folder(wheels, tmp_path):
     """Python reads no .pth file there."""
     wheel = wheels["scape_gasloc_libraries"]

@@ -1,4 +1,4 @@
-"""The names, settings, scripts and flags of commits c301b51, 5ab42f5, 95c9835, ea194f9 and 0f28764 are still there."""
+"""The names, settings, scripts and flags of the commits that CHANGELOG.md names as released are still there."""
 
 import importlib
 import json

@@ -37,7 +37,7 @@ def stored(tmp_path_factory):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("name", ["adamw", "scape", "sharded", "onebit", "gasloc"])
+@pytest.mark.parametrize("name", ["scape", "sharded", "onebit", "gasloc", "adamw"])
 def test_a_stored_run_continues(name, stored, monkeypatch):
     monkeypatch.chdir(stored)
     folder, expected = Path("runs", name), json.loads(Path("expected.json").read_text())[name]
@@ -49,20 +49,40 @@ def test_a_stored_run_continues(name, stored, monkeypatch):
 
 
 LATER = {
-    "5ab42f5": ("scape", "onebit", "lion", "spice", "member"),
+    "5ab42f5": ("scape", "onebit", "lion", "spice", "diloco", "member"),
     "95c9835": ("whitened-onebit", "whitened-scape", "muon-gossip", "chat"),
     "ea194f9": ("compress-adamw", "compress-muon", "picked-diloco"),
     "0f28764": ("compress-overlap", "signs-diloco", "delayed-gossip"),
+    "07b54008": ("aged-scape", "decayed-sharded", "four-bit-gossip"),
 }
+# Together they have every format: of onebit, whitening, chats, Muon, compress and overlap, and versioned settings.
+OF_EACH_FORMAT = [
+    ("5ab42f5", "onebit"),
+    ("95c9835", "whitened-onebit"),
+    ("95c9835", "chat"),
+    ("ea194f9", "compress-muon"),
+    ("0f28764", "compress-overlap"),
+    ("07b54008", "four-bit-gossip"),
+]
 
 
-@pytest.mark.parametrize(
-    ("commit", "name"),
-    [
-        ("5ab42f5", "diloco"),
-        *(pytest.param(commit, x, marks=long) for commit in LATER for x in LATER[commit]),
-    ],
-)
+def assert_ends_as_it_did(folder, commit, name):
+    expected = json.loads((folder / "expected.json").read_text())[name]
+    summary = json.loads((folder / "runs" / name / "summary.json").read_text())
+    changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
+    assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
+
+
+@pytest.mark.parametrize(("commit", "name"), OF_EACH_FORMAT)
+def test_a_run_of_each_format_continues(commit, name, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked(f"released-{commit}", tmp_path))
+    folder = Path("runs", name)
+    assert train(build(runs.load_config(folder)), folder, resume=True, out=io.StringIO()).exit_code == 0
+    assert_ends_as_it_did(tmp_path, commit, name)
+
+
+@long
+@pytest.mark.parametrize(("commit", "name"), [(commit, x) for commit in LATER for x in LATER[commit]])
 def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     """By the command, since their workers shared one device, which only a new process can restore."""
     unpacked(f"released-{commit}", tmp_path)
@@ -71,10 +91,7 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
         listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
     ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path, timeout=400)
     assert ended.returncode == 0, ended.stderr
-    expected = json.loads((tmp_path / "expected.json").read_text())[name]
-    summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
-    changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
-    assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
+    assert_ends_as_it_did(tmp_path, commit, name)
 
 
 @long
