@@ -12,9 +12,8 @@ deadlocks of the real NCCL. The interpreter is our own reading of the PTX manual
 import dataclasses
 import fcntl
 import functools
-import hashlib
+import inspect
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -23,6 +22,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests import compile_cache
 from tests.gpu_compile import deviceless
 from tests.gpu_stub.log import Log
 
@@ -38,6 +38,7 @@ COMPRESS = {"eliminate_rows", "project_strips", "measure_strips", "quantize_stri
 SCAPE = {"moment_pass", "select_moment", "apply_pass"}
 ONEBIT = {"survey_bits", "encode_bits", "combine_bits", "decode_bits"}
 _LIBRARIES = "cudart.so.13 cudnn.so.9 cublas.so.13 cublasLt.so.13 cusolver.so.12 nccl.so.2 nvidia-ml.so.1"
+_THRESHOLD = "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"
 _XLA_FLAGS = (
     "--xla_gpu_autotune_level=0",
     "--xla_gpu_enable_command_buffer=",
@@ -48,9 +49,9 @@ _XLA_FLAGS = (
     "--xla_gpu_unsupported_use_all_reduce_one_shot_kernel=false",  # or small ones would not reach NCCL
     "--xla_gpu_disable_gpuasm_optimizations",
 )
-# Callers pass the input, -o and the output first.
+# Callers pass the input, -o and the output first. The machine code is never run, so the tests do not optimize it.
 _PTXAS = """#!/bin/sh
-{real} "$@" || exit
+{real} "$@" ${{STUB_CACHED:+-O0}} || exit
 if [ "$2" = -o ]; then {{ cat "$1"; printf '\\0'; }} >>"$3"; fi
 """
 
@@ -62,15 +63,14 @@ def missing():
 
 def _default_functions():
     """Returns C code in which every function that the plugin names succeeds, or is "not supported" in NVML."""
-    names = set()
-    for file in deviceless.folder().glob("jax_*/**/*.so"):
-        names.update(
-            re.findall(rb"\0((?:cu|cuda|cudnn|cublas|cusolver|nccl|nvml)[A-Z]\w+)(?=\0)", file.read_bytes())
-        )
-    return "void log_ignored(const char *);\n" + "".join(
-        f"__attribute__((weak)) int {name.decode()}(void) {{ static long calls; if (!calls++) log_ignored(__func__); "
-        f"return {3 * name.startswith(b'nvmlDevice')}; }}\n"
-        for name in sorted(names)
+    pattern, files = (
+        r"(cu|cuda|cudnn|cublas|cusolver|nccl|nvml)[A-Z]\w+",
+        deviceless.folder().glob("jax_*/**/*.so"),
+    )
+    names = subprocess.check_output(["env", "LC_ALL=C", "grep", "-ahzxE", pattern, *files], text=True)
+    return "int ignore(const char *);\n" + "".join(
+        f"__attribute__((weak)) int {name}(void) {{ return ignore(__func__); }}\n"
+        for name in sorted(set(names.split("\0")[:-1]))
     )
 
 
@@ -79,15 +79,15 @@ def build():
     """Builds the driver beside the compiler unless it is up to date, and returns its folder."""
     folder, real = deviceless.folder() / "stub", deviceless.folder() / "nvidia/cu13"
     sources = b"".join(file.read_bytes() for file in sorted((HERE / "driver").iterdir()))
-    stamp, digest = folder / "built", hashlib.sha256(sources + f"{_PTXAS}{real}".encode()).hexdigest()
+    recipe = _PTXAS, _LIBRARIES, inspect.getsource(_default_functions), inspect.getsource(build)
+    stamp, digest = folder / "built", compile_cache.digest(sources, recipe, real)
     run = functools.partial(subprocess.run, check=True, cwd=folder, text=True)
     (toolkit := folder / "nvidia/cu13").joinpath("bin").mkdir(parents=True, exist_ok=True)
     with stamp.open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if stamp.read_text() == digest:
             return folder
-        if not (folder / "defaults.o").exists():
-            run(["cc", "-fPIC", "-c", "-xc", "-", "-o", "defaults.o"], input=_default_functions())
+        run(["cc", "-fPIC", "-c", "-xc", "-", "-o", "defaults.o"], input=_default_functions())
         flags = "-std=gnu++17 -O2 -fwrapv -fno-strict-aliasing -fPIC -fvisibility-inlines-hidden -shared -Wl,-Bsymbolic"
         run(["c++", *flags.split(), HERE / "driver/driver.cc", "defaults.o", "-o", "new.so"])
         (folder / "new.so").replace(folder / "libcuda.so.1")
@@ -101,6 +101,14 @@ def build():
     return folder
 
 
+def cache_folder():
+    """Returns the folder that keeps programs for this driver, ptxas and processor, which JAX's key leaves out."""
+    driver, tools = (build() / "built").read_text(), compile_cache.versions(deviceless.folder())
+    key = compile_cache.digest(driver, tools, compile_cache.processor_flags())
+    (folder := compile_cache.GPU_FOLDER / key).mkdir(parents=True, exist_ok=True)
+    return folder
+
+
 @dataclasses.dataclass
 class Machine:
     """A machine with stub GPUs.
@@ -108,6 +116,7 @@ class Machine:
     Attributes:
       folder: its working directory, which also gets the log and the user's cache.
       max_work: copies, collectives and kernels of about this many bytes or more are left out, and results then mean nothing.
+      is_cached: whether compiled programs are kept between calls of the tests.
     """
 
     folder: Path
@@ -115,6 +124,7 @@ class Machine:
     capability: int = 90
     mib: int = 81000
     max_work: int = 1 << 62
+    is_cached: bool = True
 
     def environment(self):
         toolkit = build() / "nvidia/cu13"
@@ -136,6 +146,8 @@ class Machine:
             "XLA_PYTHON_CLIENT_PREALLOCATE": "false",  # the allocator's own table would take 2 GB for each device
             "XLA_FLAGS": " ".join((f"--xla_gpu_cuda_data_dir={toolkit}", *_XLA_FLAGS)),
         }
+        if self.is_cached:
+            variables |= {"STUB_CACHED": 1, "JAX_COMPILATION_CACHE_DIR": cache_folder(), _THRESHOLD: 0}
         return inherited | {name: str(value) for name, value in variables.items()}
 
     def run_all(self, *commands, timeout=900, **variables):
@@ -176,6 +188,7 @@ class Machine:
         quick = {
             "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",
             "SCAPE_NATIVE": "0",
+            "JAX_COMPILATION_CACHE_DIR": os.environ["JAX_COMPILATION_CACHE_DIR"],
             "XLA_FLAGS": "",
             "PYTHONPATH": str(ROOT),
         }
@@ -187,7 +200,7 @@ class Machine:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        machine = Machine(Path(os.environ.get("STUB_FOLDER", temporary)))
+        machine = Machine(Path(os.environ.get("STUB_FOLDER", temporary)), is_cached=False)
         chosen = {name: value for name, value in os.environ.items() if name.startswith(("STUB_", "JAX_"))}
         code = subprocess.call([sys.executable, *sys.argv[1:]], env=machine.environment() | chosen)
         print("Launches:", dict(machine.log().kernels()), *(faults := machine.log().faults()), sep="\n")

@@ -10,15 +10,18 @@ from tests.gpu_stub.log import pointer_fault
 from tests.gpu_stub.stub import SCAPE
 from tests.helpers import long
 
+WITH_PRODUCTS = [name for name in OPS if name.endswith(("_strips", "_tiles", "_bits"))]
+
 
 @long
-@pytest.mark.parametrize("capability", [90, 89])  # the two kinds of tensor core instructions
-def test_every_kernel_equals_its_reference(machine, capability):
+@pytest.mark.parametrize(("capability", "names"), [(90, list(OPS)), (89, WITH_PRODUCTS)], ids=["90", "89"])
+def test_every_kernel_equals_its_reference(machine, capability, names):
+    """The two cards have different instructions for their tensor cores."""
     if not _pallas.has_backend():
         pytest.skip("this JAX has other kernels")
     machine.capability = capability
-    output = machine.run("-m", "tests.gpu_stub.kernels_process", "pallas,triton")
-    assert {line.split()[0] for line in output.splitlines() if line.endswith(" equal")} == set(OPS)
+    output = machine.run("-m", "tests.gpu_stub.kernels_process", "pallas,triton", *names)
+    assert {line.split()[0] for line in output.splitlines() if line.endswith(" equal")} == set(names)
     assert machine.log().kernels_in_training() == {x["kernel"] for x in machine.log().of("signature")}
 
 

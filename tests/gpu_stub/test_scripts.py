@@ -27,6 +27,7 @@ def test_check_fills_all_its_tables(machine):
         assert {row["status"] for row in result[table]} == {"timed"}
 
 
+@pytest.mark.weekly
 def test_hour_checks_and_trains(machine):
     assert "All runs were tried." in machine.run(
         "-m", "tests.gpu_stub.hour_process", "compress", "gasloc", timeout=1500

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from gasloc_jax.swarm._access import free_address
-from tests.gpu_stub.stub import COMPRESS, ONEBIT, ROOT, SCAPE
+from tests.gpu_stub.stub import COMPRESS, ONEBIT, ROOT, SCAPE, cache_folder
 from tests.helpers import assert_close, long
 
 pytestmark = long
@@ -24,8 +24,7 @@ RUNS = {
         "--mesh.fsdp 2 --optimizer.block_size 1024 --optimizer.codec index",
         SCAPE | {"index_rows", "mask_rows"},
     ),
-    "tensor parallelism": (4, f"--mesh.tensor 2 {TWO_BITS}", COMPRESS),
-    "overlap": (2, f"{TWO_BITS} --optimizer.overlap True", COMPRESS),
+    "tensor parallelism with overlap": (4, f"--mesh.tensor 2 {TWO_BITS} --optimizer.overlap True", COMPRESS),
     "onebit": (2, "--optimizer.name onebit --optimizer.density 1", ONEBIT),
     "onebit on one device": (
         1,
@@ -50,6 +49,13 @@ RUNS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def shared_user_cache(machine, tmp_path_factory):
+    """Prepares the corpus, and verifies each kernel, once for all runs."""
+    (shared := tmp_path_factory.getbasetemp() / "stub-cache").mkdir(exist_ok=True)
+    (machine.folder / "cache").symlink_to(shared)
+
+
 def metric(folder, name):
     lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
     return [line[name] for line in lines if name in line]
@@ -71,17 +77,22 @@ def test_a_run_equals_that_on_a_cpu(machine, name):
         assert_close(*(metric(machine.folder / run, loss) for run in ("gpu", "cpu")), "loss on a GPU")
 
 
-def test_two_hosts_train_and_resume_with_caches_on_separate_disks(machine):
-    for start in (
-        f"{TINY} --optimizer.name onebit --optimizer.density 1 --mesh.platform gpu --run.folder run",
-        "train --resume run --run.steps 5",
+def test_two_hosts_train_with_one_cache_and_resume_with_caches_on_separate_disks(machine):
+    """At the second start, process 0 has programs in its cache that process 1 lacks."""
+    for start, disk in (
+        (
+            f"{TINY} --optimizer.name onebit --optimizer.density 1 --mesh.platform gpu --run.folder run",
+            cache_folder(),
+        ),
+        ("train --resume run --run.steps 5", "empty"),
     ):
         flags = f"{start} --coordinator {str(free_address()).removeprefix('tcp/')} --processes 2 --process"
-        main = "import os; os.environ['JAX_COMPILATION_CACHE_DIR'] = 'disk%d'; import scape_gasloc.__main__ as m; m.main()"
-        for code, output in machine.run_all(
-            *(["-c", main % rank, *flags.split(), rank] for rank in range(2))
-        ):
-            assert code == 0, output
+        main = "import os; os.environ['JAX_COMPILATION_CACHE_DIR'] = %r; import scape_gasloc.__main__ as m; m.main()"
+        (first_code, first), (second_code, second) = machine.run_all(
+            *(["-c", main % str(x), *flags.split(), rank] for rank, x in enumerate((cache_folder(), disk)))
+        )
+        assert first_code == second_code == 0, first + second
+        assert ("the compilation cache is off" in first) == (disk == "empty")
     assert not machine.log().faults() and machine.log().kernels_in_training() == ONEBIT
     assert len(losses := metric(machine.folder / "run", "loss")) == 5 and losses[-1] < losses[0]
 
@@ -99,6 +110,7 @@ def test_two_members_of_a_swarm_exchange(machine):
         assert last < first and metric(machine.folder / name, "bytes_sent_total")[-1] > 0
 
 
+@pytest.mark.weekly
 def test_llama500m_reaches_its_sparse_steps(machine):
     """At full size the stub computes only the counters, and the last block of each kernel."""
     machine.devices, machine.max_work = 4, 1 << 20

@@ -26,7 +26,6 @@ def metered(call, lower):
     return advance
 
 
-jax.config.update("jax_compilation_cache_dir", "programs")  # or `traffic` would compile the step again
 scape_jax.TrainStep.__call__ = metered(
     scape_jax.TrainStep.__call__, lambda step, *x: step.lower(*x, final=True)
 )

@@ -85,7 +85,10 @@ struct Type {
     return x;
   }
 
-  void store(void *array, u64 index, u64 x) const { memcpy((char *)array + index * bytes(), &x, bytes()); }
+  void store(void *array, u64 index, u64 x) const {
+    if (bytes() == 4) ((u32 *)array)[index] = x;
+    else memcpy((char *)array + index * bytes(), &x, bytes());
+  }
 };
 
 constexpr Type F16{Type::FLOAT, 16}, BF16{Type::BFLOAT, 16}, TF32{Type::TF32, 32}, F32{Type::FLOAT, 32}, F64{Type::FLOAT, 64};

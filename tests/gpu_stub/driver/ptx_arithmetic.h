@@ -74,6 +74,10 @@ struct Rounding {
     }
   }
 
+  bool is_plain_f32() const {
+    return type.kind == Type::FLOAT && type.bits == 32 && type.packed == 1 && !(down || up || to_zero || saturates || flushes);
+  }
+
   double flush(double x) const { return flushes && fabs(x) < 0x1p-126 ? copysign(0, x) : x; }
 
   u64 operator()(double x) const {
@@ -89,7 +93,7 @@ inline void float_arithmetic(const Step &s) {
   const Type type = s.in.types[0];
   const Rounding round(s);
   const Lanes &first = s(1), &second = s(2), &third = s(3);
-  auto apply = [&](auto f) {
+  auto apply_any = [&](auto f) {
     s.assign([&](int i) {
       u64 result = 0;
       for (int shift = 0; shift < type.bits * type.packed; shift += type.bits) {
@@ -98,6 +102,11 @@ inline void float_arithmetic(const Step &s) {
       }
       return result;
     });
+  };
+  auto apply = [&](auto f) {
+    if (!round.is_plain_f32()) return apply_any(f);
+    // Most instructions come here, where the constant type makes them several times faster.
+    s.assign([&](int i) { return F32.encode(f(F32.decode(first[i]), F32.decode(second[i]), F32.decode(third[i]))); });
   };
   const bool keeps_nan = s.in.has("NaN"_w), is_exact = s.in.has("rn"_w);
   if (s.in.types.size() > 1 || (s.in.operands.size() > 3 && s.in.words[0] != "fma"_w)) s.unsupported();
@@ -162,7 +171,11 @@ inline void compare(const Step &s) {
   const size_t outcomes = std::find(relations, std::end(relations), s.in.words[1]) - relations;
   const Type type = s.in.types[0];
   if (outcomes == std::size(relations) || s.length(0) != type.packed) s.unsupported();
-  auto order = [](auto a, auto b) { return a < b ? LESS : a == b ? EQUAL : a > b ? GREATER : UNORDERED; };
+  auto order = [](auto a, auto b) {  // without branches, which data would make unpredictable
+    int found = (a < b) * LESS | (a == b) * EQUAL | (a > b) * GREATER;
+    return found | !found * UNORDERED;
+  };
+  const bool is_combined = s.in.operands.size() > 3;
   const Lanes &first = s(1), &second = s(2);
   for (int half = 0; half < type.packed; half++) {
     Lanes &result = s(0, half);
@@ -171,7 +184,7 @@ inline void compare(const Step &s) {
       bool holds = outcomes & (type.is_float()             ? order(type.decode(a), type.decode(b))
                                : type.kind == Type::SIGNED ? order(i64(a), i64(b))
                                                            : order(a, b));
-      if (s.in.operands.size() > 3) {
+      if (is_combined) {
         bool other = s.holds(s.in.operands[3], i);
         holds = s.in.has("and"_w) ? holds && other : s.in.has("or"_w) ? holds || other : holds != other;
       }
@@ -183,6 +196,7 @@ inline void compare(const Step &s) {
 // Copies a register, packs several into one, or unpacks one.
 inline void move(const Step &s) {
   const int targets = s.length(0), sources = s.length(1);
+  if (targets == 1 && sources == 1) return s.assign([&x = s(1), offset = s.in.operands[1].offset](int i) { return x[i] + offset; });
   const Type piece{Type::UNSIGNED, s.in.types[0].bits / std::max(targets, sources)};
   EACH_LANE(i, s.active) {
     u64 x = s.in.operands[1].offset;

@@ -7,11 +7,13 @@ inline void load_or_store(const Step &s, bool stores) {
   const Type type = s.in.types[0];
   const int data = stores, address = !stores, count = s.length(data);
   const u64 space = s.space();
-  EACH_LANE(i, s.active) {
-    char *memory = s.access(space, address, i, count * type.bytes(), stores);
-    for (int j = 0; j < count; j++) {
-      if (stores) type.store(memory, j, s(data, j)[i]);
-      else s(data, j)[i] = type.extend(type.load(memory, j));
+  char *memory[WARP];
+  EACH_LANE(i, s.active) memory[i] = s.access(space, address, i, count * type.bytes(), stores);
+  for (int j = 0; j < count; j++) {
+    Lanes &held = s(data, j);
+    EACH_LANE(i, s.active) {
+      if (stores) type.store(memory[i], j, held[i]);
+      else held[i] = type.extend(type.load(memory[i], j));
     }
   }
 }
@@ -88,7 +90,7 @@ struct Warp {
       do {
         const Instruction &in = code.at(next++);
         Step step{launch, in, registers, index, threads};
-        if (!in.guard.slots.empty()) EACH_LANE(i, threads) step.active ^= u32(!step.holds(in.guard, i)) << i;
+        if (!in.guard.slots.empty()) step.active &= step.lanes_where(in.guard);
         if (!step.active) continue;
         if (in.words[0] == "bra"_w) paths[step(0)[0]] |= step.active;
         if (in.words[0] == "bra"_w || in.words[0] == "ret"_w || in.words[0] == "exit"_w) threads &= ~step.active;

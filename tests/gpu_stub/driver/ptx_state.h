@@ -37,6 +37,12 @@ struct Step {
 
   bool holds(const Operand &predicate, int lane) const { return (at(predicate.slots[0])[lane] & 1) != predicate.negated; }
 
+  u32 lanes_where(const Operand &predicate) const {
+    u32 mask = 0;
+    for (int lane = 0; lane < WARP; lane++) mask |= u32(holds(predicate, lane)) << lane;
+    return mask;
+  }
+
   // Sets the first operand to f(lane).
   template <class F>
   void assign(F f) const {

@@ -6,6 +6,7 @@
 inline void shuffle(const Step &s) {
   const Lanes values = s(1), &operand = s(2), &bounds = s(3);
   const u64 mode = s.in.words[2];
+  Lanes &result = s(0), *validity = s.length(0) > 1 ? &s(0, 1) : nullptr;
   EACH_LANE(i, s.active) {
     int lane = i, b = operand[i] & 31, segment = bounds[i] >> 8 & 31, limit = (lane & segment) | (bounds[i] & 31 & ~segment);
     int source = mode == "up"_w     ? lane - b
@@ -13,8 +14,8 @@ inline void shuffle(const Step &s) {
                  : mode == "bfly"_w ? lane ^ b
                                     : (lane & segment) | (b & ~segment);
     bool is_valid = mode == "up"_w ? source >= limit : source <= limit;
-    s(0)[i] = values[is_valid ? source : lane];
-    if (s.length(0) > 1) s(0, 1)[i] = is_valid;
+    result[i] = values[is_valid ? source : lane];
+    if (validity) (*validity)[i] = is_valid;
   }
 }
 
@@ -60,10 +61,13 @@ inline Factor factor_in_registers(const Step &s, int operand, int rows) {
   const Type type = s.in.types[1];
   const int per_register = 32 / type.bits, halves = rows / 8;
   Factor x(rows);
-  for (int r = 0; r < s.length(operand); r++)
+  for (int r = 0; r < s.length(operand); r++) {
+    const Lanes &held = s(operand, r);
+    const int row = r % halves * 8, column = r / halves * 4;
     for (int i = 0; i < WARP; i++)
       for (int j = 0; j < per_register; j++)
-        x[i / 4 + r % halves * 8][(i % 4 + r / halves * 4) * per_register + j] = type.decode(s(operand, r)[i] >> j * type.bits);
+        x[row + i / 4][(column + i % 4) * per_register + j] = type.decode(held[i] >> j * type.bits);
+  }
   return x;
 }
 
@@ -85,16 +89,17 @@ inline Factor factor_in_shared(const Step &s, u64 descriptor, int first_row, int
 
 // Sets the first operand to a b, plus the operand `addend` unless that is -1. Tensor cores round their sums towards zero.
 inline void multiply_factors(const Step &s, const Factor &a, const Factor &b, int addend) {
-  if (s.in.types[0].kind != Type::FLOAT || s.in.types[0].bits != 32) s.unsupported();
-  Rounding round(s);
-  round.to_zero = true;
-  for (int r = 0; r < s.length(0); r++)
+  if (!Rounding(s).is_plain_f32() || s.in.types[1].bits < 16) s.unsupported();
+  const int depth = 256 / s.in.types[1].bits;
+  for (int r = 0; r < s.length(0); r++) {
+    Lanes &result = s(0, r), &added = s(std::max(addend, 0), r);
     for (int i = 0; i < WARP; i++) {
       auto &row = a[i / 4 + r / 2 % 2 * 8], &column = b[r / 4 * 8 + i % 4 * 2 + r % 2];
-      double total = addend < 0 ? 0 : F32.decode(s(addend, r)[i]);
-      for (int k = 0; k < 16; k++) total += double(row[k]) * column[k];
-      s(0, r)[i] = round(total);
+      double total = addend < 0 ? 0 : F32.decode(added[i]);
+      for (int k = 0; k < depth; k++) total += double(row[k]) * column[k];
+      result[i] = F32.encode(total) - (fabs(float(total)) > fabs(total));
     }
+  }
 }
 
 inline void mma(const Step &s) { multiply_factors(s, factor_in_registers(s, 1, 16), factor_in_registers(s, 2, 8), 3); }

@@ -1,12 +1,15 @@
 """Prepares every Python process on the stub: answers the checks for the driver's files, and logs kernels' signatures."""
 
 import functools
+import gc
 import importlib.machinery
 import inspect
 import json
 import os
 import sys
 import traceback
+
+from tests import compile_cache
 
 
 def log(event, **fields):
@@ -56,6 +59,8 @@ AFTER_IMPORT = {
     "scape_gasloc.distributed._consistency": answer("gpu_models", {os.environ["STUB_NAME"]}),
     **{f"pallas_kernels._{language}": log_signatures for language in ("pallas", "triton", "mosaic")},
 }
+if "STUB_CACHED" in os.environ:
+    AFTER_IMPORT["jax_triton.triton_lib"] = compile_cache.cache_triton
 
 
 class Finder:
@@ -70,3 +75,4 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder)
+gc.set_threshold(50_000, 20, 100)  # as in tests/conftest.py
