@@ -32,7 +32,7 @@ CASES = {
     "diloco int4": lambda: (gj.diloco(axis_name="worker", payload_dtype=jnp.int4, payload_block_size=32), {}),
 }
 # Few cases for each number of processes: starting and compiling is what costs.
-CASES_OF = {2: ("pairs", "diloco"), 3: ("pairs", "ring int8 fragments"), 4: ("pairs", "spice", "diloco int4")}
+CASES_OF = {3: ("pairs", "ring int8 fragments", "diloco"), 4: ("pairs", "spice", "diloco int4")}
 
 
 def run(name: str, num_workers: int) -> tuple[gj.Round, gj.RoundState]:

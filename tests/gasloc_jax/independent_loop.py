@@ -14,7 +14,7 @@ import gasloc_jax as gj
 from _scape_common.adapters.model_state import per_worker_key, unwrap_keys
 from _scape_common.arrays.trees import named_leaves
 from gasloc_jax._with_gossip.state_args import GossipState
-from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.side_by_side import mesh_of
 
 WORKERS, H, ROUNDS, RATE, MOMENTUM = 4, 2, 3, 0.8, 0.3
 RING = sum(np.roll(np.eye(WORKERS), shift, 0) for shift in (-1, 0, 1)) / 3

@@ -10,17 +10,9 @@ import optax
 from flax import linen as nn
 from flax import nnx
 from flax.training import train_state
-from jax.sharding import AxisType, Mesh
 
 ROWS, WIDTH, HIDDEN = 16, 8, 32
 TX = optax.adam(0.01)
-
-
-def mesh_of(explicit: bool = False, **sizes: int) -> Mesh:
-    devices = np.array(jax.devices()[: np.prod(list(sizes.values()))]).reshape(tuple(sizes.values()))
-    return Mesh(
-        devices, tuple(sizes), axis_types=(AxisType.Explicit if explicit else AxisType.Auto,) * len(sizes)
-    )
 
 
 def batch_of(seed: int) -> dict[str, np.ndarray]:

@@ -1,5 +1,6 @@
 """JAX rounds and the NumPy reference on the same problem: each worker is pulled to targets of its own."""
 
+import functools
 from typing import Any
 
 import jax
@@ -78,6 +79,18 @@ def stacked(trees: list[dict[str, np.ndarray]]) -> dict[str, np.ndarray]:
     return {path: np.stack([tree[path] for tree in trees]) for path in trees[0]}
 
 
-def mesh_of(shape: tuple[int, ...], names: tuple[str, ...]) -> Mesh:
-    devices = np.array(jax.devices()[: int(np.prod(shape))]).reshape(shape)
-    return Mesh(devices, names, axis_types=(AxisType.Auto,) * len(names))
+def mesh_of(explicit: bool = False, **sizes: int) -> Mesh:
+    devices = np.array(jax.devices()[: np.prod(list(sizes.values()))]).reshape(tuple(sizes.values()))
+    return Mesh(
+        devices, tuple(sizes), axis_types=(AxisType.Explicit if explicit else AxisType.Auto,) * len(sizes)
+    )
+
+
+def hadamard(size: int) -> np.ndarray:
+    """The orthonormal rotation of gossip in four bits, which is Hartley's where the size is no power of two."""
+    # Without SciPy, which JAX 0.12.2 does not install: `make test-libraries` runs these tests beside JAX alone.
+    if not size & (size - 1):
+        factors = [np.array([[1, 1], [1, -1]])] * (size.bit_length() - 1)
+        return functools.reduce(np.kron, factors, np.ones((1, 1))) / size**0.5
+    fourier = np.fft.fft(np.eye(size), norm="ortho")
+    return fourier.real - fourier.imag

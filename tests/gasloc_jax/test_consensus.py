@@ -7,8 +7,6 @@ import gasloc_jax as gj
 from gasloc_jax.reference import NesterovGossip, NoLoCo, Optax, Sgd
 from tests.quick_compile import quickest_compile  # noqa: F401
 
-pytestmark = pytest.mark.long
-
 PULL = 0.7
 
 
@@ -43,7 +41,8 @@ def expected_growth(pool, momentum, rounds=100):
     return np.exp(np.mean(np.log(growth[rounds // 2 :])))
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.5, 0.9])
+@pytest.mark.sampled
+@pytest.mark.parametrize("momentum", [0.9, 0.5, 0.0])
 @pytest.mark.parametrize(
     ("topology", "workers", "rtol"),
     [
@@ -59,9 +58,8 @@ def test_growth_equals_the_reference(topology, workers, rtol, momentum):
     np.testing.assert_allclose(outer.growth(workers), expected, rtol=rtol)
 
 
-@pytest.mark.parametrize(
-    ("momentum", "gamma"), [("mixed", 0.5), ("mixed", 0.9), ("local", 0.5), ("local", 0.9)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("momentum", "gamma"), [("mixed", 0.9), ("local", 0.5)])
 def test_growth_of_the_explicit_forms_matches_reference(momentum, gamma):
     """The mean over many runs of the reference: expectations of squares are dominated by rare runs, so few rounds."""
     outer, runs, rounds = gj.nesterov_gossip(0.7, gamma, momentum), 3000, 12

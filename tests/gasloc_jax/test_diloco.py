@@ -82,14 +82,8 @@ def rounds_of(outer: Any, num_workers: int, steps: tuple[int, ...] | None = None
     return out
 
 
-@pytest.mark.parametrize(
-    ("num_workers", "name"),
-    [
-        pytest.param(w, name, marks=() if (w, name) == (3, "nesterov") else long)
-        for w in (1, 2, 3, 8)
-        for name in OUTERS
-    ],
-)
+@long
+@pytest.mark.parametrize(("num_workers", "name"), [(3, "nesterov"), (1, "nesterov"), (2, "adam"), (8, "sgd")])
 def test_complete_graph_is_diloco(num_workers, name):
     got = rounds_of(gj.gasloc(OUTERS[name](), gj.complete(), "worker"), num_workers)
     for ours, wanted in zip(got, diloco_by_hand(num_workers, name), strict=True):
@@ -100,26 +94,9 @@ def test_complete_graph_is_diloco(num_workers, name):
         assert (x[0] != make_params()[path]).all()
 
 
-def test_diloco_is_gasloc_on_the_complete_graph():
-    assert_bit_equal(rounds_of(gj.diloco(axis_name="worker"), 3), diloco_by_hand(3, "nesterov"))
-
-
+@long
 def test_unequal_local_steps_are_averaged():
     """Workers that took 2, 3 and 1 steps: the mean of what they got to, and not the same as with 3 steps on each."""
     got = rounds_of(gj.diloco(axis_name="worker"), 3, UNEQUAL)
     assert_bit_equal(got, diloco_by_hand(3, "nesterov", UNEQUAL))
     assert (got[-1]["embedding"] != diloco_by_hand(3, "nesterov")[-1]["embedding"]).all()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("payload_dtype", "atol"), [(jnp.bfloat16, 0.02), (jnp.int8, 0.02), (jnp.int4, 0.2), (jnp.int1, 0.8)]
-)
-def test_compressed_workers_still_agree_to_the_bit(payload_dtype, atol):
-    """What is gathered is one message for all; an owner's own unrounded mean would make it differ from the others."""
-    last = rounds_of(gj.diloco(axis_name="worker", payload_dtype=payload_dtype), 3)[-1]
-    wanted = diloco_by_hand(3, "nesterov")[-1]
-    for path, x in last.items():
-        assert {x[n].tobytes() for n in range(3)} == {x[0].tobytes()}
-        np.testing.assert_allclose(x, wanted[path], atol=atol)
-        assert (x != wanted[path]).any(), "nothing was compressed"

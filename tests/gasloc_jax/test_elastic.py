@@ -8,10 +8,8 @@ import pytest
 
 import gasloc_jax as gj
 from _scape_common.arrays.resize import resize_worker_axis
-from tests.helpers import assert_bit_equal
+from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-
-pytestmark = pytest.mark.long
 
 PAYLOADS = {"float32": None, "int8": jnp.int8}
 
@@ -54,7 +52,10 @@ def means(tree):
 
 @pytest.mark.parametrize(
     ("before", "after", "payload"),
-    [(4, 2, "float32"), (2, 4, "int8"), (4, 3, "int8"), (3, 4, "float32"), (2, 1, "int8"), (1, 2, "int8")],
+    [
+        (2, 3, "int8"),
+        *(pytest.param(*x, marks=long) for x in ((4, 3, "float32"), (2, 1, "int8"), (1, 2, "int8"))),
+    ],
 )
 def test_the_mean_model_stays(before, after, payload):
     old, new = make(before, payload), make(after, payload)
@@ -82,16 +83,15 @@ def test_the_mean_model_stays(before, after, payload):
     assert np.isfinite(np.asarray(metrics["loss"])).all()
 
 
-@pytest.mark.parametrize("payload", ["float32", "int8"])
-def test_the_pseudo_gradient_of_leaving_workers_can_be_dropped(payload):
+def test_the_progress_of_leaving_workers_is_merged_or_dropped():
     """A worker whose data or machine was bad should leave nothing behind."""
-    state, _ = trained(make(4, payload))
-    held = jax.device_get(state)
-    got = jax.device_get(make(2, payload).resize(held, drift="drop"))
-    assert_bit_equal(got.params, jax.tree.map(lambda x: x[:2], held.params))
-    assert np.abs(means(got.params)["w"] - means(held.params)["w"]).max() > 1e-5
+    held, smaller = jax.device_get(trained(make(4))[0]), make(2)
+    merged, dropped = (jax.device_get(smaller.resize(held, drift=x).params) for x in ("merge", "drop"))
+    np.testing.assert_allclose(means(merged)["w"], means(held.params)["w"], rtol=0, atol=3e-7)
+    assert_bit_equal(dropped, jax.tree.map(lambda x: x[:2], held.params))
+    assert np.abs(means(dropped)["w"] - means(held.params)["w"]).max() > 1e-5
     with pytest.raises(ValueError, match="drift must be"):
-        make(2, payload).resize(held, drift="lose")
+        smaller.resize(held, drift="lose")
 
 
 def test_residuals_of_a_compressed_mean_are_kept():
@@ -108,8 +108,8 @@ def test_residuals_of_a_compressed_mean_are_kept():
         assert not x[..., size:].any() and not y[..., size:].any()  # padding
 
 
-@pytest.mark.parametrize("options", [{"delay": 1}, {"fragments": 2, "stacked": lambda path: path == "w"}])
-def test_resizing_works_with_fragments_and_delays(options):
+def test_resizing_works_with_fragments_and_delays():
+    options = {"delay": 1, "fragments": 2, "stacked": lambda path: path == "w"}
     old, new = make(4, **options), make(2, **options)
     held = jax.device_get(trained(old)[0])
     got = jax.device_get(new.resize(held))
@@ -120,12 +120,14 @@ def test_resizing_works_with_fragments_and_delays(options):
     assert np.isfinite(np.asarray(metrics["loss"])).all()
 
 
+@long
 def test_the_same_number_of_workers_changes_nothing():
     run = make(4, "int8")
     held = jax.device_get(trained(run)[0])
     assert_bit_equal(jax.device_get(run.resize(held)), held)
 
 
+@long
 def test_only_whole_rounds_can_be_resized():
     run = make(2, delay=1)
     state = run.exchange(run.init(params()))
@@ -133,6 +135,7 @@ def test_only_whole_rounds_can_be_resized():
         make(4, delay=1).resize(state)
 
 
+@long
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 7])
 def test_resized_arrays_keep_their_mean(after):
     x = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)

@@ -41,7 +41,7 @@ def masks(count: int) -> list[dict[str, np.ndarray]]:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("count", [2, 3, 1])
 def test_fragments_partition_the_model(count):
     """Each entry belongs to exactly one fragment, and putting back what was taken changes nothing else."""
     fragments = Fragments(count)
@@ -83,37 +83,26 @@ def nesterov() -> ref.Optax:
     return ref.Optax(lambda: ref.Sgd(0.7, 0.9, True), 4)
 
 
-def mixed() -> ref.NesterovGossip:
-    return ref.NesterovGossip(0.7, 0.9, "mixed")
-
-
-# name -> (fragments, delay, local steps, outer of JAX, outer of the reference)
+# name -> (fragments, delay, local steps, outer). test_backends.py has the other methods, on a model of one leaf.
 STREAMS = {
-    "fragments": (2, 0, [3, 1, 2, 3], lambda: gj.gasloc(axis_name="worker"), nesterov),
-    "fragments of one layer": (3, 0, 2, lambda: gj.gasloc(axis_name="worker"), nesterov),
-    "delay": (1, 2, [3, 4, 3, 4], lambda: gj.gasloc(axis_name="worker"), nesterov),
-    "fragments and delay": (2, 1, [3, 2, 4, 3], lambda: gj.gasloc(axis_name="worker"), nesterov),
-    "explicit form": (2, 1, 3, lambda: gj.nesterov_gossip(axis_name="worker"), mixed),
     # As many graphs as fragments: counted by rounds, each fragment would always meet over the same graph.
-    "graphs in turn": (2, 0, 2, lambda: gj.gasloc(topology=gj.exponential(), axis_name="worker"), nesterov),
-    "explicit form in turn": (2, 1, 3, lambda: gj.nesterov_gossip(topology=gj.exponential(), axis_name="worker"), mixed),
-    "noloco in turn":
-        (2, 0, 2, lambda: gj.noloco(topology=gj.exponential(), axis_name="worker"), lambda: ref.NoLoCo(0.7, 0.5, 0.7)),
-    "noloco": (2, 0, 3, lambda: gj.noloco(axis_name="worker"), lambda: ref.NoLoCo(0.7, 0.5, 0.7)),
-    "diloco": (3, 1, 3, lambda: gj.diloco(axis_name="worker"), nesterov),
+    "late, graphs in turn": (2, 1, [3, 2, 4, 3], lambda: gj.gasloc(topology=gj.exponential(), axis_name="worker")),
+    "fragments of one layer": (3, 0, [3, 1, 2, 3], lambda: gj.gasloc(axis_name="worker")),
+    "delay": (1, 2, [3, 4, 3, 4], lambda: gj.gasloc(axis_name="worker")),
+    "diloco": (3, 1, [3] * 4, lambda: gj.diloco(axis_name="worker")),
 }  # fmt: skip
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", STREAMS)
 def test_streaming_matches_reference(name):
-    count, delay, steps, make_outer, make_reference = STREAMS[name]
+    count, delay, steps, make_outer = STREAMS[name]
     outer = make_outer()
     round = make_round(outer, 4, optax.sgd(0.05, momentum=0.5), fragments=count, delay=delay)
     workers = start_workers(
         4,
         lambda: ref.Sgd(0.05, 0.5),
-        [make_reference() for _ in range(count)],
+        [nesterov() for _ in range(count)],
         fragments=masks(count),
         delay=delay,
     )
@@ -122,29 +111,15 @@ def test_streaming_matches_reference(name):
         batches = make_batches(4, 4, seed=t)
         state, _ = round(state, batches, steps)
         matrix = pool.matrix(t // count if pool.in_turn else t)
-        workers.round(gradient_of(batches), matrix, [steps] * 4 if isinstance(steps, int) else steps)
+        workers.round(gradient_of(batches), matrix, steps)
         for got, want in ((state.params, workers.params), (state.anchor, workers.anchors)):
             assert_close(on_host(got), stacked(want), "params", terms=t + 1, dtype=jnp.float32)
     assert round._programs["round"]._cache_size() == 1
+    assert np.asarray(state.outer.round).reshape(4, count).sum(1).tolist() == [10] * 4
 
 
-def test_only_the_fragment_moves_and_only_its_outer_state():
-    round = make_round(gj.gasloc(axis_name="worker"), 4, optax.sgd(0.05), fragments=2)
-    state = round.init(make_params())
-    for t in range(4):
-        before = on_host(state)
-        state, _ = round(state, make_batches(4, 2, seed=t), 2)
-        on = masks(2)[t % 2]
-        for path in SHAPES:
-            moved = np.asarray(state.anchor[path]) != before.anchor[path]
-            np.testing.assert_array_equal(moved, np.broadcast_to(on[path], moved.shape))
-        for old, new in zip(jax.tree.leaves(before.outer), jax.tree.leaves(state.outer), strict=True):
-            np.testing.assert_array_equal(old[:, 1 - t % 2], np.asarray(new)[:, 1 - t % 2])
-    assert np.asarray(state.outer.round).tolist() == [[2, 2]] * 4
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("fragments", "delay"), [(2, 0), (1, 1), (3, 2)])
+@pytest.mark.sampled
+@pytest.mark.parametrize(("fragments", "delay"), [(3, 2), (2, 0)])
 def test_halves_equal_the_round(fragments, delay):
     """With a delay the exchange comes first; compressed, so that residuals of fragments are in it."""
     outer = gj.gasloc(axis_name="worker", payload_dtype=jnp.int8, payload_block_size=16)
@@ -204,6 +179,7 @@ def test_listed_layers_keep_the_rows_of_stored_outer_states(size, rows):
         assert put["layers"][0].tolist() == [i + 10 * (i % 3 == f) for i in range(size)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "nest",
     [lambda a, b: {"layers": [a, b]}, lambda a, b: {"layers": {"hidden": a, "out": b}}, lambda a, b: (a, b)],

@@ -21,10 +21,8 @@ from tests.gasloc_jax.side_by_side import (
     mesh_of,
     on_host,
 )
-from tests.helpers import assert_bit_equal, assert_close
+from tests.helpers import assert_bit_equal, assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-
-pytestmark = pytest.mark.long
 
 SCAPE = {"density": 0.25, "block_size": 32, "clip_norm": 1.0}
 
@@ -47,6 +45,7 @@ def run(round: gj.Round, num_workers: int, rounds: int = 4, steps: Any = 3) -> g
     return state
 
 
+@long
 def test_scape_inside_islands_matches_train_steps():
     """Worker axis 2, data axis 4, 5 rounds. By hand: each island is a TrainStep of its own on the same rows, and the
     exchange is done in NumPy."""
@@ -55,7 +54,7 @@ def test_scape_inside_islands_matches_train_steps():
     round = make_round(outer, 2, tx, island_size=4)
     state = round.init(make_params())
 
-    islands = [mesh_of((4,), ("data",)) for _ in range(2)]
+    islands = [mesh_of(data=4) for _ in range(2)]
     steps = [
         scape_jax.make_train_step(loss_fn, scape_jax.scape(0.02, axis_name="data", **SCAPE), m)
         for m in islands
@@ -86,38 +85,6 @@ def test_scape_inside_islands_matches_train_steps():
     assert [s.data.shape for s in kernel.addressable_shards] == [(1, 1, 3, 2, 5)] * 8
 
 
-@pytest.mark.parametrize("payload_dtype", [None, jnp.bfloat16, jnp.int8])
-@pytest.mark.parametrize("make_outer", [gj.gasloc, gj.diloco], ids=["pairs", "diloco"])
-def test_island_devices_each_send_a_shard(make_outer, payload_dtype):
-    """With island_axis each device sends its part; without it every device sends all: the same parameters."""
-    options = {"axis_name": "worker", "payload_dtype": payload_dtype, "payload_block_size": 8}
-    results = []
-    for island_axis in (None, "data"):
-        outer = make_outer(island_axis=island_axis, **options)
-        round = gj.make_round(averaging(optax.adamw(0.02)), outer, mesh_of((3, 2), ("worker", "data")))
-        state = run(round, 3)
-        results.append(on_host(state.params))
-        # Both devices of an island hold the same bits.
-        for x in jax.tree.leaves(state.params):
-            shards = {}
-            for shard in x.addressable_shards:
-                shards.setdefault(shard.index[0].start, set()).add(np.asarray(shard.data).tobytes())
-            assert all(len(copies) == 1 for copies in shards.values())
-    if payload_dtype is None:
-        assert_close(results[1], results[0], "f32", terms=12)
-    for path, x in results[0].items():
-        np.testing.assert_allclose(results[1][path], x, atol=0.05)
-
-
-def test_an_island_of_averaging_devices_is_a_worker_of_one():
-    """The mean loss and the mean gradient over an island's rows are those of one device with all rows."""
-    outer = gj.gasloc(axis_name="worker")
-    alone = make_round(outer, 2, optax.adamw(0.02))
-    island = gj.make_round(averaging(optax.adamw(0.02)), outer, gj.make_mesh(2, 4))
-    states = [run(round, 2, steps=[3, 1]) for round in (alone, island)]
-    assert_close(on_host(states[1].params), on_host(states[0].params), "params", terms=4)
-
-
 def masked_loss(params: Any, batch: Any) -> jax.Array:
     """Mean over rows that count; NaN where none does."""
     return jnp.sum(batch["mask"] * (batch["x"] @ params["w"] - 1) ** 2) / jnp.sum(batch["mask"])
@@ -142,19 +109,21 @@ def test_targets_of_unequal_weight_count_alike_however_an_island_splits_them():
     assert np.isfinite(results[0][1]).all()
 
 
+@long
 def test_order_of_the_mesh_axes_does_not_matter():
     outer = gj.gasloc(axis_name="worker", payload_dtype=jnp.int8, island_axis="data")
     results = []
-    for shape, names in (((2, 4), ("worker", "data")), ((4, 2), ("data", "worker"))):
-        round = gj.make_round(averaging(optax.adamw(0.02)), outer, mesh_of(shape, names))
+    for mesh in (mesh_of(worker=2, data=4), mesh_of(data=4, worker=2)):
+        round = gj.make_round(averaging(optax.adamw(0.02)), outer, mesh)
         results.append(on_host(run(round, 2).params))
     assert_bit_equal(*results)
 
 
+@long
 def test_island_residuals_have_a_fragment_axis():
     """Each device's residual has an axis for fragments before its own: a resumed state must fit the same specs."""
     outer = gj.gasloc(axis_name="worker", payload_dtype=jnp.int8, payload_block_size=8, island_axis="data")
-    mesh = mesh_of((2, 2), ("worker", "data"))
+    mesh = mesh_of(worker=2, data=2)
     round = gj.make_round(averaging(optax.adamw(0.02)), outer, mesh, fragments=3, delay=1)
     state = run(round, 2, rounds=6)
     (residual,) = state.outer.residual

@@ -23,11 +23,11 @@ def mean_after_a_round(mesh: Mesh, place: Any) -> Any:
     return on_host(run_round.mean_params(state))
 
 
-@pytest.mark.parametrize("placed", [False, True])
 @pytest.mark.long
-def test_explicit_mesh_matches_auto_mesh(placed):
+def test_explicit_mesh_matches_auto_mesh():
     mesh = jax.make_mesh((WORKERS,), ("worker",), devices=jax.devices()[:WORKERS])
     assert mesh.axis_types == (AxisType.Explicit,)
     whole = NamedSharding(mesh, PartitionSpec())
-    got = mean_after_a_round(mesh, (lambda x: jax.device_put(x, whole)) if placed else lambda x: x)
-    assert_bit_equal(got, mean_after_a_round(make_mesh(WORKERS), lambda x: x))
+    expected = mean_after_a_round(make_mesh(WORKERS), lambda x: x)
+    for place in (lambda x: x, lambda x: jax.device_put(x, whole)):
+        assert_bit_equal(mean_after_a_round(mesh, place), expected)

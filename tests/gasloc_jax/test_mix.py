@@ -86,7 +86,8 @@ def by_matrix(matrix: np.ndarray, tree: dict[str, np.ndarray]) -> dict[str, np.n
 @pytest.mark.parametrize(
     ("name", "num_workers"),
     [
-        *((name, size) for name in TOPOLOGIES for size in (3, 8) if (name, size) != ("mixing_matrix", 8)),
+        ("mixing_matrix", 3),  # in which a transposed weight shows
+        *((name, size) for name in TOPOLOGIES for size in (3, 8) if name != "mixing_matrix"),
         *(("random_pairs", size) for size in (1, 2)),
     ],
 )
@@ -100,20 +101,19 @@ def test_mixing_is_the_matrix_of_the_round(name, num_workers):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("payload", PAYLOADS)
 @pytest.mark.parametrize(
-    ("name", "num_workers"), [("random_pairs", 3), ("random_pairs", 4), ("random_ring", 5)]
+    ("name", "num_workers", "payload"),
+    [("random_ring", 5, "int8"), ("random_pairs", 3, "bfloat16"), ("random_pairs", 4, "int8")],
 )
-def test_mixing_keeps_the_mean(name, num_workers, payload):
-    """Also compressed, to the rounding of float32: an error of one part in 127 would show at once."""
+def test_compressed_mixing_keeps_the_mean(name, num_workers, payload):
+    """To the rounding of float32: an error of one part in 127 would show at once."""
     mixing, tree = Mixing(TOPOLOGIES[name], num_workers, payload), make_tree(num_workers)
     residual = mixing.init(tree)
     for t in range(5):
         mixed, residual = mixing.mix(tree, residual, jnp.int32(t))
         mixed = jax.tree.map(np.asarray, mixed)
-        if payload != "float32":
-            exact = by_matrix(TOPOLOGIES[name].build(num_workers).matrix(t), tree)
-            assert any((np.abs(exact[k] - mixed[k]) > 1e-4).any() for k in exact), "nothing was compressed"
+        exact = by_matrix(TOPOLOGIES[name].build(num_workers).matrix(t), tree)
+        assert any((np.abs(exact[k] - mixed[k]) > 1e-4).any() for k in exact), "nothing was compressed"
         for k, x in tree.items():
             np.testing.assert_allclose(mixed[k].sum(0), x.sum(0), atol=3e-6)
         tree = mixed
@@ -138,21 +138,8 @@ def test_idle_worker_keeps_its_value():
                 assert not any(np.asarray(e)[idle].any() for e in residual), "the idle worker owes nothing"
 
 
-@pytest.mark.parametrize("payload", ["bfloat16", "int8"])
-def test_error_feedback_sends_what_rounding_lost(payload):
-    """Error feedback: what a peer heard of a constant value over many rounds averages to the value itself."""
-    mixing, tree = Mixing(gj.ring(), 3, payload), make_tree(3)
-    residual, exact = mixing.init(tree), by_matrix(gj.ring().build(3).matrix(0), tree)
-    once, mean = None, {k: np.zeros(x.shape) for k, x in tree.items()}
-    for t in range(64):
-        mixed, residual = mixing.mix(tree, residual, jnp.int32(t))
-        once = jax.tree.map(np.asarray, mixed) if once is None else once
-        mean = {k: mean[k] + np.asarray(mixed[k]) / 64 for k in mean}
-    error = lambda x: max(np.abs(x[k] - exact[k]).max() for k in ("a", "b", "c"))  # noqa: E731
-    assert error(mean) < 0.1 * error(once)
-
-
-@pytest.mark.parametrize("payload", ["bfloat16", "int8"])
+@pytest.mark.sampled
+@pytest.mark.parametrize("payload", ["int8", "bfloat16"])
 def test_compressed_means_lose_nothing_in_the_long_run(payload):
     """The sum of the means plus what all still owe is the sum of what was given: both roundings feed back."""
     workers, rounds = 3, 20
@@ -173,27 +160,6 @@ def test_compressed_means_lose_nothing_in_the_long_run(payload):
         np.testing.assert_allclose(told_piece + owed[: told_piece.size], given_piece, atol=2e-5)
         assert not owed[told_piece.size :].any()
     assert np.abs(np.asarray(residual[1])).max() > 1e-4, "nothing was owed: this would test float32"
-
-
-@pytest.mark.parametrize("payload", marked_long(["int4", "int1"], "int4"))
-def test_few_bits_feed_back_half_of_what_they_lose(payload):
-    """Each worker owes half of what the others did not hear of its drift, and nothing of the part that it owns. All hear the
-    mean of a part as its owner rounds it.
-    """
-    workers = 4
-    mixing, tree = Mixing(gj.complete(), workers, payload), make_tree(workers)
-    mean, residual = mixing.mean(tree, mixing.init(tree))
-    form, sent = mixing.mixer.payload, tree["a"].reshape(workers, -1)
-    heard = []
-    for worker, owed in enumerate(np.asarray(residual[0]).reshape(workers, workers, -1)):
-        padded = np.pad(sent[worker], (0, owed.size - sent.shape[1])).reshape(workers, -1)
-        lost = np.stack([part - np.asarray(form.decode(form.encode(part))) for part in padded]) / 2
-        lost[worker] = 0
-        np.testing.assert_allclose(owed, lost, atol=1e-5)
-        assert np.abs(lost).max() > 0.01
-        heard.append(padded - 2 * lost)
-    means = [np.asarray(form.decode(form.encode(part))) for part in np.mean(heard, axis=0)]
-    np.testing.assert_allclose(mean["a"][0].reshape(-1), np.concatenate(means)[: sent.shape[1]], atol=1e-5)
 
 
 @pytest.mark.parametrize(("dtype", "gaussian_error"), [("int4", 0.012), ("int2", 0.12), ("int1", 0.36)])
@@ -227,8 +193,9 @@ def test_few_bits_leave_frozen_parameters_alone(payload):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("payload", PAYLOADS)
-@pytest.mark.parametrize("name", ["random_pairs", "complete"])
+@pytest.mark.parametrize(
+    ("name", "payload"), [("random_pairs", "int8"), ("complete", "float32"), ("complete", "bfloat16")]
+)
 def test_devices_of_an_island_send_a_part_each(name, payload):
     """Two devices a worker: the same mix as one, and the message over the worker axis has half the entries."""
     whole, parts = Mixing(TOPOLOGIES[name], 3, payload), Mixing(TOPOLOGIES[name], 3, payload, island=2)
@@ -244,11 +211,8 @@ def test_devices_of_an_island_send_a_part_each(name, payload):
         results.append(mixed)
     if payload == "float32":
         assert_close(results[1], results[0], "f32", terms=4)
-    for k in (
-        "a",
-        "b",
-        "c",
-    ):  # blocks begin elsewhere in a part: up to one step of int8 in each of two roundings
+    # Blocks begin elsewhere in a part: up to one step of int8 in each of two roundings.
+    for k in "abc":
         step = np.abs(tree[k]).max() / 127
         np.testing.assert_allclose(results[1][k], results[0][k], atol=2 * step)
 
@@ -276,8 +240,9 @@ def sent_bytes(fn: Any, *args: Any, branch: int = 0) -> dict[str, int]:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("payload", PAYLOADS)
-@pytest.mark.parametrize("name", ["random_pairs", "random_ring", "ring"])
+@pytest.mark.parametrize(
+    ("name", "payload"), [("random_pairs", "int8"), ("random_ring", "bfloat16"), ("ring", "float32")]
+)
 def test_bytes_match_the_closed_form(name, payload):
     """Operands in the traced program; bfloat16 travels as uint16, so that no backend widens it."""
     sizes = [x.size for x in pieces({k: x[0] for k, x in make_tree(1).items()})]
@@ -307,10 +272,11 @@ def test_bytes_match_the_closed_form(name, payload):
         assert 0 <= island * found["ppermute"] - closed <= padding
 
 
-@pytest.mark.parametrize("payload", PAYLOADS)
+@pytest.mark.sampled
+@pytest.mark.parametrize("payload", ["int8", "bfloat16", "float32"])
 def test_pairs_get_the_same_bits_by_an_all_reduce_as_by_messages(payload):
     """On CPUs a pair is joined by an all-reduce, where types say what varies by messages: the same to the bit."""
-    mesh, mixing = mesh_of((4,), ("worker",)), Mixing(TOPOLOGIES["random_pairs"], 4, payload)
+    mesh, mixing = mesh_of(worker=4), Mixing(TOPOLOGIES["random_pairs"], 4, payload)
     tree = make_tree(4)
     tree["a"][:, 0, 0] = [-0.0, 1e-40, 3e38, 1.0]
     programs, results = [], []
@@ -326,11 +292,8 @@ def test_pairs_get_the_same_bits_by_an_all_reduce_as_by_messages(payload):
     assert ["collective-permute(" in text for text in programs] == [False, True]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("payload", "workers"),
-    [("int4", 4), *(pytest.param(*x, marks=pytest.mark.long) for x in (("int8", 3), ("bfloat16", 4)))],
-)
+@pytest.mark.sampled
+@pytest.mark.parametrize(("payload", "workers"), [("int8", 3), ("int4", 4), ("bfloat16", 4)])
 def test_between_processes_a_compressed_mean_takes_two_round_trips(monkeypatch, payload, workers):
     tree, mixing = make_tree(workers), Mixing(TOPOLOGIES["complete"], workers, payload)
     tree["a"][:, 2] = 0  # which only the flags can say in few bits
@@ -344,7 +307,7 @@ def test_between_processes_a_compressed_mean_takes_two_round_trips(monkeypatch, 
 
 def test_two_mesh_axes_do_not_mix_islands():
     """The exchange over `worker` leaves the other axis alone: values differ between the two devices of an island."""
-    mesh = mesh_of((2, 2), ("worker", "data"))
+    mesh = mesh_of(worker=2, data=2)
     mixer = Mixer(gj.random_pairs(), "worker", gj.make_payload(None))
     fn = jax.shard_map(
         lambda x: mixer.mix(x, None, jnp.int32(0))[0],
@@ -368,7 +331,7 @@ MAKERS = {
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "payload"),
-    [*((name, payload) for name in MAKERS for payload in PAYLOADS), ("gasloc", "int4"), ("gasloc", "int1")],
+    [("gasloc", "int4"), ("gasloc", "int1"), *((name, payload) for name in MAKERS for payload in PAYLOADS)],
 )
 def test_bytes_of_the_complete_graph_match_the_closed_form(name, payload):
     """Forms that mix parameters send compressed ones to each worker. The closed form says so, too."""

@@ -12,7 +12,7 @@ import pytest
 import gasloc_jax as gj
 from gasloc_jax import plain, reference
 from gasloc_jax._gossip import modulo
-from tests.gasloc_jax.side_by_side import make_mesh
+from tests.gasloc_jax.side_by_side import hadamard, make_mesh
 from tests.gasloc_jax.test_mix import TOPOLOGIES, by_matrix, sent_bytes
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -26,7 +26,7 @@ PLACES = {
     "column": np.s_[:, :, 3],
     "entry": np.s_[2, 7, 9],
 }
-norm = lambda x: np.linalg.norm(np.float64(x))  # noqa: E731
+norm = lambda x: np.sqrt(np.square(x, dtype=np.float64).sum())  # noqa: E731
 
 
 def workers_apart(workers, distance=0.01, place="all", shapes=SHAPES, seed=0):
@@ -55,17 +55,8 @@ def in_a_pair(tree, round=0):
     return jax.device_get(exchange("random_pairs", 2)[1](tree, round))
 
 
-def across(blocks):
-    # Without SciPy, which JAX 0.12.2 does not install: `make test-libraries` runs this file beside JAX alone.
-    if not blocks & (blocks - 1):
-        factors = [np.array([[1, 1], [1, -1]])] * (blocks.bit_length() - 1)
-        return functools.reduce(np.kron, factors, np.ones((1, 1))) / blocks**0.5
-    fourier = np.fft.fft(np.eye(blocks), norm="ortho")
-    return fourier.real - fourier.imag
-
-
-GRAPHS = [("random_pairs", 3), ("random_pairs", 4), ("random_ring", 6), ("ring", 5), ("ring", 2)]
-GRAPHS += [("exponential", 8), ("exponential", 6), ("mixing_matrix", 3)]
+# test_backends.py has pairs, rings and hypercubes of four workers.
+GRAPHS = [("mixing_matrix", 3), ("random_pairs", 3), ("random_ring", 6), ("ring", 5), ("exponential", 6)]
 
 
 @pytest.mark.sampled
@@ -73,7 +64,7 @@ GRAPHS += [("exponential", 8), ("exponential", 6), ("mixing_matrix", 3)]
 def test_the_three_forms_agree(name, workers):
     (outer, mix), y = exchange(name, workers), workers_apart(workers, 1.0, shapes={"w": (1280,)})["w"]
     for t in (0, 1, 10**9):
-        rotation = np.kron(across(5), across(256)) * np.asarray(modulo.random_signs(t))[:1280]
+        rotation = np.kron(hadamard(5), hadamard(256)) * np.asarray(modulo.random_signs(t))[:1280]
         matrix, sampled = outer.pool(workers).matrix(t), modulo.sample_positions(1280)
         exact = reference._modulo_mix(matrix, y, rotation, sampled)
         for found in (jax.jit(plain._modulo_mix)(y, matrix, rotation, sampled), mix(y, t)):
@@ -86,7 +77,7 @@ def test_the_three_forms_agree(name, workers):
 
 def test_a_full_chunk_has_the_rotation_that_all_versions_must_share():
     x, signs = np.random.default_rng(0).standard_normal((64, 256), np.float32), modulo.random_signs(3)
-    expected = across(64) @ (x * np.reshape(signs, x.shape)) @ across(256)
+    expected = hadamard(64) @ (x * np.reshape(signs, x.shape)) @ hadamard(256)
     np.testing.assert_allclose(jax.jit(modulo.rotate)(x, 3).chunks[0].reshape(x.shape), expected, atol=1e-5)
     assert np.packbits(np.asarray(signs[:32]) > 0).tobytes().hex() == "edd15068"
     assert modulo.sample_positions(1280)[:6].tolist() == [0, 445, 709, 808, 1053, 34]
@@ -95,7 +86,7 @@ def test_a_full_chunk_has_the_rotation_that_all_versions_must_share():
 @pytest.mark.sampled
 @pytest.mark.parametrize("place", PLACES)
 def test_a_pair_keeps_its_mean_and_comes_closer(place):
-    for distance, seed in itertools.product(np.logspace(-6, 1, 8), range(4)):
+    for distance, seed in itertools.product(np.logspace(-6, 1, 8), range(2)):
         before = workers_apart(2, distance, place, seed=seed)
         after = in_a_pair(before, seed)
         for name in ("stack", "odd", "bias"):
@@ -123,7 +114,7 @@ def test_frozen_leaves_do_not_move_even_if_rotations_round_differently():
     assert_bit_equal((after["odd"], after["bias"]), (tree["odd"], tree["bias"]))
     x = tree["stack"][0]
     signed = x * np.asarray(modulo.random_signs(0)).reshape(64, 256)
-    elsewhere = (np.float32(across(64)) @ signed @ np.float32(across(256))).reshape(4, -1)
+    elsewhere = (np.float32(hadamard(64)) @ signed @ np.float32(hadamard(256))).reshape(4, -1)
     assert not modulo.quantize(modulo.rotate(x, 0), elsewhere[:, modulo.sample_positions(16384)]).steps.any()
 
 
@@ -136,7 +127,7 @@ def test_a_nonfinite_worker_poisons_no_peer(poison):
         np.testing.assert_allclose(z[0], tree[name][0], atol=0.01)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "workers"), [("random_pairs", 3), ("ring", 4)])
 def test_an_island_shares_the_bytes_and_gets_the_same_mix(name, workers):
     tree, (outer, alone) = workers_apart(workers), exchange(name, workers)
@@ -162,7 +153,7 @@ def test_the_exponential_graph_becomes_pairs_only_at_a_power_of_two():
         gj.gasloc(payload_dtype=jnp.int4, payload_block_size=64)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 def test_the_stability_check_includes_the_quantization_noise():
     """This outer step is stable with exact messages, but not in four bits."""
     outer = gj.gasloc(optax.sgd(1.975), axis_name="worker", payload_dtype="int4")

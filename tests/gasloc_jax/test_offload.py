@@ -10,8 +10,6 @@ from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
-pytestmark = pytest.mark.long
-
 STEPS = 3
 
 
@@ -30,6 +28,7 @@ def kinds(state):
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_offloading_is_bit_exact_and_uses_host_memory(fragments):
     plain, away = (make_round(fragments=fragments, offload=offload) for offload in (False, True))

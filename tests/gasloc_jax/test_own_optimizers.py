@@ -12,7 +12,8 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
 import scape_jax
-from tests.gasloc_jax.own_steps import TX, batch_of, mesh_of, plain_loss, plain_params, plain_step
+from tests.gasloc_jax.own_steps import TX, batch_of, plain_loss, plain_params, plain_step
+from tests.gasloc_jax.side_by_side import mesh_of
 from tests.gasloc_jax.test_errors import raises
 from tests.helpers import assert_bit_equal, long, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -97,8 +98,7 @@ def test_chain_warning_appears_in_every_kind_of_step(place, axis):
 
 
 @long
-@pytest.mark.parametrize("axis", [None, "data"])
-@pytest.mark.parametrize("inner", ["adamw", "scape"])
+@pytest.mark.parametrize(("inner", "axis"), [("adamw", None), ("scape", "data")])
 def test_chain_warning_appears_in_make_train_step(inner, axis):
     """It takes only chains that begin with an exchange of gradients."""
     links = [scape_jax.all_reduce_gradients("data"), optax.adamw(0.1)]

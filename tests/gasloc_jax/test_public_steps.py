@@ -25,11 +25,11 @@ from flax.training.train_state import TrainState
 from scripts.bench._public import tasks
 from scripts.bench.public_scripts import examples
 from tests.gasloc_jax.independent_loop import Script, arrays_of, by_gossip, compare, in_place
-from tests.helpers import assert_close, long
+from tests.helpers import assert_close
 
 SOURCES = Path(os.environ.get("PUBLIC_SOURCES", "")).absolute()
 pytestmark = [
-    long,
+    pytest.mark.weekly,
     pytest.mark.skipif(
         not (SOURCES / tasks.FLAX).is_dir(), reason="PUBLIC_SOURCES names no folder of public scripts"
     ),

@@ -10,7 +10,7 @@ import pytest
 
 import gasloc_jax as gj
 from gasloc_jax._round.rebase import _is_replicated
-from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 

@@ -1,4 +1,4 @@
-"""All forms and baselines against the NumPy float64 simulation: 10 rounds, unequal numbers of local steps."""
+"""Rounds on several leaves against the NumPy float64 simulation: 10 rounds, unequal numbers of local steps."""
 
 import contextlib
 
@@ -29,7 +29,6 @@ def rule(kind: str, num_workers: int) -> ref.Optax:
     makers = {
         "nesterov": lambda: ref.Sgd(0.7, 0.9, nesterov=True),
         "sgd": lambda: ref.Sgd(0.5),
-        "copy": lambda: ref.Sgd(1.0),
         # A large eps: Adam turns rounding errors of a vanishing gradient into whole steps.
         "adam": lambda: ref.Adam(0.05, eps=1e-3),
     }
@@ -39,7 +38,6 @@ def rule(kind: str, num_workers: int) -> ref.Optax:
 # name -> (W, local steps, outer of JAX, outer of the reference)
 WORKER = {"axis_name": "worker"}
 FORMS = {
-    "gasloc pairs": (4, [4, 3, 1, 2], lambda: gj.gasloc(**WORKER), lambda: rule("nesterov", 4)),
     "gasloc pairs odd":
         (3, [2, 4, 1], lambda: gj.gasloc(topology=gj.random_pairs(seed=5), **WORKER), lambda: rule("nesterov", 3)),
     "gasloc random ring":
@@ -50,18 +48,13 @@ FORMS = {
     "local":
         (4, [4, 3, 1, 2], lambda: gj.nesterov_gossip(0.6, 0.5, "local", gj.random_ring(), **WORKER),
          lambda: ref.NesterovGossip(0.6, 0.5, "local")),
-    "mixed complete":
-        (2, 3, lambda: gj.nesterov_gossip(topology=gj.complete(), **WORKER), lambda: ref.NesterovGossip(0.7, 0.9, "mixed")),
     "local complete":
         (2, 3, lambda: gj.nesterov_gossip(momentum="local", topology=gj.complete(), **WORKER),
          lambda: ref.NesterovGossip(0.7, 0.9, "local")),
     "diloco": (3, [4, 1, 2], lambda: gj.diloco(**WORKER), lambda: rule("nesterov", 3)),
-    "local_sgd": (4, 4, lambda: gj.local_sgd(**WORKER), lambda: rule("copy", 4)),
-    "dadam": (4, 1, lambda: gj.dadam(**WORKER), lambda: ref.LocalDAdam(lambda: ref.Sgd(1.0), 4)),
     "local_dadam":
         (3, 4, lambda: gj.local_dadam(gj.complete(), outer=optax.sgd(0.6, 0.3, nesterov=True), **WORKER),
          lambda: ref.LocalDAdam(lambda: ref.Sgd(0.6, 0.3, nesterov=True), 3)),
-    "local_gossip": (4, 4, lambda: gj.local_gossip(gj.ring(), **WORKER), lambda: rule("copy", 4)),
     "noloco": (4, [4, 3, 1, 2], lambda: gj.noloco(**WORKER), lambda: ref.NoLoCo(0.7, 0.5, 0.7)),
     "one worker": (1, 3, lambda: gj.gasloc(**WORKER), lambda: rule("nesterov", 1)),
 }  # fmt: skip
@@ -71,20 +64,17 @@ FORMS = {
 @pytest.mark.parametrize(
     ("make_outer", "make_reference"),
     [
-        (lambda rate, topology: gj.nesterov_gossip(rate, 0.5, "mixed", topology, "worker"),
+        (lambda rate: gj.noloco(rate, 0.5, lambda t: 0.9 - 0.1 * t, **WORKER), lambda: ref.NoLoCo(0.0, 0.5, 0.0)),
+        (lambda rate: gj.nesterov_gossip(rate, 0.5, "mixed", gj.complete(), **WORKER),
          lambda: ref.NesterovGossip(0.0, 0.5, "mixed")),
-        (lambda rate, topology: gj.nesterov_gossip(rate, 0.5, "local", topology, "worker"),
-         lambda: ref.NesterovGossip(0.0, 0.5, "local")),
-        (lambda rate, topology: gj.noloco(rate, 0.5, lambda t: 0.9 - 0.1 * t, topology, "worker"),
-         lambda: ref.NoLoCo(0.0, 0.5, 0.0)),
+        (lambda rate: gj.nesterov_gossip(rate, 0.5, "local", **WORKER), lambda: ref.NesterovGossip(0.0, 0.5, "local")),
     ],
-    ids=["mixed", "local", "noloco"],
+    ids=["noloco", "mixed complete", "local"],
 )  # fmt: skip
-@pytest.mark.parametrize("topology", [gj.random_pairs(), gj.complete()], ids=["pairs", "complete"])
 @compiled_quickly()
-def test_scheduled_rates_match_reference(make_outer, make_reference, topology):
+def test_scheduled_rates_match_reference(make_outer, make_reference):
     """A schedule is called with the rounds done: 0 in the first."""
-    outer = make_outer(lambda t: 0.8 / (1.0 + t), topology)
+    outer = make_outer(lambda t: 0.8 / (1.0 + t))
     round, expected = make_round(outer, 3, optax.sgd(0.05)), make_reference()
     workers = start_workers(3, lambda: ref.Sgd(0.05), [expected])
     state, pool = round.init(make_params()), outer.pool(3)
@@ -98,13 +88,11 @@ def test_scheduled_rates_match_reference(make_outer, make_reference, topology):
 
 
 # Compiled as users do, each rule of the outer step once; the others, which differ in graph or workers, compile quickly.
-FULLY_OPTIMIZED = ("gasloc pairs", "gasloc ring adam", "mixed", "local", "diloco", "noloco")
+FULLY_OPTIMIZED = ("gasloc pairs odd", "gasloc ring adam", "mixed", "local", "diloco", "noloco")
 
 
-@pytest.mark.parametrize(
-    "name",
-    marked_long(FORMS, *set(FORMS) - {"gasloc pairs", "gasloc random ring", "mixed", "diloco", "one worker"}),
-)
+# test_backends.py has every method in the quick tier.
+@pytest.mark.parametrize("name", marked_long(FORMS, *set(FORMS) - {"gasloc pairs odd", "one worker"}))
 def test_ten_rounds_match_reference(name):
     """Parameters of every worker, their mean and their distance from it. Inner AdamW with decay and a schedule."""
     with contextlib.nullcontext() if name in FULLY_OPTIMIZED else compiled_quickly():
@@ -133,5 +121,5 @@ def compare_ten_rounds(name):
     distance = float(round.consensus_distance(state))
     np.testing.assert_allclose(distance, workers.consensus_distance(), rtol=1e-4, atol=1e-5)
     # The test would say nothing if workers that gossip had stayed equal.
-    all_average = num_workers == 1 or name in ("mixed complete", "diloco", "local_sgd")
+    all_average = num_workers == 1 or name == "diloco"
     assert (distance < 1e-5) == all_average

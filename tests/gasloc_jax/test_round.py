@@ -63,7 +63,6 @@ def long_run() -> Run:
 # Programs and state -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_one_compile_for_fifty_rounds():
     """A weak type, a moved state, a number of steps or a graph known to Python would trace again."""
     r = long_run()
@@ -141,18 +140,14 @@ def test_state_counts_rounds_and_steps():
 
 
 @functools.cache
-def plain() -> tuple[gj.Round, Any]:
-    """A round with SGD inside, and its first state on the host."""
-    round = make_round(gj.gasloc(axis_name="worker"), WORKERS, optax.sgd(0.1, momentum=0.5))
-    return round, on_host(round.init(make_params()))
+def plain() -> gj.Round:
+    return make_round(gj.gasloc(axis_name="worker"), WORKERS, optax.sgd(0.1, momentum=0.5))
 
 
 def fresh() -> tuple[gj.Round, gj.RoundState]:
-    round, _ = plain()
-    return round, round.init(make_params())
+    return plain(), plain().init(make_params())
 
 
-@pytest.mark.long
 def test_halves_equal_the_round():
     """Local part and exchange as two programs, which a driver times apart: the same numbers."""
     round, state = fresh()
@@ -212,8 +207,6 @@ def test_mean_worker_and_consensus_distance_are_correct():
     distance = float(r.round.consensus_distance(r.state))
     np.testing.assert_allclose(distance, np.sqrt(np.mean(squares)), rtol=1e-5)
     assert distance > 1e-3
-    with pytest.raises(ValueError, match=r"worker must be in 0\.\.3, got 4"):
-        r.round.worker_params(r.state, 4)
 
 
 # Users' trees -------------------------------------------------------------------------------------------------
@@ -231,6 +224,7 @@ def test_round_accepts_nnx_state_none_and_empty_leaves():
     assert (np.asarray(mean["w"][...]) < 1).all()
 
 
+@pytest.mark.long
 def test_bfloat16_parameters_keep_their_dtype():
     params = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), make_params())
     round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02))

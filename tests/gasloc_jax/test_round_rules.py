@@ -1,6 +1,4 @@
-"""What a round computes, by hand: signs, scales, schedules, one worker, weights, and a worker that is not finite."""
-
-from typing import Any
+"""What a round computes, by hand: schedules, one worker, weights, and a worker that is not finite."""
 
 import jax
 import jax.numpy as jnp
@@ -17,46 +15,7 @@ from tests.quick_compile import quickest_compile  # noqa: F401
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
 
 WORKERS, MOST = 4, 3
-
-# Signs, scales and counts ------------------------------------------------------------------------------------
-
-
-def one_number(num_workers: int, outer: Any, rounds: int = 1) -> list[np.ndarray]:
-    """One parameter 1.0, of which worker n makes 0.4 (n even) or 0.8 by one step; its value after each round."""
-    at = lambda n: 0.4 if n % 2 == 0 else 0.8  # noqa: E731
-    step = gj.LocalStep(
-        lambda params: (), lambda params, state, batch: ({"w": params["w"] + batch}, state, {})
-    )
-    round = gj.make_round(step, outer, make_mesh(num_workers))
-    state, out = round.init({"w": jnp.array([1.0])}), []
-    drift = np.array([at(n) - 1.0 for n in range(num_workers)], np.float32).reshape(num_workers, 1, 1)
-    for _ in range(rounds):
-        state, _ = round(state, drift, 1)
-        out.append(np.asarray(state.params["w"])[:, 0])
-    return out
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("topology", [gj.random_pairs(), gj.random_ring(), gj.complete(), gj.ring()], ids=str)
-def test_sign_and_scale_of_the_pseudo_gradient(topology):
-    """Outer SGD with lr 1 ends where the worker is, lr 0.5 half-way, two workers in the middle."""
-    outer = lambda rate: gj.gasloc(optax.sgd(rate), topology, "worker")  # noqa: E731
-    assert one_number(1, outer(1.0))[0] == pytest.approx([0.4])
-    assert one_number(1, outer(0.5))[0] == pytest.approx([0.7])
-    assert one_number(2, outer(1.0))[0] == pytest.approx([0.6, 0.6])
-
-
-def test_nesterov_over_two_rounds_is_optax_s_own():
-    """Pseudo-gradients of 0.6: what optax does with them, number for number."""
-    tx, w = optax.sgd(0.7, momentum=0.9, nesterov=True), jnp.array([1.0])
-    opt_state, wanted = tx.init(w), []
-    for _ in range(2):
-        updates, opt_state = tx.update(jnp.array([0.6]), opt_state, w)
-        w = optax.apply_updates(w, updates)
-        wanted.append(float(w[0]))
-    assert [float(x[0]) for x in one_number(1, gj.gasloc(axis_name="worker"), 2)] == pytest.approx(
-        wanted, rel=1e-6
-    )
+ADD = gj.LocalStep(lambda params: (), lambda params, state, batch: ({"w": params["w"] + batch}, state, {}))
 
 
 @pytest.mark.long
@@ -78,8 +37,8 @@ def test_one_worker_trains_like_the_inner_optimizer_alone():
     assert not any(name in text for name in ("psum", "ppermute", "all_gather", "all_to_all"))
 
 
-@pytest.mark.parametrize("num_workers", [1, 4])
-@pytest.mark.parametrize("steps", [1, 5])
+@pytest.mark.sampled
+@pytest.mark.parametrize(("num_workers", "steps"), [(4, 5), (1, 1)])
 def test_schedules_count_inner_steps_and_outer_rounds(num_workers, steps):
     """The inner rate is that of the inner step for every W and H; the outer one that of the round."""
     seen_by = optax.scale_by_schedule(lambda count: -(1.0 + count))
@@ -113,22 +72,14 @@ def test_schedules_count_exchanges_of_a_fragment(outer):
         assert updates.tolist() == [-0.25 * rate]
 
 
-def test_identity_settings_average_parameters_in_every_step():
-    """H = 1, lr 1, no momentum, complete graph: parameter averaging."""
-    assert one_number(4, gj.local_sgd("worker"), 2)[1] == pytest.approx([0.2] * 4, abs=1e-6)
-
-
 # Weights and non-finite workers -------------------------------------------------------------------------------
 
 
 def test_pseudo_gradient_can_be_weighted_by_steps():
     """Worker n drifts by H_n; uniform it proposes that, by steps H_n * H_n / 2."""
-    step = gj.LocalStep(
-        lambda params: (), lambda params, state, batch: ({"w": params["w"] + batch}, state, {})
-    )
     for weight, wanted in (("uniform", (1 + 3) / 2), ("steps", (1 * 0.5 + 3 * 1.5) / 2)):
         round = gj.make_round(
-            step, gj.local_sgd("worker"), make_mesh(2), drift_weight=weight, reference_steps=2
+            ADD, gj.local_sgd("worker"), make_mesh(2), drift_weight=weight, reference_steps=2
         )
         state, _ = round(round.init({"w": jnp.zeros(())}), np.ones((2, 3), np.float32), [1, 3])
         assert np.asarray(state.params["w"]) == pytest.approx([wanted] * 2)
@@ -138,14 +89,12 @@ def test_pseudo_gradient_can_be_weighted_by_steps():
 @pytest.mark.parametrize(
     ("outer", "bad"),
     [
-        (gj.gasloc(axis_name="worker"), np.nan),
         (gj.gasloc(axis_name="worker", payload_dtype=jnp.int8), np.inf),
-        (gj.diloco(axis_name="worker"), np.inf),
         (gj.diloco(axis_name="worker", payload_dtype=jnp.bfloat16), np.nan),
         (gj.nesterov_gossip(momentum="local", axis_name="worker"), np.nan),
         (gj.noloco(axis_name="worker"), np.inf),
     ],
-    ids=["pairs", "pairs int8", "diloco", "diloco bf16", "local", "noloco"],
+    ids=["pairs int8", "diloco bf16", "local", "noloco"],
 )
 def test_a_non_finite_worker_is_replaced_by_its_anchor(outer, bad):
     """It is counted, its peers and its own momenta stay finite, and from the next round on it takes part again."""

@@ -17,8 +17,10 @@ from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("payload", ["int8", "float32", "bfloat16"])
-@pytest.mark.parametrize(("name", "workers", "island"), [("random_pairs", 3, 1), ("random_ring", 4, 2)])
+@pytest.mark.parametrize(
+    ("name", "workers", "island", "payload"),
+    [("random_pairs", 3, 1, "int8"), ("random_ring", 4, 2, "bfloat16"), ("random_ring", 4, 1, "float32")],
+)
 def test_packed_messages_give_the_same_mix(name, workers, island, payload, monkeypatch):
     monkeypatch.setattr(buckets, "SMALL", 32)
     monkeypatch.setattr(buckets, "_MAX_PACKED", 384)
@@ -64,7 +66,9 @@ def test_late_rounds_draw_the_graphs_that_the_host_does(name):
 
 @pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:the outer step is unstable")
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize(
+    "name", ["gasloc int8", "gasloc adam", "spice", "mixed", "diloco", "local_dadam", "noloco"]
+)
 def test_late_rounds_equal_earlier_ones_on_the_same_graph(name):
     tx, params, delta = TABLE[name]("worker"), make_tree(6), make_tree(6, 1)
     init, update = (jax.jit(jax.vmap(fn, axis_name="worker")) for fn in (tx.init, tx.update))

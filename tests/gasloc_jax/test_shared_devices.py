@@ -14,22 +14,18 @@ import gasloc_jax as gj
 import scape_jax
 from tests import own_models
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make_params, on_host
-from tests.helpers import assert_close, long, marked_long
+from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 GASLOC = functools.partial(gj.gasloc, axis_name="worker")
-# Name -> (workers, devices of an island), the outer optimizer, options of the round.
+# Name -> (workers, devices of an island), the outer optimizer, options of the round. test_backends.py has every method.
 CASES = {
     "pairs, one worker alone": ((5, 1), GASLOC(), {}),
     "diloco in int8": ((4, 1), gj.diloco(axis_name="worker", payload_dtype="int8"), {}),
     "late fragments": ((4, 1), GASLOC(topology=gj.random_ring()), {"fragments": 3, "delay": 1}),
     "scape in islands": ((4, 2), GASLOC(island_axis="data"), {}),
     "diloco": ((4, 1), gj.diloco(axis_name="worker"), {"drift_weight": "steps", "reference_steps": 3}),
-    "diloco in one bit": ((4, 1), gj.diloco(axis_name="worker", payload_dtype="int1"), {}),
-    "noloco": ((4, 1), gj.noloco(axis_name="worker"), {}),
-    "local_dadam": ((4, 1), gj.local_dadam(gj.exponential(), "worker", payload_dtype="int8"), {}),
     "spice": ((4, 2), GASLOC(island_axis="data", payload_density=0.003), {"fragments": 3, "delay": 1}),
-    "local_sgd": ((4, 1), gj.local_sgd("worker"), {}),
 }
 
 
@@ -57,15 +53,22 @@ def records(name: str, mesh: Any) -> Any:
 
 
 @long
-@pytest.mark.parametrize("name", marked_long(CASES, *list(CASES)[4:]))
+@pytest.mark.parametrize("name", CASES)
 def test_shared_devices_match_separate_devices(name):
     shape = CASES[name][0]
     assert_close(records(name, shared(*shape)), records(name, make_mesh(*shape)), "params")
 
 
 @long
-@pytest.mark.parametrize("options", [{"devices": 2}, pytest.param({"together": True}, marks=long)], ids=str)
-@pytest.mark.parametrize("name", marked_long(list(CASES)[1:4], "diloco in int8", "late fragments"))
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("late fragments", {"together": True}),
+        ("scape in islands", {"devices": 2}),
+        ("scape in islands", {"together": True}),
+    ],
+    ids=str,
+)
 def test_sharing_options_match_separate_devices(name, options):
     shape = CASES[name][0]
     assert_close(records(name, shared(*shape, **options)), records(name, make_mesh(*shape)), "params")

@@ -1,4 +1,4 @@
-"""Fine-tuning by gossip: int4 follows float32 in every kind of round, and the coarser payloads say that they do not."""
+"""Fine-tuning by gossip: int4 follows float32 in several kinds of rounds, and the coarser payloads say that they do not."""
 
 import functools
 
@@ -9,7 +9,6 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-import scape_jax
 from tests.gasloc_jax.side_by_side import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -31,19 +30,11 @@ def loss_left(params):
     return float(loss_fn(params, HELD_OUT) / loss_fn(START, HELD_OUT))
 
 
-def in_rounds(
-    dtype, outer=GASLOC, graph=gj.random_pairs, workers=2, island=1, shared=False, rate=RATE, **options
-):
+def in_rounds(dtype, outer=GASLOC, graph=gj.random_pairs, workers=2, shared=False, rate=RATE, **options):
     """Returns the first worker's model."""
-    axis = "data" if island > 1 else None
-    outer = outer(topology=graph(), axis_name="worker", payload_dtype=dtype, island_axis=axis)
-    mesh = (
-        scape_jax.shared_mesh({"worker": workers}, jax.devices()[:1])
-        if shared
-        else make_mesh(workers, island)
-    )
-    inner = scape_jax.adamw(rate, weight_decay=0.0, axis_name=axis) if axis else optax.adam(rate)
-    run = gj.make_round(gj.make_local_step(loss_fn, inner), outer, mesh, **options)
+    outer = outer(topology=graph(), axis_name="worker", payload_dtype=dtype)
+    mesh = gj.shared_mesh({"worker": workers}, jax.devices()[:1]) if shared else make_mesh(workers)
+    run = gj.make_round(gj.make_local_step(loss_fn, optax.adam(rate)), outer, mesh, **options)
     state = run.init(START)
     for batch in BATCHES:
         state, _ = run(state, batch[:workers], STEPS)
@@ -70,16 +61,14 @@ WAYS = {
     for name, options in {
         "odd pairs": {"workers": 3},
         "directed": {"graph": gj.exponential, "workers": 5},
-        "islands": {"graph": gj.ring, "workers": 4, "island": 2},
         "late fragments": {"fragments": 2, "delay": 1},
         "shared device": {"graph": gj.random_ring, "workers": 4, "shared": True},
         "noloco": {"outer": gj.noloco, "graph": gj.complete, "workers": 3},
-        "local_dadam": {"outer": gj.local_dadam},
     }.items()
 } | {"own step": in_own_step}
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_int4_fine_tunes_like_float32(way):
     params = WAYS[way]("int4")
@@ -87,16 +76,17 @@ def test_int4_fine_tunes_like_float32(way):
     np.testing.assert_array_equal(params["frozen"], START["frozen"])
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("dtype", ["int8", "bfloat16"])
-@pytest.mark.parametrize("way", ["own step", "late fragments", "shared device"])
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("way", "dtype"), [("own step", "int8"), ("late fragments", "bfloat16"), ("shared device", "int8")]
+)
 def test_coarse_payloads_warn_once_and_name_int4(way, dtype):
     with pytest.warns(UserWarning, match=f"quantization step of payload_dtype {dtype}.*Use int4") as caught:
         WAYS[way](dtype)
     assert len(caught) == 1
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{"graph": gj.complete}, {"rate": optax.piecewise_constant_schedule(RATE, {60: 2000})}]
 )

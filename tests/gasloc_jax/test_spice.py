@@ -55,12 +55,12 @@ def after_rounds(round, state, count=3):
 @pytest.mark.parametrize(
     ("topology", "mesh", "native"),
     [
+        (gj.mixing_matrix(ASYMMETRIC), lambda: make_mesh(3), False),
         (gj.random_ring(pool=2, peers=4), lambda: make_mesh(6), True),
         (gj.random_pairs(), lambda: shared(5), True),
-        (gj.mixing_matrix(ASYMMETRIC), lambda: make_mesh(3), False),
         (gj.complete(), lambda: shared(3), True),
     ],
-    ids=["four peers", "an idle worker", "unequal weights, no kernels", "complete"],
+    ids=["unequal weights, no kernels", "four peers", "an idle worker", "complete"],
 )
 def test_rounds_match_reference(topology, mesh, native, monkeypatch):
     if not native:
@@ -115,7 +115,6 @@ def test_bytes_match_the_program_and_of_the_paper(dtype, value_bytes):
     assert tx.bytes_per_round(tree(0), 8) == pytest.approx(4 * (4 * KEEP * (value_bytes + 1.5) + 1))
 
 
-@pytest.mark.long
 def test_quantized_values_are_close_and_leave_frozen_parameters_alone():
     def params(dtype):
         round = gj.make_round(MOVE, spice(gj.ring(), payload_dtype=dtype), shared(3))

@@ -57,6 +57,7 @@ def nesterov(rate=0.7):
     return optax.sgd(rate, 0.9, nesterov=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "make",
     [
@@ -93,8 +94,7 @@ def test_swarm_members_warn_when_they_join_and_when_the_swarm_grows(member):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("sizes", [(2, 9, 33, 256), (*range(3, 33), 64, 65, 100, 127, 128, 129, 200, 255)])
-def test_the_guides_advise_stable_steps(sizes):
+def test_the_guides_advise_stable_steps():
     """Each optax.sgd with a momentum, on the graph of its section, and the table of docs/gossip.md."""
     root, momenta = Path(__file__).parents[2], np.arange(10) / 10
     random = [(min(1, 1.15 - m / 2), m) for m in momenta]
@@ -111,6 +111,6 @@ def test_the_guides_advise_stable_steps(sizes):
             steps["exponential" if "exponential()" in section else "random_pairs"] += found
     assert len(steps["exponential"]) > 8 and len(steps["random_pairs"]) > 10
     for name, advised in steps.items():
-        for pool in map(getattr(gj, name)().build, sizes):
+        for pool in map(getattr(gj, name)().build, (*range(2, 18), 31, 32, 33, 64, 65, 129, 256)):
             for step in advised:
                 assert pool.growth(*nesterov_recursion(*map(float, step))) < 1, (name, pool.num_workers, step)

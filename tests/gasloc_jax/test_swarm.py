@@ -22,16 +22,15 @@ SYNCHRONOUS = {"wait_secs": LONG_SECS, "max_age": 8}
 MEAN = functools.partial(gj.gasloc, optax.sgd(1.0))  # whose new parameters are the mixed proposals
 # Name -> members, the outer optimizer's arguments, options of the round.
 CASES = {
-    "pairs, one alone": (3, {}, {}),
-    "rings in int8, fragments": (
-        4,
-        {"topology": gj.random_ring(3), "payload_dtype": "int8"},
-        {"fragments": 2},
-    ),
-    "spice": (3, {"topology": gj.ring(), "payload_density": 0.003}, {}),
-    "bfloat16, in turn": (4, {"topology": gj.exponential(), "payload_dtype": "bfloat16"}, {"fragments": 3}),
-    "spice in int8, one alone": (3, {"payload_density": 0.003, "payload_dtype": "int8"}, {}),
+    "int8, fragments": (2, {"payload_dtype": "int8"}, {"fragments": 2}),
+    "bfloat16 in pairs, one alone": (3, {"payload_dtype": "bfloat16"}, {}),
+    "spice in int8": (2, {"payload_density": 0.003, "payload_dtype": "int8"}, {}),
+    "complete, two": (2, {"topology": gj.complete()}, {}),
     "complete": (3, {"topology": gj.complete()}, {}),
+    "rings in int8": (4, {"topology": gj.random_ring(3), "payload_dtype": "int8"}, {}),
+    "in turn, fragments": (4, {"topology": gj.exponential()}, {"fragments": 3}),
+    "spice on a ring": (3, {"topology": gj.ring(), "payload_density": 0.003}, {}),
+    "spice, one alone": (3, {"payload_density": 0.003}, {}),
 }
 
 
@@ -50,8 +49,7 @@ def take_over(joiner, donor):
     at_once(joiner.train, lambda: (donor.is_asked("state"), donor.train()))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("case", marked_long(CASES, *list(CASES)[3:]))
+@pytest.mark.parametrize("case", marked_long(CASES, *list(CASES)[4:]))
 def test_complete_swarm_matches_make_round(member, case):
     count, arguments, options = CASES[case]
     ordinary = gj.make_round(STEP, gj.gasloc(axis_name="worker", **arguments), count, **options)
@@ -80,7 +78,6 @@ def test_bytes_match_the_closed_form(member):
     until(lambda: a.swarm.status.bytes_sent == a.swarm.status.bytes_received == 3 * closed)
 
 
-@long
 def test_a_late_proposal_is_mixed_as_a_difference_of_its_round(member):
     a, b = pair(member, patience=0.0)
     a.step(), b.step()
@@ -124,8 +121,8 @@ def test_mean_is_over_the_peers_that_answered(member):
     assert "c is gone" in a.notes
 
 
-@pytest.mark.parametrize("fragments", [1, pytest.param(2, marks=long)])
-@pytest.mark.parametrize("rounds, seed", [(2, 0), (0, 1)], ids=["ahead", "other parameters"])
+@pytest.mark.sampled
+@pytest.mark.parametrize("rounds, seed, fragments", [(2, 0, 2), (0, 1, 1)], ids=["ahead", "other parameters"])
 def test_a_joiner_takes_parameters_and_momentum(member, rounds, seed, fragments):
     a = member(None, {"fragments": fragments}, name="a").start()
     a.train(rounds)
@@ -279,8 +276,11 @@ def test_a_guest_at_the_end_takes_the_others_mean(member, monkeypatch):
     assert_close(guest.params, host.params, "exact")
 
 
+# Members that pass no addresses on stay apart in one of four attempts.
 @long
-@pytest.mark.parametrize("attempt", range(15))
+@pytest.mark.parametrize(
+    "attempt", [*range(6), *(pytest.param(x, marks=pytest.mark.weekly) for x in range(6, 30))]
+)
 def test_members_that_start_at_once_all_connect(member, attempt):
     member().start()
     members = at_once(*(member().start for _ in range(3)))
@@ -332,7 +332,7 @@ def test_a_slower_member_takes_fewer_steps(member):
 
 
 @long
-@pytest.mark.parametrize("inside", ["shared workers", pytest.param("scape in islands", marks=long)])
+@pytest.mark.parametrize("inside", ["shared workers", "scape in islands"])
 def test_a_member_of_several_workers_offers_their_mean(member, inside):
     step, mesh = STEP, gj.shared_mesh({"worker": 2}, jax.devices()[1:2])
     if inside == "scape in islands":

@@ -83,6 +83,7 @@ def test_the_host_quantizes_like_the_device_and_distances_are_true():
             answer(np.concatenate([[value], x[1:]], dtype="f4"))
 
 
+@long
 def test_a_pair_keeps_its_mean_and_counts_both_messages(start):
     a, b = pair(start, **SYNCHRONOUS)
     for _ in range(2):
@@ -99,11 +100,17 @@ def test_a_pair_keeps_its_mean_and_counts_both_messages(start):
     assert not [kind for kind, _ in a.swarm._presence.server._parcels if kind == "proposal"]
 
 
-@long
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "count, topology, fragments",
-    [(3, gj.random_pairs(), 1), (4, gj.ring(), 2), (3, gj.exponential(), 1), (4, gj.exponential(), 1)],
-    ids=["pairs, one alone", "ring, fragments", "directed", "hypercube"],
+    [
+        (2, gj.ring(), 2),
+        (3, gj.random_pairs(), 1),
+        (3, gj.exponential(), 1),
+        (4, gj.ring(), 1),
+        (4, gj.exponential(), 1),
+    ],
+    ids=["fragments", "pairs, one alone", "directed", "ring", "hypercube"],
 )
 def test_a_synchronous_swarm_matches_make_round(start, count, topology, fragments):
     outer = functools.partial(gj.gasloc, topology=topology, payload_dtype="int4")

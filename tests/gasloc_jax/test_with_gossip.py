@@ -15,8 +15,9 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
 from tests.gasloc_jax import own_steps as own
-from tests.gasloc_jax.own_steps import TX, batch_of, mesh_of, on_host, plain_params, plain_step
-from tests.helpers import assert_bit_equal, assert_close, long, marked_long
+from tests.gasloc_jax.own_steps import TX, batch_of, on_host, plain_params, plain_step
+from tests.gasloc_jax.side_by_side import mesh_of
+from tests.helpers import assert_bit_equal, assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 H = 3
@@ -66,7 +67,8 @@ def compiles():
         jax.monitoring.unregister_event_duration_listener(note)
 
 
-@pytest.mark.parametrize("name", marked_long(OUTERS, "nesterov_gossip", "diloco", "int8", "chain"))
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ["int8", "chain"])
 def test_calls_give_the_parameters_of_rounds(name):
     run, state, losses = by_rounds(OUTERS[name](), 4)
     with jax.set_mesh(mesh_of(data=4)):
@@ -84,7 +86,7 @@ def test_calls_give_the_parameters_of_rounds(name):
 
 
 @long
-@pytest.mark.parametrize("explicit", [pytest.param(False, marks=long), True])
+@pytest.mark.parametrize("explicit", [False, True])
 def test_nnx_objects_change_in_place_as_in_rounds(explicit):
     """Dropout and batch statistics too: each worker draws the numbers that it draws in a round."""
     run, state, _ = by_rounds(OUTERS["gasloc"](), 2, 1, own.nnx_loss, own.nnx_objects()[0])
@@ -103,8 +105,7 @@ def test_nnx_objects_change_in_place_as_in_rounds(explicit):
 
 
 @long
-@pytest.mark.parametrize("explicit", [False, True])
-@pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])
+@pytest.mark.parametrize(("make_key", "explicit"), [(jax.random.key, True), (jax.random.PRNGKey, False)])
 def test_train_state_with_batch_stats_and_key_matches_unwrapped_step(make_key, explicit):
     """Before the first exchange worker 0 is the unwrapped step on its rows; the other has equal rows but its own dropout."""
     half = jax.tree.map(lambda x: x[: own.ROWS // 2], batch_of(0))
@@ -166,8 +167,9 @@ def nnx_loop():
 
 
 @long
-@pytest.mark.parametrize("explicit", [False, True])
-@pytest.mark.parametrize("loop", [plain_loop, linen_loop, nnx_loop])
+@pytest.mark.parametrize(
+    ("loop", "explicit"), [(plain_loop, True), (linen_loop, False), (nnx_loop, False), (nnx_loop, True)]
+)
 def test_a_checkpoint_in_the_middle_of_a_round_continues_bit_for_bit(loop, explicit, tmp_path):
     with jax.set_mesh(mesh_of(explicit, data=4)), ocp.StandardCheckpointer() as checkpoints:
         take, state, _ = loop()

@@ -11,7 +11,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
-from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.side_by_side import mesh_of
 from tests.gasloc_jax.test_errors import raises, rows
 from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -86,7 +86,6 @@ def test_invalid_types_are_refused(text, call):
         call()
 
 
-@long
 @rows({
     "must return each argument .. argument 0, a dict": lambda: call(lambda w, x: x.mean(), X, state={"w": W}),
     "'0' went from float32[2] to bfloat16[2]. Cast it back": lambda: call(lambda w, x: w.astype(jnp.bfloat16), X),

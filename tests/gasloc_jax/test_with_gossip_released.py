@@ -14,7 +14,7 @@ import gasloc_jax as gj
 from _scape_common.arrays.trees import named_leaves
 from tests.gasloc_jax import test_with_gossip_selection as steps
 from tests.gasloc_jax.independent_loop import Script, arrays_of, exchanged
-from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -77,7 +77,7 @@ def test_a_run_that_was_right_goes_on_as_it_did():
     assert_close(train(step, restore("frozen 3", template)), restore("frozen 6", template), "params")
 
 
-@long
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["master", "statistics"])
 def test_a_run_that_exchanged_the_wrong_arrays_goes_on_with_the_right_ones(name):
     step, template = start(script := SCRIPTS[name]())

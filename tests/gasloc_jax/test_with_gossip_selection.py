@@ -16,7 +16,7 @@ from flax.training.dynamic_scale import DynamicScale
 import gasloc_jax as gj
 from gasloc_jax._with_gossip.dataflow import find_roles
 from tests.gasloc_jax.independent_loop import Script, arrays_of, by_gossip, compare, exchanged, in_place
-from tests.gasloc_jax.own_steps import mesh_of
+from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_bit_equal, assert_close, long, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 

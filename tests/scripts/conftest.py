@@ -1,5 +1,11 @@
-"""Every module here compiles quickly."""
+"""Every module here compiles quickly, and those that train share one text."""
 
-from tests.quick_compile import quick_compile
+import pytest
 
-__all__ = ["quick_compile"]
+from tests.quick_compile import quick_compile  # noqa: F401
+from tests.scape_gasloc.runs_for_tests import write_corpus
+
+
+@pytest.fixture(scope="session")
+def text(tmp_path_factory):
+    return write_corpus(tmp_path_factory.mktemp("text"))

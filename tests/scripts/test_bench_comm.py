@@ -1,8 +1,6 @@
 """bench_comm on two real processes with links of a known speed, small; its twin without messages; its table."""
 
 import json
-import subprocess
-import sys
 
 import jax
 import numpy as np
@@ -10,37 +8,22 @@ import pytest
 from jax.sharding import AxisType
 
 import scape_jax
-from scape_gasloc.launch import Cluster
 from scape_gasloc.simulate import METHODS
 from scripts.bench._links import comm_methods as methods
 from scripts.bench._links import comm_report as report
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scripts.benches import need_links, run_bench
 
 OPTIONS = ["--million", "0.05", "--rows", "1", "--local-steps", "2", "--workers", "2", "--cell-secs", "0.2"]
 CHOSEN = ["adams", "scape_d0.1_bitmap", "gasloc_1peer"]
 
 
-@pytest.fixture(scope="module")
-def shaped():
-    with Cluster(2, bandwidth="1gbit") as cluster:
-        if not cluster.shaped:
-            pytest.skip(cluster.note)
-
-
-def bench(folder, *options):
-    done = subprocess.run(
-        [sys.executable, "scripts/bench/comm.py", "--out", folder, *OPTIONS, "--cache", folder / "cache", *options],
-        cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=250,
-    )  # fmt: skip
-    return done.returncode, done.stdout + done.stderr
-
-
 @long
-def test_two_process_bench_counts_the_predicted_bytes(shaped, tmp_path):
+def test_two_process_bench_counts_the_predicted_bytes(tmp_path):
     """Every figure is there, and the interface counts the bytes that the closed form says, plus headers."""
-    code, told = bench(tmp_path, "--methods", *CHOSEN, "--speeds", "20")
-    assert code == 0, told
+    need_links()
+    options = [*OPTIONS, "--cache", tmp_path / "cache", "--methods", *CHOSEN, "--speeds", "20"]
+    run_bench("comm", tmp_path, *options)
     result = json.loads((tmp_path / "comm.json").read_text())
     assert [c["method"] for c in result["cells"]] == CHOSEN
     for cell in result["cells"]:
@@ -56,25 +39,19 @@ def test_two_process_bench_counts_the_predicted_bytes(shaped, tmp_path):
     ).read_text()
 
     before = (tmp_path / "comm.json").stat().st_mtime_ns
-    code, told = bench(tmp_path, "--methods", *CHOSEN, "--speeds", "20", "--rows", "2")
-    assert code == 1 and "cells of other settings" in told
+    assert "cells of other settings" in run_bench("comm", tmp_path, *options, "--rows", "2", code=1)
     assert (tmp_path / "comm.json").stat().st_mtime_ns == before
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "scape_d0.01_index",
-    ],
-)
-def test_twin_without_messages_has_all_the_rest(name):
+@long
+def test_twin_without_messages_has_all_the_rest():
     """Same parameters in, no collective, and as much arithmetic as the step itself."""
     mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,), devices=jax.devices()[:4])
     params = {"w": np.ones((64, 1024), np.float32), "b": np.zeros(8, np.float32)}
     loss = lambda params, x: (x @ params["w"]).mean() + params["b"].sum()  # noqa: E731
 
     def lowered():
-        step = scape_jax.make_train_step(loss, METHODS[name].make(), mesh)
+        step = scape_jax.make_train_step(loss, METHODS["scape_d0.01_index"].make(), mesh)
         state = step.init(step.place(params))
         return lambda: step.lower(
             step.place(params), state, np.ones((8, 64), np.float32), final=True
@@ -86,8 +63,7 @@ def test_twin_without_messages_has_all_the_rest(name):
         alone = without()
     count = lambda text, word: text.count(f"stablehlo.{word}")  # noqa: E731
     for word in ("all_reduce", "all_gather"):
-        assert count(alone, word) == 0
-        assert count(whole, word) >= (0 if word == "all_gather" and name == "adams_bf16" else 1)
+        assert count(alone, word) == 0 < count(whole, word)
     for word in ("dot_general", "sqrt", "while", "divide", "select", "gather"):
         assert count(alone, word) == count(whole, word), word
 

@@ -12,20 +12,13 @@ from scape_gasloc.evaluate import evaluate
 from scape_gasloc.train.mesh import make_mesh
 from scripts.bench import gossip as bench
 from tests.helpers import assert_close, long
-from tests.scape_gasloc.runs_for_tests import write_corpus
-
-TINY = dict(
-    steps=4, length=16, global_batch=4, width=32, n_layers=1, evaluations=2, eval_batches=1, final_batches=1
-)
+from tests.scripts.benches import TINY
 
 
-@pytest.fixture(scope="module")
-def source(tmp_path_factory):
-    return str(write_corpus(tmp_path_factory.mktemp("corpus"), tokens=5000))
-
-
-def settings(source, out, *points, **changes):
-    return bench.Settings(**(TINY | {"source": source, "out": out, "points": points, "workers": 2} | changes))
+def settings(text, out, *points, **changes):
+    return bench.Settings(
+        **TINY, source=str(text), out=out, points=points, workers=2, evaluations=2, **changes
+    )
 
 
 def held(out):
@@ -33,9 +26,9 @@ def held(out):
 
 
 @long
-def test_ddp_is_adamw_on_the_global_batch(source, tmp_path):
+def test_ddp_is_adamw_on_the_global_batch(text, tmp_path):
     """Gradients that stay on their worker, or rows that no worker reads, would show here."""
-    task = settings(source, tmp_path)
+    task = settings(text, tmp_path)
     found = bench.train_point(task, bench.METHODS["ddp_adamw"](0), 1, 2, average_gradients=True)
 
     config, tx = task.model(), task.inner()
@@ -56,11 +49,11 @@ def test_ddp_is_adamw_on_the_global_batch(source, tmp_path):
 
 
 @long
-def test_bench_reports_and_resumes(source, tmp_path, capsys):
+def test_bench_reports_and_resumes(text, tmp_path, capsys):
     """A point that was finished is kept as it is, a later one joins it, another task is refused."""
-    bench.main(settings(source, tmp_path, "diloco:2"))
+    bench.main(settings(text, tmp_path, "diloco:2"))
     before = held(tmp_path)
-    bench.main(settings(source, tmp_path, "diloco:2", "gasloc_1peer:2", repeats=2))
+    bench.main(settings(text, tmp_path, "diloco:2", "gasloc_1peer:2", repeats=2))
     assert "diloco:2, seed 0: done before" in capsys.readouterr().out
     points = held(tmp_path)
     assert (
@@ -72,11 +65,10 @@ def test_bench_reports_and_resumes(source, tmp_path, capsys):
         assert_close(points["gasloc_1peer:2"][seed]["loss"], points["diloco:2"][seed]["loss"], "model")
     assert points["diloco:2"]["0"]["loss"] != points["diloco:2"]["1"]["loss"]
     assert (tmp_path / "gossip.png").stat().st_size > 10_000
-    text = (tmp_path / "gossip.md").read_text()
-    assert "| gasloc_1peer | 2 | 2 |" in text
+    assert "| gasloc_1peer | 2 | 2 |" in (tmp_path / "gossip.md").read_text()
 
     with pytest.raises(SystemExit, match=r"another task: seed was 0, is 1\. Use another --out"):
-        bench.main(settings(source, tmp_path, "diloco:2", seed=1))
+        bench.main(settings(text, tmp_path, "diloco:2", seed=1))
 
 
 def test_every_method_builds_on_eight_workers():

@@ -13,11 +13,11 @@ from scripts.bench._ladder import plan
 from scripts.bench._ladder import run as ladder_run
 from scripts.bench._ladder.results import Results, lowest
 from scripts.bench._ladder.run import Run
-from scripts.bench._lib import english, folder, loop
+from scripts.bench._lib import english, folder
 from scripts.bench._lib.study import Study, finished
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import write_corpus
+from tests.scripts.benches import check_stopped_run
 
 BRIEF = {"steps": 30, "batch": 256, "workers": 2}
 
@@ -105,30 +105,10 @@ def test_bad_settings_are_refused(tmp_path, change, message):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.fixture(scope="module")
-def text(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("text"))
-
-
 @long
-@pytest.mark.parametrize("method", ["onebit_d0.25", "diloco_int1"])
-def test_a_stopped_run_continues_and_ends_the_same(text, tmp_path, monkeypatch, method):
-    run, store, stored = Run(method, **BRIEF), loop._store, []
-    whole = ladder_run.train(text, tmp_path, run)
-
-    def stop_after(path, state, losses):
-        store(path, state, losses)
-        stored.append(len(losses))
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(loop, "PAUSE_SECS", 0)
-    monkeypatch.setattr(loop, "_store", stop_after)
-    for _ in range(3):
-        with pytest.raises(KeyboardInterrupt):
-            ladder_run.train(text, tmp_path, run)
-    ladder_run._trainer.cache_clear()  # as in a new process
-    assert ladder_run.train(text, tmp_path, run) == whole
-    assert stored == [1, 2, 3] and whole["loss"] < 0.9 * math.log(61) and not any(tmp_path.iterdir())
+def test_a_stopped_run_in_rounds_continues_and_ends_the_same(text, tmp_path, monkeypatch):
+    result = check_stopped_run(ladder_run, Run("diloco_int1", **BRIEF), text, tmp_path, monkeypatch, stops=3)
+    assert result["loss"] < 0.9 * math.log(61)
 
 
 @long

@@ -105,7 +105,6 @@ def raced(tmp_path_factory):
     return out, timed, json.loads((out / "tables.json").read_text())
 
 
-@pytest.mark.long
 def test_whoever_is_within_twice_the_best_time_runs_to_the_end_in_each_turn(raced):
     _, timed, _ = raced
     for link, close in (
@@ -147,12 +146,14 @@ def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
     assert [x.get_marker() for x in drawing.axes[0].lines if len(x.get_xdata()) == 1] == ["*", "o"]
 
 
+@pytest.mark.long
 def test_a_contestant_without_runs_is_named(raced, tmp_path, capsys):
     shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
     race.main(race.Settings(tmp_path, contestants=(BFLOAT16, "GASLoC, int4")))
     assert "With adamw, these lack runs and are left out: GASLoC, int4. " in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, tmp_path):
     shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
     study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))

@@ -1,28 +1,17 @@
 """bench_straggler on four real processes with one slow link, small; its table."""
 
 import json
-import subprocess
-import sys
 
-import pytest
-
-from scape_gasloc.launch import Cluster
 from scripts.bench._links import straggler_report as report
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scripts.benches import need_links, run_bench
 
 
 @long
 def test_four_process_bench_runs(tmp_path):
-    with Cluster(4, bandwidth="1gbit") as cluster:
-        if not cluster.shaped:
-            pytest.skip(cluster.note)
-    options = (
-        "--rounds 4 --every 4 --shares 0.1 --methods gasloc_1peer_adapt --local-steps 2 --mbit 200".split()
-    )
-    command = [sys.executable, "scripts/bench/straggler.py", "--out", tmp_path, *options]
-    done = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=250)
-    assert done.returncode == 0, done.stdout + done.stderr
+    need_links()
+    options = "--rounds 4 --every 4 --shares 0.1 --methods gasloc_1peer_adapt --local-steps 2 --mbit 200"
+    run_bench("straggler", tmp_path, *options.split())
     (run,) = json.loads((tmp_path / "straggler.json").read_text())["runs"]
     assert [len(rows) for rows in run["rounds"]] == [8] * 4 and len(run["curve"]) == 2
     link_secs = run["bytes_per_round"] * 8 / 20e6

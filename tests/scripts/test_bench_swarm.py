@@ -1,28 +1,22 @@
 """The swarm's bench: a short run with faults on real processes, and its figures on runs that are made up."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 
-from scape_gasloc.launch import Cluster
 from scripts.bench import swarm
 from scripts.bench._swarm import report
 from scripts.bench._swarm.plans import CASES, Settings
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT
+from tests.scripts.benches import need_links, run_bench
 
 
 @long
 def test_members_are_killed_stopped_and_joined(tmp_path):
-    with Cluster(4, bandwidth="1gbit") as cluster:
-        if not cluster.shaped:
-            pytest.skip(cluster.note)
+    need_links()
     options = "--cases faults --rounds 30 --local-steps 2 --step-ms 300 --stop-secs 5 --seeds 1 --every 15"
-    command = [sys.executable, "scripts/bench/swarm.py", "--out", tmp_path, *options.split()]
-    done = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stdout + done.stderr
+    run_bench("swarm", tmp_path, *options.split())
     run = json.loads((tmp_path / "swarm.json").read_text())["runs"]["faults"]
     at = {event["kind"]: event["at"] for event in run["events"]}
     killed, other, stopped, _, joined = run["members"]

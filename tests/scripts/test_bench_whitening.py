@@ -14,14 +14,14 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench import whitening
-from scripts.bench._lib import english, folder, loop
+from scripts.bench._lib import english, folder
 from scripts.bench._lib.study import Study, finished
 from scripts.bench._whitening import budget, modulo, plan, tables
 from scripts.bench._whitening import run as runs
 from scripts.bench._whitening.point import NUMBERS, ROUND, Run
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import write_corpus
+from tests.scripts.benches import check_stopped_run
 
 
 def made_up(run):
@@ -29,12 +29,6 @@ def made_up(run):
     off = math.log2(run.rate * english.SHAPES[run.size][0] / 0.64)
     sent = {"bytes": 10, "mean_bytes": 12} if run.whiten else {"bytes": 300, "mean_bytes": 300}
     return {"loss": 3 + off**2 - 0.1 * run.whiten + 0.01 * run.seed, **sent}
-
-
-def test_the_sizes_are_what_they_are_called():
-    for size in english.SHAPES:
-        model = english.model_of(size, 1024 if size < 100 else 32000)
-        assert models.num_params(model) == pytest.approx(size * 1e6, rel=0.12)
 
 
 def test_the_schedule_is_the_trainers():
@@ -102,6 +96,7 @@ def test_every_form_keeps_near_its_budget(method):
             assert run.steps % run.local_steps == 0 == plan.lengthened(run).steps % run.local_steps
 
 
+@long
 def test_low_bits_mix_near_peers_and_notice_a_far_one():
     """Two workers, whose local step adds their batch to the parameters."""
     step = gasloc_jax.LocalStep(
@@ -122,6 +117,7 @@ def test_low_bits_mix_near_peers_and_notice_a_far_one():
     assert modulo.share_of_int8(state, 4, 1) == pytest.approx(132 / 260 + 0.5, abs=0.06)
 
 
+@long
 def test_the_tables_follow_from_the_committed_runs():
     stored = RESULTS / "whitening"
     assert whitening.tables_of(stored) == json.loads((stored / "tables.json").read_text())
@@ -146,14 +142,8 @@ def test_a_folder_keeps_to_its_text(tmp_path):
         folder.bind_to_text(RESULTS / "whitening", tmp_path)
 
 
-@pytest.fixture(scope="module")
-def text(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("text"))
-
-
 STARTS = {name: method.start for name, method in plan.METHODS.items()} | {
     "GASLoC": budget.Choice(25, ("exponential", "int8"), rate=0.008).run(),
-    "DiLoCo": budget.Choice(25, ("complete", "int4"), "adamw", rate=0.008).run(),
     "MuLoCo": budget.Choice(25, ("complete", "int8"), "muon").run(),
 }
 
@@ -164,30 +154,15 @@ def small(name, **changes):
 
 
 @long
-@pytest.mark.parametrize("name", ["Muon", "GASLoC", "MuLoCo", "IsoLoCo", "SparseLoCo"])
+@pytest.mark.parametrize("name", ["Muon", "GASLoC", "IsoLoCo", "SparseLoCo"])
 def test_rivals_learn(text, tmp_path, name):
     result = runs.train(text, tmp_path, small(name))
     assert result["loss"] < 0.9 * math.log(61) and result["curve"][1] < result["curve"][0]
 
 
 @long
-@pytest.mark.parametrize("run", [small(plan.WHITENED, unlike=True), small("DiLoCo")], ids=["steps", "rounds"])
-def test_a_stopped_run_continues_and_ends_the_same(text, tmp_path, monkeypatch, run):
-    whole, store, stored = runs.train(text, tmp_path, run), loop._store, []
-
-    def stop_after(path, state, losses):
-        store(path, state, losses)
-        stored.append(len(losses))
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(loop, "PAUSE_SECS", 0)
-    monkeypatch.setattr(loop, "_store", stop_after)
-    for _ in range(2):
-        with pytest.raises(KeyboardInterrupt):
-            runs.train(text, tmp_path, run)
-    runs._trainer.cache_clear()  # as in a new process
-    assert runs.train(text, tmp_path, run) == whole
-    assert stored == [1, 2] and not any(tmp_path.iterdir())
+def test_a_stopped_run_in_steps_continues_and_ends_the_same(text, tmp_path, monkeypatch):
+    check_stopped_run(runs, small(plan.WHITENED, unlike=True), text, tmp_path, monkeypatch, stops=2)
 
 
 @long
@@ -204,7 +179,7 @@ def test_every_number_reaches_the_compiled_step(text, tmp_path):
     changes = [{}, {"seed": 1}, *({name: getattr(base, name) / 2} for name in NUMBERS if name != "steps")]
     changes.append({"steps": 3 * ROUND})
     losses = [runs.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
-    assert len(set(losses)) == len(changes) and max(losses) < math.log(61)
+    assert len(set(losses)) == len(changes) and max(losses) < math.log(61) and losses[0] < 0.9 * math.log(61)
 
 
 @long

@@ -1,31 +1,36 @@
-"""A short soak: a few faults of drawn kinds, and the losses of the undisturbed run at the end."""
+"""scripts/bench/chaos.py: faults of drawn kinds, and the losses of the undisturbed run at the end."""
 
 import json
 
 import pytest
 
-from scape_gasloc.launch import Cluster
 from scripts.bench import chaos
 from scripts.bench._swarm import chaos as _swarm_chaos
 from scripts.bench._swarm.chaos_report import verdicts
 from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import environment
+from tests.scripts.benches import need_links
+
+
+@pytest.fixture(autouse=True)
+def kept_programs(monkeypatch):
+    """The script would compile into a folder that it removes."""
+    original = chaos.environment_of
+    monkeypatch.setattr(chaos, "environment_of", lambda settings: original(settings) | environment())
 
 
 @long
-def test_a_run_survives_faults_bit_for_bit(tmp_path):
+@pytest.mark.parametrize(
+    "kinds", [("flip a bit",), pytest.param(("kill one", "flip a bit"), marks=pytest.mark.weekly)], ids=len
+)
+def test_a_run_survives_faults_bit_for_bit(tmp_path, kinds):
     settings = chaos.Settings(
-        out=tmp_path,
-        faults=2,
-        processes=2,
-        kinds=("kill one", "flip a bit"),
-        steps_between=8,
-        checkpoint_every=4,
-        seed=1,
+        out=tmp_path, faults=len(kinds), processes=2, kinds=kinds, steps_between=8, seed=1
     )
     result = chaos.main(settings)
     # Runs in rounds log every second step, and all of these are compared.
     assert result["different"] == [] and result["compared"] == result["steps"] // 2 > 0
-    assert [f["as_documented"] for f in result["faults"]] == [True] * 2, result["faults"]
+    assert [f["as_documented"] for f in result["faults"]] == [True] * len(kinds), result["faults"]
     assert {f["kind"] for f in result["faults"]} == set(settings.kinds)
     for fault in result["faults"]:
         if fault["kind"] == "kill one":
@@ -39,12 +44,10 @@ def test_unknown_kinds_are_refused(tmp_path):
         chaos.main(chaos.Settings(out=tmp_path, kinds=("earthquake",)))
 
 
-@long
+@pytest.mark.weekly
 def test_a_swarm_continues(tmp_path, monkeypatch):
     """The verdicts on time and loss belong to the long run."""
-    with Cluster(1) as cluster:
-        if not cluster.shaped:
-            pytest.skip(cluster.note)
+    need_links()
     monkeypatch.setattr(_swarm_chaos, "ROUND_SECS", 1.0)
     result = chaos.main(
         chaos.Settings(out=tmp_path, method="swarm", faults=2, minutes=1.5, kinds=("kill", "stop"))

@@ -118,7 +118,7 @@ def planted(op, wrong):
     return dataclasses.replace(op, function=function)
 
 
-@pytest.mark.sampled
+@long
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
@@ -127,7 +127,6 @@ def planted(op, wrong):
         (lambda x: 1 / 0, "ZeroDivisionError"),
     ],
 )
-@long
 def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(OPS, "compact_rows", planted(OPS["compact_rows"], wrong))
     code, result = run(tmp_path, ["check compact_rows", "check pack_rows"], monkeypatch)

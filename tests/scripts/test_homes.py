@@ -1,14 +1,13 @@
 """Trainers behind routers that translate addresses, with a round trip of 100 ms and 1 % of the packets lost."""
 
 import json
-import subprocess
-import sys
+import os
 
 import pytest
 
 from scape_gasloc.report import metrics
 from scripts.bench._swarm.homes import why_not
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scripts.benches import run_bench
 
 pytestmark = pytest.mark.long
 
@@ -17,9 +16,9 @@ def ran(case, out):
     """What each member printed, and its lines of metrics, once all have ended with the same model."""
     if problem := why_not():
         pytest.skip(problem)
-    command = [sys.executable, str(ROOT / "scripts/bench/homes.py"), "--out", str(out), "--cases", case]
-    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=1500)
-    assert done.returncode == 0, done.stdout + done.stderr
+    (out / "work").mkdir()
+    (out / "work/compiled").symlink_to(os.environ["JAX_COMPILATION_CACHE_DIR"])
+    run_bench("homes", out, "--cases", case, secs=1500)
     rows = json.loads((out / "homes.json").read_text())[case]["members"]
     assert len({row["last validation loss"] for row in rows}) == 1
     assert all(row["on time"] + row["late"] > 0 for row in rows)
@@ -29,6 +28,7 @@ def ran(case, out):
     return told, {name: [x for x in metrics.read(work / name) if "swarm_size" in x] for name in names}
 
 
+@pytest.mark.weekly
 def test_three_homes_train_together_and_survive_a_split(tmp_path):
     told, lines = ran("split", tmp_path)
     sizes = [x["swarm_size"] for x in lines["cyd"]]
@@ -42,7 +42,7 @@ def test_friends_who_listen_behind_closed_ports_meet_through_the_third(tmp_path)
     assert all(own[-2]["swarm_size"] == 3 for own in lines.values())
 
 
-@pytest.mark.parametrize("case", ["relay", "int4 relay"])
+@pytest.mark.parametrize("case", ["int4 relay", pytest.param("relay", marks=pytest.mark.weekly)])
 def test_two_homes_without_an_open_port_meet_at_a_relay(tmp_path, case):
     told, _ = ran(case, tmp_path)
     assert "bob is in the swarm" in told["ada"] and "ada is in the swarm" in told["bob"]

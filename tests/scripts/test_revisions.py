@@ -14,12 +14,15 @@ from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 STORED = json.loads(revisions.TRAJECTORIES.read_text())
-BASELINES = re.compile("topk|demo|sparseloco|lion|noloco|local_gossip|spice|all-reduce in int[81]")
+# Baselines, and the rounds whose numbers tests/gasloc_jax/test_backends.py checks in the quick tier.
+LONG = re.compile(
+    "topk|demo|sparseloco|lion|noloco|diloco|gasloc|dadam|gossip|spice|all-reduce in int[821]|plain"
+)
 DENSE, COMPRESSED = compress.Run(), compress.Run(exchange="compress", bits=2)
 
 
 @pytest.mark.parametrize(
-    "method", [pytest.param(x, marks=[long] if BASELINES.search(x) else []) for x in trajectories.METHODS]
+    "method", [pytest.param(x, marks=[long] if LONG.search(x) else []) for x in trajectories.METHODS]
 )
 def test_a_method_follows_the_trajectory_of_its_revision(method):
     assert trajectories.updated(STORED.get(method), trajectories.METHODS[method]()) == STORED.get(method), (

@@ -2,41 +2,30 @@
 
 import json
 
-import pytest
-
 from scripts.bench import sweep
 from scripts.bench._lib import journal
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import write_corpus
-
-TINY = dict(
-    steps=4, length=16, global_batch=4, width=32, n_layers=1, evaluations=1, eval_batches=1, final_batches=1
-)
+from tests.scripts.benches import TINY
 
 
-@pytest.fixture(scope="module")
-def source(tmp_path_factory):
-    return str(write_corpus(tmp_path_factory.mktemp("corpus"), tokens=5000))
-
-
-def settings(source, out, **changes):
+def settings(text, out, momenta=(0.0, 0.9), topologies=("ring",)):
     grid = dict(
-        local_steps=(2,), outer_learning_rates=(0.7,), momenta=(0.0, 0.9), topologies=("ring",), workers=(2,)
+        local_steps=(2,), outer_learning_rates=(0.7,), momenta=momenta, topologies=topologies, workers=(2,)
     )
     return sweep.Settings(
-        **(TINY | grid | {"source": source, "out": out, "rows": "topology", "columns": "momentum"} | changes)
+        **TINY, **grid, source=str(text), out=out, evaluations=1, rows="topology", columns="momentum"
     )
 
 
 @long
-def test_sweep_continues_and_grows(source, tmp_path, capsys):
+def test_sweep_continues_and_grows(text, tmp_path, capsys):
     """A finished point is never run again, a line that was cut short is, and a grown grid keeps what there is."""
-    sweep.main(settings(source, tmp_path))
+    sweep.main(settings(text, tmp_path))
     path = tmp_path / "sweep.jsonl"
     first, second = path.read_text().splitlines()
     path.write_text(f"{first}\n{second[:50]}")
     capsys.readouterr()
-    sweep.main(settings(source, tmp_path, topologies=("ring", "complete"), momenta=(0.9, 0.0)))
+    sweep.main(settings(text, tmp_path, topologies=("ring", "complete"), momenta=(0.9, 0.0)))
     assert capsys.readouterr().out.count("done before") == 1
     lines = journal.read(path)
     assert lines[0] == json.loads(first) and len(lines) == 4

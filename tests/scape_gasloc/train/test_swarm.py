@@ -99,7 +99,6 @@ def test_slots_read_different_batches(k, batches_per_epoch):
     assert firsts[0] == 0 and min(np.diff([*firsts, batches_per_epoch])) >= batches_per_epoch // 2**k
 
 
-@long
 def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
     state = start(build(member(corpus)), lambda text: None)
     ordinary = start(build(rounds(corpus)), lambda text: None)
@@ -113,7 +112,6 @@ def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
     np.testing.assert_array_equal(batch["swarm_step"][0, :, 0], [6, 7])
 
 
-@long
 def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
     """AdamW's first update of a constant gradient is the learning rate itself."""
     config = member(corpus, run__steps=1000, optimizer__weight_decay=0, optimizer__clip_norm=0)
@@ -127,16 +125,12 @@ def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
 @pytest.mark.parametrize(
     "inside",
     [
-        {"mesh__worker": 2},
-        pytest.param({"mesh__data": 2, "optimizer__name": "scape", "outer__fragments": 2}, marks=long),
-        pytest.param({"optimizer__embedding_factor": 4.0}, marks=long),
+        {"mesh__worker": 2, "optimizer__embedding_factor": 4.0},
+        {"mesh__data": 2, "optimizer__name": "scape", "outer__fragments": 2},
         {"mesh__data": 2, "optimizer__bits": 2, "optimizer__dense": settings.OptimizerConfig.dense},
-        pytest.param(
-            {"mesh__fsdp": 2, "mesh__tensor": 2, "optimizer__name": "onebit", "optimizer__density": 1},
-            marks=long,
-        ),
+        {"mesh__fsdp": 2, "mesh__tensor": 2, "optimizer__name": "onebit", "optimizer__density": 1},
     ],
-    ids=["workers", "scape", "embedding factor", "bits", "sharded"],
+    ids=["workers, embedding factor", "scape", "bits", "sharded"],
 )
 def test_alone_it_is_an_ordinary_run_and_resumes_as_one(corpus, tmp_path, monkeypatch, inside):
     monkeypatch.setenv(PASSWORD_VARIABLE, PASSWORD)
@@ -229,36 +223,20 @@ def test_a_member_of_two_processes_exchanges_in_int4(corpus, tmp_path):
         assert ada.codes(300.0) + bob.codes(60.0) == [0, 0, 0], ada.told(0) + bob.told(0)
     of_ada, of_bob = last_losses(*folders)
     assert of_ada == pytest.approx(of_bob, rel=1e-4)
-    for folder in folders:
-        assert [x["proposals_on_time"] for x in metrics.read(folder / "run") if "loss" in x][-1] == 5
+    lines = [[x for x in metrics.read(folder / "run") if "loss" in x] for folder in folders]
+    for own in lines:
+        assert [x["proposals_on_time"] for x in own] == [1, 2, 3, 4, 5] and own[0]["swarm_size"] == 2
+    assert lines[0][0]["loss"] != pytest.approx(lines[1][0]["loss"], rel=1e-4)  # they read different text
 
 
 @long
-def test_two_runs_that_wait_for_each_other_end_with_one_model(corpus, tmp_path):
-    waits = {"swarm__wait_for": 2, "swarm__wait_secs": 300, "swarm__adapt": False}
-    arguments = options(member(corpus, run__folder="run", **waits))
-    with group(tmp_path / "ada", arguments) as ada, group(tmp_path / "bob", arguments) as bob:
-        assert ada.codes(250.0) + bob.codes(60.0) == [0, 0], ada.told(0) + bob.told(0)
-    assert len(set(last_losses(tmp_path / "ada", tmp_path / "bob"))) == 1
-    of_ada, of_bob = (
-        [x for x in metrics.read(tmp_path / name / "run") if "loss" in x] for name in ("ada", "bob")
-    )
-    assert [x["proposals_on_time"] for x in of_ada] == [1, 2, 3, 4, 5] and of_ada[0]["swarm_size"] == 2
-    assert of_ada[0]["loss"] != of_bob[0]["loss"]  # they read different text
-
-
-@long
-@pytest.mark.parametrize(("processes", "payload"), [(1, "float32"), (2, "float32"), (2, "int4")])
-def test_a_run_joins_and_all_end_with_one_model(corpus, tmp_path, processes, payload):
-    # The run must outlast the joiner's compilation, which is longer for int4.
-    rounds = {"outer__payload_dtype": payload, "swarm__round_secs": 1.0 if payload == "int4" else 0.5}
-    config = member(corpus, run__folder="run", run__steps=400, log__every=20, **rounds)
+def test_a_run_of_two_processes_joins_and_all_end_with_one_model(corpus, tmp_path):
+    # The run must outlast the joiner's compilation.
+    config = member(corpus, run__folder="run", run__steps=400, log__every=20, swarm__round_secs=0.5)
     with group(tmp_path / "ada", [*options(config), "--swarm.name=ada"]) as ada:
         wait_for(ada, "step 20/")
-        with group(
-            tmp_path / "bob", [*options(config), "--swarm.name=bob", "--mesh.worker=2"], processes
-        ) as bob:
-            assert bob.codes(500 * config.swarm.round_secs) == [0] * processes, bob.told(0)
+        with group(tmp_path / "bob", [*options(config), "--swarm.name=bob", "--mesh.worker=2"], 2) as bob:
+            assert bob.codes(500 * config.swarm.round_secs) == [0, 0], bob.told(0)
             assert "took the model of ada" in bob.told(0)
         assert ada.codes(60.0) == [0], ada.told(0)
     of_ada, of_bob = last_losses(tmp_path / "ada", tmp_path / "bob")
