@@ -1,4 +1,4 @@
-"""The CPU kernels of SCAPE, AdamW and AdamS against their plain forms, and whole optimizers with and without them."""
+"""The CPU kernels of SCAPE, AdamW and AdamS against their plain forms."""
 
 import functools
 import shutil
@@ -108,27 +108,17 @@ def test_dense_pass_matches_xla(moments, change, both_ways):
     assert_bit_equal([x[1] for x in ours], [x[1] for x in wanted])
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("name", "options"),
-    [
-        ("adamw", {"weight_decay_mask": {"w": True, "b": False}}),
-        ("adams", {"bias_correction": "momentum", "payload_dtype": "bfloat16"}),
-        ("scape", {"block_size": 64, "staleness_power": 1.0}),
-        ("scape", {"block_size": 64, "codec": "index", "density": 0.02}),
-        ("scape", {"block_size": 64, "sharded": True, "staleness_power": 1.0}),
-        ("scape", {"block_size": 64, "rule": "replay"}),
-    ],
-)
-def test_an_optimizer_is_the_same_without_a_compiler(name, options, both_ways):
-    tx = getattr(scape_jax, name)(optax.linear_schedule(1e-2, 1e-3, 6), weight_decay=0.1, **options)
+@pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams])
+def test_a_masked_decay_and_a_skipped_step_are_the_same_without_a_compiler(make, both_ways):
+    tx = make(
+        optax.linear_schedule(1e-2, 1e-3, 6), weight_decay=0.1, weight_decay_mask={"w": True, "b": False}
+    )
     rng = np.random.default_rng(0)
     grads = {"w": rng.standard_normal((6, 9, 23), np.float32), "b": rng.standard_normal((6, 5), np.float32)}
     grads["w"][3, 4, 5] = np.nan
 
     def train(grads):
         params = jax.tree.map(lambda x: x[-1], grads)
-        params = tx.sharded.copy(params) if options.get("sharded") else params
         return jax.lax.scan(
             lambda held, g: (tx.apply(g, *held[::-1]), None), (params, tx.init(params)), grads
         )[0]
@@ -142,7 +132,7 @@ def second_update(tx):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("make", [scape_jax.adamw, functools.partial(scape_jax.scape, block_size=32)])
+@pytest.mark.parametrize("make", [functools.partial(scape_jax.scape, block_size=32), scape_jax.adamw])
 def test_rates_may_be_arrays_or_be_differentiated_at_zero(make):
     rates = np.linspace(0.1, 1, 32, dtype=np.float32)[None]
     assert_close(

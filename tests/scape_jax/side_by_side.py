@@ -1,5 +1,6 @@
 """JAX code and NumPy reference on the same gradients; masks and buffers read out of a state."""
 
+import re
 from typing import Any
 
 import jax
@@ -7,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import scape_jax
+from _scape_common.adapters.partition import EMPTY_REST
 from scape_jax import reference
 from scape_jax._core.layout import leaf_layouts
 from tests.helpers import TOLERANCES, make_mesh
@@ -80,6 +82,25 @@ def run(step: scape_jax.TrainStep, params: dict, batches: list[dict]) -> list[tu
         params, opt_state, metrics = step(params, opt_state, batch)
         out.append(on_host((params, opt_state, metrics)))
     return out
+
+
+def kernels_in(lowered: jax.stages.Lowered) -> dict[str, set[str]]:
+    """The names of a program's kernels by language: those in C, and the interpreted ones of the GPU."""
+    patterns = {
+        "c": r"custom_call @((?:masked|dense_pass|one_bit)_\w+)",
+        "pallas": r"(\w+)\)*/pallas_call",
+        "triton": r"(\w+)\)*/pure_callback",
+    }
+    text = lowered.as_text(debug_info=True)
+    return {language: set(found) for language, x in patterns.items() if (found := re.findall(x, text))}
+
+
+def kernels_of(step: scape_jax.TrainStep, params: dict, batch: dict) -> dict[str, set[str]]:
+    """`kernels_in` the only program that a step has run, without tracing it again."""
+    (program,) = step._programs.made.values()
+    return kernels_in(
+        program.lower(step.abstract_params(params), step.abstract_state(params), EMPTY_REST, batch)
+    )
 
 
 def state_of(opt_state: Any, kind: type) -> Any:

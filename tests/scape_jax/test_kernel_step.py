@@ -1,7 +1,6 @@
-"""The step by kernels against the plain-JAX step: the same masks to the bit, the same numbers to rounding.
+"""The GPU's step against plain JAX in cases that test_backends.py does not have, and which of the two is taken.
 
-On CPU the operations take their references, in the order and with the buffers of the GPU; two cases run the kernels
-themselves, interpreted.
+On CPU the operations take their references, in the order and with the buffers of the GPU.
 """
 
 import functools
@@ -15,14 +14,12 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from pallas_kernels import _dispatch
 from scape_jax._scape import backend_gpu
-from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
-from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
+from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
+from tests.pallas_kernels.triton_on_cpu import needs_pallas
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
-    SHAPES,
     linear_loss,
     make_batches,
     make_params,
@@ -34,24 +31,7 @@ from tests.scape_jax.side_by_side import (
 )
 
 SETTINGS = {"density": 0.1, "weight_decay": 0.1, "axis_name": "data", "block_size": BLOCK}
-CASES = {
-    "default": {},
-    "bitmap, bfloat16 payload, no decay": {
-        "codec": "bitmap",
-        "payload_dtype": jnp.bfloat16,
-        "weight_decay": 0.0,
-        "bias_correction": "momentum",
-    },
-    "ages, no check": {"density": 0.03, "staleness_power": 1.0, "skip_nonfinite": False},
-    "warm-up, reused masks, literal clipping": {
-        "density_warmup_steps": 2,
-        "mask_every": 2,
-        "clip_norm": 0.1,
-        "clip_order": "paper",
-        "bias_correction": "none",
-    },
-}
-# One sparse leaf with a short last row, as each costs a second to compile; the default case has more.
+# One sparse leaf with a short last row, as each costs a second to compile.
 LEAVES = {"w": (37, 19), "norm": (4, 32), "temperature": ()}
 
 
@@ -77,40 +57,9 @@ def assert_same(got, want):
         assert_close(metrics, want_metrics, "params")
 
 
-@pytest.mark.parametrize("case", marked_long(CASES, "bitmap, bfloat16 payload, no decay"))
-@long
-def test_kernels_match_xla(on_gpu, case):
-    """Four workers; a dense step, then sparse ones, in which every worker's buffer differs."""
-    shapes = SHAPES if case == "default" else LEAVES
-    got = steps(4, 4, shapes, **CASES[case])
-    assert_same(got, steps(4, 4, shapes, implementation="xla", **CASES[case]))
-
-
 def test_kernel_step_works_with_only_dense_leaves(on_gpu):
     shapes = {"norm": (4, 32), "bias": (70,)}
     assert_same(steps(2, 2, shapes), steps(2, 2, shapes, implementation="xla"))
-
-
-@long
-@pytest.mark.parametrize("settings", [{}, pytest.param({"density_warmup_steps": 3}, marks=long)], ids=str)
-def test_single_worker_matches_xla(on_gpu, settings):
-    """No collective is left, and the pass that writes the parameters also selects the next mask."""
-    assert_same(steps(1, 4, **settings), steps(1, 4, implementation="xla", **settings))
-
-
-@pytest.mark.parametrize("workers", [2, pytest.param(1, marks=long)])
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param("pallas", marks=needs_pallas),
-        pytest.param("triton", marks=[needs_triton, pytest.mark.long]),
-    ],
-)
-def test_interpreted_kernels_equal_xla(kind, workers):
-    """Named and interpreted, through the whole step."""
-    with _dispatch.interpret_mode():
-        got = steps(workers, staleness_power=1.0, implementation=kind)
-    assert_same(got, steps(workers, staleness_power=1.0, implementation="xla"))
 
 
 @long
@@ -130,7 +79,7 @@ def test_bfloat16_parameters_and_gradients_equal_xla(on_gpu):
         assert_close(ours.h, theirs.h, "params")
 
 
-def updates_of(tx, check_vma=False, count=2, workers=2):
+def updates_of(tx, check_vma, workers):
     """(updates, state) of optax' interface in a user's own shard_map."""
     mesh, params = make_mesh(workers), make_params(shapes=LEAVES)
     mapped = functools.partial(jax.shard_map, mesh=mesh, check_vma=check_vma)
@@ -145,7 +94,7 @@ def updates_of(tx, check_vma=False, count=2, workers=2):
         return tx.update(grads, state, params)
 
     step = jax.jit(mapped(step, in_specs=(P(), specs, P("data")), out_specs=(P(), specs)))
-    for batch in make_batches(workers, count, shapes=LEAVES):
+    for batch in make_batches(workers, 3, shapes=LEAVES):
         updates, state = step(params, state, batch)
         params = optax.apply_updates(params, updates)
     return on_host((updates, state))
@@ -159,47 +108,14 @@ UPDATES = {
 }
 
 
-@functools.cache
-def plain_updates(name):
-    return updates_of(UPDATES[name](implementation="xla"))
-
-
 @long
-@pytest.mark.parametrize("check_vma", [False, pytest.param(True, marks=long)])
-@pytest.mark.parametrize("name", UPDATES)
-def test_updates_in_a_users_shard_map_equal_xla(on_gpu, name, check_vma):
-    """Dense updates instead of parameters; under check_vma types must prove that they are equal on all workers."""
-    got, state = updates_of(UPDATES[name](), check_vma)
-    want, want_state = plain_updates(name)
-    assert_close(got, want, "params")
-    assert_bit_equal(state.mask, want_state.mask)
-
-
-@long
-def test_updates_of_one_worker_under_check_vma_equal_xla(on_gpu):
-    """Its dense and its sparse step select in different ways, and their results must have the same types."""
-    got, state = updates_of(UPDATES["scape"](), True, 3, workers=1)
-    want, want_state = updates_of(UPDATES["scape"](implementation="xla"), False, 3, workers=1)
+@pytest.mark.parametrize(("name", "workers"), [("scape", 1), ("scape", 2), ("scale_by_scape", 2)])
+def test_updates_under_check_vma_equal_xla(on_gpu, name, workers):
+    """Types must prove that the updates are equal on all workers. One worker's dense and sparse step select differently."""
+    got, state = updates_of(UPDATES[name](), True, workers)
+    want, want_state = updates_of(UPDATES[name](implementation="xla"), False, workers)
     assert_close(got, want, "params")
     assert_bit_equal((state.mask, state.next_mask), (want_state.mask, want_state.next_mask))
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("workers", [4, 1])
-def test_a_bad_gradient_on_one_worker_changes_no_bit(on_gpu, workers):
-    """In an entry that nobody keeps, of the last worker: everything stays, on all."""
-    tx = one_program(scape_jax.scape(1e-2, **(SETTINGS | {"staleness_power": 1.0})))
-    step = scape_jax.make_train_step(linear_loss, tx, make_mesh(workers))
-    params, state = make_params(shapes=LEAVES), step.init(make_params(shapes=LEAVES))
-    *batches, bad = make_batches(8, 3, shapes=LEAVES)
-    for batch in batches:
-        params, state, _ = step(params, state, batch)
-    before = on_host((params, state))
-    bad["w"][-1, 36, 18] = np.inf
-    params, state, metrics = step(params, state, bad)
-    assert int(metrics["skipped"]) == 1
-    same = lambda state: state_of(state, scape_jax.ScaleByScapeState)._replace(stats=None)  # noqa: E731
-    assert_bit_equal((on_host(params), same(on_host(state))), (before[0], same(before[1])))
 
 
 @functools.cache

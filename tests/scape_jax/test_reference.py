@@ -1,6 +1,7 @@
 """JAX on 1, 2 and 8 devices equals the NumPy float64 reference over 20 steps: parameters, masks, buffers.
 
 The reference shares no code with it: separate m and e, boolean masks, the paper's payload mt^n and its mean.
+Here SCAPE runs through `make_train_step`, mostly with all of XLA's optimizations; test_backends.py has its options.
 """
 
 import contextlib
@@ -13,6 +14,7 @@ import optax
 import pytest
 
 import scape_jax
+from pallas_kernels import dense_pass
 from scape_jax import reference
 from tests.helpers import TOLERANCES, assert_close, marked_long
 from tests.quick_compile import compiled_quickly
@@ -21,6 +23,7 @@ from tests.scape_jax.side_by_side import (
     SHAPES,
     WHOLE_ROWS,
     assert_near_ties,
+    kernels_of,
     make_batches,
     make_params,
     make_step,
@@ -33,6 +36,7 @@ from tests.scape_jax.side_by_side import (
 )
 
 STEPS = 20
+FEW = {"bias": (70,), "temperature": (), "w": (37, 19)}
 
 
 def schedule(count: Any) -> Any:
@@ -54,7 +58,6 @@ def compare_scape(
     *,
     accumulate: int = 1,
     shapes: dict = SHAPES,
-    kind: str = "params",
     form: str = "apply",
     density: float = 0.1,
     **options: Any,
@@ -85,44 +88,40 @@ def compare_scape(
         chosen = ref.mask
         for path in params:
             scores = [score[path] for score in ref.scores]
-            if kind == "bf16_payload":
-                # Rounded moments choose other entries; how many, the caller judges.
-                swapped += int(np.sum(used[t + 1][path] & ~chosen[path]))
-            elif not np.array_equal(used[t + 1][path], chosen[path]):
+            if not np.array_equal(used[t + 1][path], chosen[path]):
                 swapped += assert_near_ties(used[t + 1][path], chosen[path], scores, settings)
         ref.mask = used[t + 1]
-        assert_close(records[t][0], ref.params, kind, dtype=jnp.float32)
-        compare_buffers(states[t], ref, used[t], kind)
+        assert_close(records[t][0], ref.params, "params", dtype=jnp.float32)
+        compare_buffers(states[t], ref, used[t])
         metrics = {"grad_norm": ref.grad_norm, "clip_factor": ref.clip_factor}
         for name, value in metrics.items():
-            assert_close(records[t][2][name], np.float64(value), kind, dtype=jnp.float32)
+            assert_close(records[t][2][name], np.float64(value), "params", dtype=jnp.float32)
     assert [int(state.count) for state in states] == list(range(1, STEPS + 1))
     return ref, [metrics for _, _, metrics in records], swapped
 
 
-def compare_buffers(state: Any, ref: reference.Scape, used: dict, kind: str) -> None:
+def compare_buffers(state: Any, ref: reference.Scape, used: dict) -> None:
     """h holds m on the mask and the worker's residual off it; age counts the steps that an entry waited."""
     for path, mask in used.items():
         for n, e in enumerate(ref.e):
             want = np.where(mask, ref.m[path], e[path])
-            assert_close(state.h[path][n], want, kind, dtype=jnp.float32)
+            assert_close(state.h[path][n], want, "params", dtype=jnp.float32)
         if state.age is not None and state.age[path] is not None:
             np.testing.assert_array_equal(state.age[path], ref.waited[path])
 
 
 SCAPE_CASES = {
-    "W8 block bitmap": dict(num_workers=8, codec="bitmap", weight_decay=0.1, form="update"),
-    "W8 block index": dict(num_workers=8, codec="index", bias_correction="none", clip_norm=1.0, accumulate=2),
-    "W2 block index": dict(num_workers=2, codec="index", staleness_power=1.0),
-    "W8 leaf bitmap": dict(num_workers=8, selection="leaf", codec="bitmap", bias_correction="momentum"),
-    "W2 leaf index": dict(
-        num_workers=2, selection="leaf", codec="index", clip_norm=1.0, clip_order="paper", form="update"
-    ),
     "W1 block": dict(
         num_workers=1, codec="index", staleness_power=1.0, weight_decay=0.01, form="update", accumulate=3
     ),
+    "whole rows, density .02": dict(
+        num_workers=8, shapes=WHOLE_ROWS, density=0.02, clip_norm=1.0, form="programs"
+    ),
+    "W8 block bitmap": dict(num_workers=8, codec="bitmap", weight_decay=0.1, form="update"),
+    "W2 leaf index": dict(
+        num_workers=2, selection="leaf", codec="index", clip_norm=1.0, clip_order="paper", form="update"
+    ),
     "W1 leaf": dict(num_workers=1, selection="leaf", codec="bitmap", clip_norm=1.0),
-    "warm-up, bitmap": dict(num_workers=2, codec="bitmap", density_warmup_steps=11, form="update"),
     "all at once": dict(
         num_workers=8,
         selection="leaf",
@@ -134,38 +133,18 @@ SCAPE_CASES = {
         weight_decay=0.1,
         bias_correction="momentum",
     ),
-    "mask_every 3": dict(
-        num_workers=2, mask_every=3, codec="bitmap", weight_decay=0.1, density=0.2, form="programs"
+    "warm-up, mask_every 3": dict(
+        num_workers=2, mask_every=3, density_warmup_steps=11, weight_decay=0.1, density=0.2, form="programs"
     ),
-    "staleness 0.5, paper's clipping": dict(
-        num_workers=2, staleness_power=0.5, clip_norm=0.5, clip_order="paper"
-    ),
-    "whole rows, density .02": dict(num_workers=8, shapes=WHOLE_ROWS, codec="auto", density=0.02),
-    "dense by name": dict(num_workers=2, dense=lambda path: path.startswith("embedding"), codec="bitmap"),
 }
+# The others are compiled as users do, with each number of workers, codec, selection and form among them.
+QUICK = ("W1 block", "whole rows, density .02")
 
 
-# Compiled as users do, with each number of workers, codec, selection and form among them; the others, which differ in
-# an option, compile quickly.
-FULLY_OPTIMIZED = ("W8 block bitmap", "W2 leaf index", "W1 leaf", "all at once", "mask_every 3")
-
-
-@pytest.mark.parametrize(
-    "name",
-    marked_long(
-        SCAPE_CASES,
-        "W8 block bitmap",
-        "W2 leaf index",
-        "W1 leaf",
-        "all at once",
-        "W8 leaf bitmap",
-        "W2 block index",
-        "mask_every 3",
-    ),
-)
+@pytest.mark.parametrize("name", marked_long(SCAPE_CASES, *SCAPE_CASES.keys() - QUICK))
 def test_scape_equals_reference(name: str) -> None:
     case = SCAPE_CASES[name]
-    with contextlib.nullcontext() if name in FULLY_OPTIMIZED else compiled_quickly():
+    with compiled_quickly() if name in QUICK else contextlib.nullcontext():
         ref, metrics, swapped = compare_scape(**case)
     assert swapped <= 2, f"{swapped} entries of 20 masks tie: the comparison of masks says little"
     factors = [float(m["clip_factor"]) for m in metrics]
@@ -176,6 +155,7 @@ def test_scape_equals_reference(name: str) -> None:
     assert not all(ref.dense.values())
 
 
+@compiled_quickly()
 def test_the_count_of_waiting_steps_saturates() -> None:
     """It is one byte: an entry passed over 300 times is treated like one passed over 255 times, not 44."""
     keywords, settings = pair(1, staleness_power=1.0)
@@ -197,52 +177,52 @@ def test_the_count_of_waiting_steps_saturates() -> None:
     assert abs(moved) > 10 * schedule(301)  # because tau = 256 divides what enters v
 
 
-@pytest.mark.long
-def test_scape_with_bfloat16_payload_is_near_the_reference() -> None:
-    ref, _, swapped = compare_scape(8, payload_dtype="bfloat16", kind="bf16_payload", codec="bitmap")
-    kept = sum(int(mask.sum()) for path, mask in ref.mask.items() if not ref.dense[path])
-    assert swapped <= 0.05 * STEPS * kept
-
-
 def compare_baseline(
-    make: Any, ref: reference.Dense, num_workers: int, accumulate: int, kind: str, options: dict
-):
-    """20 steps of a baseline on both sides; returns JAX's records."""
-    batches = make_batches(num_workers * accumulate, STEPS)
-    records = run(make_step(make(**options), num_workers, accumulate), make_params(), batches)
+    tx: Any, ref: reference.Dense, accumulate: int = 1, kind: str = "params"
+) -> tuple[Any, dict]:
+    """20 steps of a baseline on both sides; returns JAX's last state, and its kernels."""
+    num_workers, start = ref.s.num_workers, make_params(shapes=FEW)
+    step, batches = (
+        make_step(tx, num_workers, accumulate),
+        make_batches(num_workers * accumulate, STEPS, shapes=FEW),
+    )
+    records = run(step, start, batches)
     for (params, _, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
         assert_close(params, ref.params, kind, dtype=jnp.float32)
         assert_close(metrics["grad_norm"], np.float64(ref.grad_norm), kind, dtype=jnp.float32)
         assert_close(metrics["clip_factor"], np.float64(ref.clip_factor), kind, dtype=jnp.float32)
-    return records
+    return records[-1][1], kernels_of(step, start, batches[0])
 
 
 DENSE_CASES = {
-    "adams both": dict(rule="adams", num_workers=8, bias_correction="both", weight_decay=0.1),
-    "adams none, clipped": dict(rule="adams", num_workers=2, bias_correction="none", clip_norm=1.0),
+    "adams": dict(rule="adams", num_workers=8, weight_decay=0.1, clip_norm=1.0),
+    "adamw": dict(rule="adamw", num_workers=8, weight_decay=0.1, clip_norm=1.0),
+    "adams none, chained": dict(
+        rule="adams", num_workers=2, bias_correction="none", accumulate=4, chain=True
+    ),
+    "adamw chained": dict(rule="adamw", num_workers=2, weight_decay=0.1, chain=True),
     "adams momentum": dict(rule="adams", num_workers=1, bias_correction="momentum"),
     "adams bf16": dict(rule="adams", num_workers=8, payload_dtype="bfloat16", kind="bf16_payload"),
-    "adams accumulation": dict(rule="adams", num_workers=2, accumulate=4, clip_norm=1.0),
-    "adamw": dict(rule="adamw", num_workers=8, weight_decay=0.1, clip_norm=1.0),
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("case", DENSE_CASES.values(), ids=DENSE_CASES.keys())
-def test_dense_methods_equal_reference(case: dict) -> None:
-    case = dict(case)
-    rule, num_workers = case.pop("rule"), case.pop("num_workers")
+@pytest.mark.parametrize("backend", ["cpu", "xla"])
+@pytest.mark.parametrize("name", marked_long(DENSE_CASES, "adams momentum", "adams bf16"))
+def test_dense_methods_equal_reference(name: str, backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if backend == "xla":
+        monkeypatch.setenv("SCAPE_NATIVE", "0")
+    case = dict(DENSE_CASES[name])
+    rule, is_chained = case.pop("rule"), case.pop("chain", False)
     kind, accumulate = case.pop("kind", "params"), case.pop("accumulate", 1)
-    options, settings = pair(num_workers, **case)
+    options, settings = pair(**case)
     del options["density"], options["block_size"]
-    make = {"adams": scape_jax.adams, "adamw": scape_jax.adamw}[rule]
-    compare_baseline(
-        make, reference.Dense(make_params(), settings, rule), num_workers, accumulate, kind, options
-    )
+    tx, ref = getattr(scape_jax, rule)(**options), reference.Dense(make_params(shapes=FEW), settings, rule)
+    with compiled_quickly() if is_chained or backend == "xla" else contextlib.nullcontext():
+        _, kernels = compare_baseline(optax.chain(tx) if is_chained else tx, ref, accumulate, kind)
+    assert ("c" in kernels) == dense_pass.LIBRARY.is_available()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "num_workers", "options"),
     [
@@ -250,12 +230,12 @@ def test_dense_methods_equal_reference(case: dict) -> None:
         ("adams", 2, dict(bias_correction="none")),
     ],
 )
+@compiled_quickly()
 def test_topk_equals_reference(rule: str, num_workers: int, options: dict) -> None:
     keywords, settings = pair(num_workers, **options)
-    ref = reference.TopK(make_params(), settings, rule)
-    keywords["optimizer"] = rule
-    records = compare_baseline(scape_jax.topk, ref, num_workers, 1, "params", keywords)
-    residual = state_of(records[-1][1], scape_jax.TopKState).residual
+    ref = reference.TopK(make_params(shapes=FEW), settings, rule)
+    state, _ = compare_baseline(scape_jax.topk(**keywords, optimizer=rule), ref)
+    residual = state_of(state, scape_jax.TopKState).residual
     for path, is_whole in ref.dense.items():
         if not is_whole:
             want = np.stack([r[path] for r in ref.residual])

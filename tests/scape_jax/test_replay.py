@@ -1,4 +1,4 @@
-"""rule="replay": the NumPy float64 reference, AdamS where nothing waits, bytes, and the form with sharded parameters."""
+"""rule="replay": the owners' buffers against the float64 reference, AdamS where nothing waits, and bytes."""
 
 import jax
 import jax.numpy as jnp
@@ -16,13 +16,10 @@ from tests.scape_jax.side_by_side import (
     make_params,
     make_step,
     next_mask,
-    on_host,
     one_program,
     run,
     worker_gradients,
 )
-
-pytestmark = pytest.mark.long
 
 STEPS = 12
 
@@ -32,19 +29,17 @@ def replay(density=0.1, **options):
     return one_program(scape_jax.scape(0.01, density, **settings))
 
 
+@long
 @pytest.mark.parametrize(
     ("num_workers", "options"),
     [
-        (1, dict(weight_decay=0.1)),
-        (2, dict(codec="index", bias_correction="momentum", clip_norm=None)),
-        pytest.param(8, dict(codec="bitmap", weight_decay=0.1), marks=long),
-        (8, dict(selection="leaf", density_warmup_steps=5, bias_correction="none")),
-        (2, dict(rule="replay_adam", b2=0.99, weight_decay=0.1)),
+        (1, dict(selection="leaf", bias_correction="none", clip_norm=None)),
+        (8, dict(rule="replay_adam", b2=0.99, weight_decay=0.1)),
     ],
 )
 def test_equals_the_reference(num_workers, options):
     """Parameters, moments of all entries, waiting times and masks, up to ties of the scores."""
-    names = {"clip_norm": 1.0} | {k: v for k, v in options.items() if k not in ("codec", "rule")}
+    names = {"clip_norm": 1.0} | {k: v for k, v in options.items() if k != "rule"}
     settings = reference.Settings(num_workers, 0.01, 0.1, block_size=BLOCK, **names)
     params, batches = make_params(), make_batches(num_workers, STEPS)
     ref = reference.Replay(params, settings, adam=options.get("rule") == "replay_adam")
@@ -69,6 +64,7 @@ def test_equals_the_reference(num_workers, options):
         ref.mask = chosen
 
 
+@long
 def test_dense_is_adams(monkeypatch):
     """Where all is sent nothing waits."""
     monkeypatch.setenv("SCAPE_NATIVE", "0")  # the CPU kernel of adams rounds differently
@@ -78,6 +74,7 @@ def test_dense_is_adams(monkeypatch):
     assert_bit_equal(found[-1][0], wanted[-1][0])
 
 
+@long
 def test_dense_with_adam_s_moment_is_adamw():
     params, batches = make_params(), make_batches(2, 4)
     found = run(make_step(replay(1.0, rule="replay_adam", weight_decay=0.1), 2), params, batches)
@@ -85,6 +82,7 @@ def test_dense_with_adam_s_moment_is_adamw():
     assert_close(found[-1][0], wanted[-1][0], "params")
 
 
+@long
 def test_one_worker_with_every_entry_sent_takes_steps_of_adams():
     """The rule itself with tau = 1: one mask of all entries, used for good."""
     params, batches = make_params(), make_batches(1, 4)
@@ -96,6 +94,7 @@ def test_one_worker_with_every_entry_sent_takes_steps_of_adams():
     assert_close(found[-1][0], wanted[-1][0], terms=100)
 
 
+@long
 def test_mass_is_conserved():
     """Each worker's residual is the sum of its gradients since an entry was last sent."""
     params, batches = make_params(), make_batches(2, 6)
@@ -108,17 +107,7 @@ def test_mass_is_conserved():
     assert_close(state.h[path], 0.1 * np.sum(np.where(since, gradients, 0), 0), dtype=jnp.float32, terms=100)
 
 
-def test_sharded_parameters_take_the_same_steps():
-    params, batches, results = make_params(), make_batches(2, 6), []
-    for options in ({}, dict(sharded=jnp.float32)):
-        step = make_step(replay(weight_decay=0.1, **options), 2)
-        state, own = step.init(params), params
-        for batch in batches:
-            own, state, _ = step(own, state, batch)
-        results.append(on_host(step.weights(own, state)))
-    assert_close(results[1], results[0], terms=100)
-
-
+@long
 @pytest.mark.parametrize("options", [{}, dict(payload_dtype=jnp.bfloat16, codec="index")])
 def test_closed_form_of_the_bytes_equals_the_jaxpr(options):
     tx = scape_jax.scape(1e-3, 0.1, block_size=BLOCK, axis_name="data", rule="replay", **options)

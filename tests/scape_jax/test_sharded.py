@@ -1,4 +1,4 @@
-"""Parameters and moments divided among the workers: the numbers of the replicated form, and what each worker holds."""
+"""Parameters and moments divided among the workers: what `make_train_step` reports, holds and sends."""
 
 import jax
 import jax.numpy as jnp
@@ -8,46 +8,32 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from scape_jax._core.collectives import reduce_scatter
-from tests.helpers import assert_bit_equal, assert_close, make_mesh, marked_long
+from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, on_host
 
-STEPS = 8
-CASES = {
-    "W1": (1, {}),
-    "W8": (8, {}),
-    "W8, no decay, whole leaves": (8, dict(weight_decay=0.0, selection="leaf")),
-    "warm-up, index": (2, dict(density_warmup_steps=4, codec="index")),
-    "reused masks, ages": (2, dict(mask_every=3, staleness_power=1.0)),
-}
 
-
-def run(num_workers, **options):
-    """(exact parameters, metrics) after each step, and the last state."""
+def run(**options):
+    """(exact parameters, metrics) after each step of eight workers."""
     settings = dict(weight_decay=0.1, density=0.1, block_size=BLOCK, axis_name="data") | options
-    step = make_step(scape_jax.scape(lambda count: 0.05 / (1 + count), **settings), num_workers)
+    step = make_step(scape_jax.scape(lambda count: 0.05 / (1 + count), **settings), 8)
     params = make_params()
     state, out = step.init(params), []
-    for batch in make_batches(num_workers, STEPS):
+    for batch in make_batches(8, 8):
         params, state, metrics = step(params, state, batch)
         figures = {k: float(v) for k, v in (metrics | step.telemetry(state)).items()}
         figures.pop("residual_norm")  # owners hold a part of it
         out.append((on_host(step.weights(params, state)), figures))
-    return out, state, params
+    return out
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", marked_long(CASES, "W8", "W8, no decay, whole leaves", "reused masks, ages"))
-def test_same_numbers_as_the_replicated_form(case):
-    num_workers, options = CASES[case]
-    want, _, _ = run(num_workers, **options)
-    found, _, _ = run(num_workers, **options, sharded=jnp.float32)
-    for (params, metrics), (others, theirs) in zip(found, want, strict=True):
+def test_same_weights_and_telemetry_as_the_replicated_form():
+    for (params, metrics), (others, theirs) in zip(run(sharded=jnp.float32), run(), strict=True):
         assert_close(params, others, terms=100)
         assert metrics == pytest.approx(theirs, rel=1e-4, abs=1e-6)
 
 
-@pytest.mark.long
 def test_bfloat16_copies_lose_no_decay():
     """Off the mask only the decay acts, 1e-4 a step here: less than half of what bfloat16 resolves."""
     params = {"w": jnp.ones((64, 128))}
@@ -87,9 +73,13 @@ def test_worker_holds_the_expected_bytes():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("num_workers", [1, 2, 8])
 @pytest.mark.parametrize(
-    "options", [{}, dict(payload_dtype=jnp.bfloat16, codec="index", density_warmup_steps=8, mask_every=2)]
+    ("num_workers", "options"),
+    [
+        (1, {}),
+        (2, {}),
+        (8, dict(payload_dtype=jnp.bfloat16, codec="index", density_warmup_steps=8, mask_every=2)),
+    ],
 )
 def test_closed_form_of_the_bytes_equals_the_jaxpr(num_workers, options):
     tx = scape_jax.scape(1e-3, 0.1, block_size=BLOCK, axis_name="data", sharded=True, **options)
@@ -111,13 +101,6 @@ def test_fewer_bytes_than_the_replicated_form():
     sent = [scape_jax.wire_bytes(params, num_workers=64, density=0.1, sharded=s) for s in (False, True)]
     assert sent[1].values_bytes == pytest.approx(0.75 * sent[0].values_bytes, rel=1e-3)
     assert sent[1].mask_bytes == sent[0].mask_bytes
-
-
-def test_sharded_scape_is_refused_outside_the_train_step():
-    tx = scape_jax.scape(1e-3, 0.1, sharded=True)
-    params = {"w": jnp.ones((64, 128))}
-    with pytest.raises(ValueError, match=r"which no optax update can do\. Give it to"):
-        tx.update(params, tx.init(params), params)
 
 
 def test_no_reduce_scatter_on_cpus():
