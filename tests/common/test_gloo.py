@@ -37,7 +37,7 @@ def assert_same_bits(found, expected):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("num_workers", [2, 4, 6, 8])
+@pytest.mark.parametrize("num_workers", [6, 2, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
 def test_all_to_all_matches_lax(monkeypatch, num_workers, dtype, shape):
     monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 0)
@@ -124,8 +124,8 @@ def test_a_message_waits_for_the_last_one():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("size", [0, 1, 5, 8])
-@pytest.mark.parametrize("dtype", ["float32", "uint16", "int8"])
+@pytest.mark.parametrize("size", [5, 0, 1, 8])
+@pytest.mark.parametrize("dtype", ["int8", "uint16", "float32"])
 def test_bits_survive_as_words(size, dtype):
     x = np.random.default_rng(size).integers(-128, 127, size).astype(dtype)
     words = gloo.as_words(jnp.asarray(x))

@@ -10,6 +10,7 @@ import scape_jax
 from _scape_common.collectives import gloo, low_latency
 from scape_jax._core.collectives import all_gather
 from tests.common.test_gloo import assert_same_bits, over_workers, values
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.fixture

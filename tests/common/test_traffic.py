@@ -16,7 +16,8 @@ import gasloc_jax
 import scape_jax
 from _scape_common.collectives import hlo_parser
 from _scape_common.collectives.traffic import traffic
-from tests.helpers import long, make_mesh, marked_long
+from tests.helpers import long, make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 N = 4 * 64 * 4  # bytes of a device's part in the programs below
 
@@ -231,8 +232,11 @@ def of_train_step(name, mesh, final, **options):
     return step, traffic(step.lower(PARAMS, step.init(PARAMS), jnp.ones((8, 256)), final=final), mesh)
 
 
-@pytest.mark.parametrize("final", [False, pytest.param(True, marks=long)])
-@pytest.mark.parametrize("name", marked_long(OPTIMIZERS, "warm-up", "old masks", "onebit", "adamw"))
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("name", "final"),
+    [*((name, False) for name in OPTIMIZERS), ("warm-up", True), ("old masks", True)],
+)
 def test_train_steps_send_their_wire_bytes(name, final):
     step, t = of_train_step(name, make_mesh(4), final)
     assert t["data"] == step.wire_bytes().total_bytes
@@ -241,8 +245,9 @@ def test_train_steps_send_their_wire_bytes(name, final):
 
 
 @long
-@pytest.mark.parametrize("final", [False, True])
-@pytest.mark.parametrize("name", ["scape", "onebit", "adamw"])
+@pytest.mark.parametrize(
+    ("name", "final"), [("scape", False), ("scape", True), ("onebit", True), ("adamw", False)]
+)
 def test_sharded_train_steps_send_their_wire_bytes(name, final):
     mesh = Mesh(np.array(jax.devices()[:4]).reshape(2, 2), ("data", "model"))
     specs = {"w": P(None, "model"), "v": P("model"), "b": P()}

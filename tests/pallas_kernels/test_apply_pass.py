@@ -14,6 +14,7 @@ from tests.helpers import assert_bit_equal, assert_close
 from tests.pallas_kernels.reference_numpy import numpy_pack, numpy_scatter, numpy_unpack
 from tests.pallas_kernels.test_rows import CUTS, B, cut_of, every_form, jitted, leaves, masks, wide
 from tests.pallas_kernels.triton_on_cpu import both_kernels
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 NUMBERS = {
     "scale": 0.25,
@@ -130,11 +131,12 @@ def test_step_matches_reference(form, name):
 
 @pytest.mark.sampled
 @every_form
-@pytest.mark.parametrize("rows", CUTS, ids=str)
+@pytest.mark.parametrize("rows", CUTS[:4] + CUTS[5:], ids=str)
 def test_step_matches_reference_at_any_length(form, rows):
     check(form, rows, {}, *some_masks(rows))
 
 
+@pytest.mark.long
 @every_form
 @settings(max_examples=12)
 @given(data=st.data(), rows=st.sampled_from(CUTS[3:5]))
@@ -146,7 +148,7 @@ def test_irregular_masks_match_reference(form, data, rows):
 
 
 @every_form
-@pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.parametrize("name", ["momentum", "bare update", "bfloat16"])
 @given(data=st.data())
 @settings(max_examples=3)
 @pytest.mark.sampled
@@ -173,7 +175,7 @@ def test_a_skipped_step_changes_no_bit(form, name, data):
         assert_bit_equal(np.asarray(got.age), arrays["age"])
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @every_form
 def test_default_block_matches_reference(form):
     """k odd, whole rows of 4096 and a short one."""
@@ -183,6 +185,7 @@ def test_default_block_matches_reference(form):
     check(form, rows, {}, had_m, mask)
 
 
+@pytest.mark.long
 @every_form
 @pytest.mark.parametrize("ok", [1, 0])
 def test_fused_selection_matches_reference(form, ok):

@@ -13,6 +13,7 @@ from hypothesis.extra import numpy as hnp
 
 from pallas_kernels.bits import bit_at, num_words, ones_mask, pack, popcount, unpack
 from tests.pallas_kernels.reference_numpy import numpy_pack
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 LENGTHS = (0, 1, 13, 31, 32, 33, 63, 64, 65, BLOCK - 1, BLOCK, BLOCK + 1)
@@ -87,7 +88,7 @@ def test_popcount_counts_only_the_first_entries(size):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("shape", [(3, 0), (3, 1), (2, 3, 33), (0, 33), (5, 64)])
+@pytest.mark.parametrize("shape", [(2, 3, 33), (3, 0), (3, 1), (0, 33), (5, 64)])
 def test_leading_axes_are_kept(shape):
     mask = np.random.default_rng(0).random(shape) < 0.5
     words = pack(mask)

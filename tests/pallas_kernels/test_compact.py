@@ -22,6 +22,7 @@ from pallas_kernels.compact import (
     word_starts,
 )
 from tests.pallas_kernels.reference_numpy import numpy_pack
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 LENGTHS = (1, 32, 1000)
@@ -55,7 +56,7 @@ def test_row_indices_are_numpys_nonzero(seed, length, share):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("length", [BLOCK, BLOCK + 1])
-@pytest.mark.parametrize("k", [0, 1, 705, BLOCK - 1])
+@pytest.mark.parametrize("k", [705, 0, 1, BLOCK - 1])
 def test_row_indices_of_whole_blocks_against_numpy(length, k):
     """k = 705 is odd and no power of two; the lengths stand on both sides of a block."""
     mask = rows_with_k_bits(k, 5, length, k)

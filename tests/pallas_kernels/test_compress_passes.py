@@ -12,6 +12,7 @@ from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 
+@pytest.mark.long
 @needs_triton
 @pytest.mark.parametrize("case", ["odd_tail", "narrow"])
 @pytest.mark.parametrize("name", ["project", "encode", "decode", "subtract_sent", "inverse_cholesky"])

@@ -10,7 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from pallas_kernels import decoder
 from pallas_kernels.decoder import reference
-from tests.helpers import assert_bit_equal, assert_close
+from tests.helpers import assert_bit_equal, assert_close, marked_long
 
 WORKERS, RNG = 2, np.random.default_rng(0)
 
@@ -72,8 +72,7 @@ def with_gradients(fn):
     return jax.jit(jax.vmap(both))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", marked_long(CASES, *(name for name in CASES if "," in name)))
 def test_values_and_gradients_match_float64(name):
     ours, plain, args = CASES[name]
     compiled = with_gradients(ours).lower(*args).compile()

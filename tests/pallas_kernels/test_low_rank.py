@@ -9,6 +9,7 @@ import scipy.linalg
 
 from pallas_kernels.low_rank import arg_specs, join_tiles, split_tiles
 from tests.pallas_kernels.triton_on_cpu import needs_triton
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 FORMS = {"xla": {"implementation": "xla"}, "triton": {"implementation": "triton", "interpret": True}}
 every_form = pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from tests.helpers import assert_bit_equal, assert_close
 pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C compiler")
 # Entries of a row, and those that travel. Rows of 4096 are enough for several threads.
 SIZES = pytest.mark.parametrize(
-    ("row", "k"), [(32, 32), (256, 64), (2048, 256), (4096, 4096), (one_bit.MAX_ROW, 8192)]
+    ("row", "k"), [(2048, 256), (32, 32), (256, 64), (4096, 4096), (one_bit.MAX_ROW, 8192)]
 )
 WORKERS, ROWS, COUNTS = 3, 24, np.array([0, 3, 13], np.int32)
 

@@ -12,13 +12,16 @@ from pallas_kernels.one_bit import gpu
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
 from tests.pallas_kernels.triton_on_cpu import needs_triton
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 pytestmark = pytest.mark.parametrize(
     "language", ["pallas", pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
 )
-# Entries of a row, and those that travel: every density of the usual row, and every other row.
-OTHERS = [(4096, 32 << i) for i in range(8)] + [(256, 32), (1024, 512), (2048, 256), (8192, 8192)]
-SIZES = pytest.mark.parametrize(("row", "k"), [(512, 128), *(pytest.param(*x, marks=long) for x in OTHERS)])
+# Entries of a row, and those that travel: the usual row at both ends and in the middle, and every other row.
+SIZES = pytest.mark.parametrize(
+    ("row", "k"),
+    [(512, 128), (4096, 32), (4096, 1024), (4096, 4096), (256, 32), (1024, 512), (2048, 256), (8192, 8192)],
+)
 ROWS, TAKEN = 6, (True, False, True)
 
 
@@ -28,6 +31,7 @@ def both(language, fn, *args, **options):
     return [jax.jit(jax.vmap(functools.partial(fn, **options, **choice)))(*args) for choice in choices]
 
 
+@long
 @SIZES
 def test_encode_matches_reference(language, row, k):
     """The second worker skips the step: a NaN must not reach its residual, and -0.0 has to stay."""
@@ -38,6 +42,7 @@ def test_encode_matches_reference(language, row, k):
     assert_close(new, wanted[0], "model")
 
 
+@long
 @SIZES
 def test_combine_matches_reference(language, row, k):
     messages = jax.jit(to_bits)(numbers(WORKERS, 4, ROWS, k).reshape(-1, k))[0].reshape(WORKERS, 4, ROWS, -1)
@@ -47,6 +52,7 @@ def test_combine_matches_reference(language, row, k):
     assert_bit_equal(found[0][1], old[1])
 
 
+@long
 @SIZES
 def test_decode_matches_reference(language, row, k):
     rows = numbers(WORKERS, ROWS, k)

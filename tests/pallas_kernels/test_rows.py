@@ -27,13 +27,12 @@ from tests.pallas_kernels.reference_numpy import (
     numpy_unpack,
 )
 from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 FORMS = {"xla": {"implementation": "xla"}, "pallas": {"implementation": "pallas", "interpret": True}}
 # Of the operations that have a Triton kernel too.
 FORMS_WITH_TRITON = {**FORMS, "triton": {"implementation": "triton", "interpret": True}}
-every_form = pytest.mark.parametrize(
-    "form", [*FORMS, pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
-)
+every_form = pytest.mark.parametrize("form", [*FORMS, pytest.param("triton", marks=[needs_triton, long])])
 B = 64
 # Entries and what each row keeps: one row, a full row, one more, a short last row that keeps less, all.
 CUTS = [

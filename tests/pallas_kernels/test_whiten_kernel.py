@@ -66,6 +66,7 @@ def test_workers_that_share_a_device_keep_their_own_settings_and_bits():
         assert_bit_equal(tuple(x[i] for x in found), _whiten_stack(*own))
 
 
+@pytest.mark.long
 def test_a_step_can_be_differentiated():
     g, *rest = arguments(1, 4, 6, renews=False)
     found, wanted = (

@@ -1,6 +1,7 @@
 """`value_and_grad(...).check` is quiet about a step that is right, and names the cause of one that is not."""
 
 import contextlib
+import itertools
 
 import jax
 import jax.numpy as jnp
@@ -10,9 +11,9 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
-from tests.helpers import assert_bit_equal, long, make_mesh, marked_long
+from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_jax.own_steps import KINDS, Module, batch_of, mesh_of, module_loss, numbers
+from tests.scape_jax.own_steps import Module, batch_of, mesh_of, module_loss, numbers
 from tests.scape_jax.test_value_and_grad import ours
 
 draw = np.random.default_rng(0).standard_normal
@@ -68,9 +69,18 @@ MISTAKES = {
 }
 
 
+# Each difference alone and with one mistake; each mistake alone and with the most differences.
+CASES = dict.fromkeys(
+    [
+        *itertools.product(["both", "nothing"], MISTAKES),
+        *itertools.product(HARMLESS, ["none"]),
+        *zip(list(HARMLESS)[2:], itertools.cycle(list(MISTAKES)[1:])),
+    ]
+)
+
+
 @pytest.mark.sampled
-@pytest.mark.parametrize("mistake", marked_long(MISTAKES, "mean of pairs"))
-@pytest.mark.parametrize("harmless", marked_long(HARMLESS, "nothing", *list(HARMLESS)[2:]))
+@pytest.mark.parametrize(("harmless", "mistake"), list(CASES))
 def test_harmless_differences_do_not_hide_mistakes(harmless, mistake):
     of_activations, words = MISTAKES[mistake]
     grad_fn = ours(lambda w, x, key: of_activations(HARMLESS[harmless](key, x @ w)))
@@ -143,8 +153,7 @@ def test_identical_random_numbers_on_all_workers_are_refused(made):
 
 
 @long
-@pytest.mark.parametrize("accumulate", [1, 2])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "accumulate"), [("auto", 2), ("explicit", 1)])
 def test_a_module_passes_and_stays_as_it_was(kind, accumulate):
     with jax.set_mesh(mesh_of(kind, data=2, model=2)):
         model = Module(nnx.Rngs(0))

@@ -16,7 +16,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from tests.helpers import assert_bit_equal, make_mesh
+from tests.helpers import assert_bit_equal, make_mesh, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import COMMUNICATING, SCAPE, make_params
 
@@ -51,8 +51,7 @@ def user_step(tx: Any, params: Any, *, check_vma: bool, local_gradients: bool = 
 BATCH = np.linspace(-1.0, 2.0, WORKERS, dtype=np.float32)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", COMMUNICATING)
+@pytest.mark.parametrize("name", marked_long(COMMUNICATING, *COMMUNICATING.keys() - {"scape", "compress"}))
 def test_types_prove_that_parameters_stay_equal(name):
     """out_specs=P() under check_vma=True is refused where parameters or replicated state could differ."""
     tx, params = COMMUNICATING[name]("data"), make_params()

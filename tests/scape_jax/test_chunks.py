@@ -11,11 +11,9 @@ import scape_jax
 from scape_jax import reference, reference_chunks
 from scape_jax._baselines.chunks import leaf_chunks
 from scape_jax._baselines.demo import dct_basis
-from tests.helpers import assert_close
+from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients
-
-pytestmark = pytest.mark.long
 
 # Chunks of 8 x 8; a vector for each of two layers; chunks of 3 x 5, whose waves have zeros; a scalar.
 SHAPES = {"layers/kernel": (2, 16, 8), "layers/scale": (2, 8), "odd": (3, 10), "temperature": ()}
@@ -33,11 +31,11 @@ def schedule(count: Any) -> Any:
 @pytest.mark.parametrize(
     ("name", "num_workers", "options"),
     [
-        ("demo", 1, {"clip_norm": 1.0}),
-        ("demo", 4, {"clip_norm": None, "weight_decay": 0.1}),
-        ("demo", 4, {"clip_norm": None, "payload_dtype": "bfloat16"}),
+        ("demo", 4, {"clip_norm": 1.0, "weight_decay": 0.1}),
+        pytest.param("demo", 1, {"clip_norm": None}, marks=long),
+        pytest.param("demo", 4, {"clip_norm": None, "payload_dtype": "bfloat16"}, marks=long),
         # Adam's first step is as large everywhere, unless for eps: which entries are the largest would be left to rounding.
-        ("sparseloco", 1, {"clip_norm": None, "eps": 1e-2}),
+        pytest.param("sparseloco", 1, {"clip_norm": None, "eps": 1e-2}, marks=long),
         ("sparseloco", 4, {"clip_norm": 1.0, "weight_decay": 0.1, "eps": 1e-2}),
     ],
 )

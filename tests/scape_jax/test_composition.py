@@ -126,7 +126,7 @@ def test_weight_decay_mask_is_applied(make, mask):
     params = make_params()
     zero = jax.tree.map(jnp.zeros_like, params)
     tx = make(0.5, weight_decay=0.1, weight_decay_mask=mask)
-    updates, _ = tx.update(zero, tx.init(params), params)
+    updates, _ = jax.jit(tx.update)(zero, tx.init(params), params)
     wanted = {name: jax.tree.map(lambda p: -0.05 * p, sub) for name, sub in params.items()}
     assert_close(updates, {**wanted, "odd": zero["odd"]})
 
@@ -248,7 +248,7 @@ def test_none_and_empty_leaves_change_no_other():
 )
 def test_an_empty_leaf_has_an_empty_update(tx):
     params = {"e": jnp.zeros((0, 10))}
-    updates, state = tx.update(params, tx.init(params), params)
+    updates, state = jax.jit(tx.update)(params, tx.init(params), params)
     assert updates["e"].shape == (0, 10)
     assert all(bool(jnp.isfinite(x).all()) for x in jax.tree.leaves(state))
 

@@ -16,6 +16,7 @@ from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
+from tests.scape_jax.side_by_side import kernels_in
 
 SHAPE = (4, 1, 96, 64)
 
@@ -70,32 +71,39 @@ def take_over(reference, state):
     ("shape", "bits"),
     [
         (SHAPE, 2),
-        pytest.param(SHAPE, 1, marks=long),
-        pytest.param(SHAPE, 4, marks=long),
-        pytest.param((3, 2, 70, 37), 1, marks=long),  # rows and shares are filled
+        ((3, 2, 70, 37), 1),  # rows and shares are filled
         pytest.param((2, 3, 1400, 256), 2, marks=long),
-        pytest.param((8, 1, 130, 8), 2, marks=long),  # no strong direction of the shorter side
+        ((8, 1, 130, 8), 4),  # no strong direction of the shorter side
     ],
 )
 def test_xla_matches_reference(shape, bits):
     follow_the_reference(shape, bits)
 
 
-@long
 @needs_triton
-@pytest.mark.parametrize(("shape", "bits"), [((3, 2, 70, 37), 1), ((2, 1, 130, 8), 4)])
-def test_triton_matches_reference(shape, bits):
+@pytest.mark.parametrize(
+    ("shape", "bits", "count"),
+    [
+        *(((2, 1, 70, 37), bits, 2) for bits in (1, 2, 4)),
+        pytest.param((3, 2, 70, 37), 1, 8, marks=long),
+        pytest.param((2, 1, 130, 8), 4, 8, marks=long),
+    ],
+)
+def test_triton_matches_reference(shape, bits, count):
     with _dispatch.interpret_mode():
-        follow_the_reference(shape, bits, implementation="triton")
+        follow_the_reference(shape, bits, count, implementation="triton")
+        init, update = compiled(shape[0], bits, implementation="triton")
+        grads = gradients(shape, 1)[0]
+        assert set(kernels_in(update.lower(grads, jax.device_get(init(grads))))) == {"triton"}
 
 
-def follow_the_reference(shape, bits, **options):
+def follow_the_reference(shape, bits, count=8, **options):
     reference, state, steps = reference_compress.Compress(shape, bits), None, gradients(shape, 8)
     steps[:, :, :, 5] = 0
     steps[4] *= 100
     steps[5, 1, 0, 7, 2] = np.inf
     steps[6:, :, :, 9] /= 1000  # a row that becomes inactive
-    for grads in steps:
+    for grads in steps[:count]:
         (mean,), state = run([grads], bits, state, **options)
         assert_nearly_all_close(mean, reference.step(grads))
         assert_nearly_all_close(state.residual, reference.residual)
@@ -265,7 +273,7 @@ def test_every_parameter_shape_is_exchanged():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("shapes", "bits", "least"), [(MODEL, 2, 10), ({"embed": (256_000, 2048)}, 1, 29)])
+@pytest.mark.parametrize(("shapes", "bits", "least"), [({"embed": (256_000, 2048)}, 1, 29), (MODEL, 2, 10)])
 def test_two_collectives_carry_the_bytes_of_the_closed_form(shapes, bits, least):
     init, update = compiled(8, bits)
     grads = like(shapes, 8)

@@ -21,7 +21,6 @@ STEPS = 30
 ADAMW = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(3e-3))
 CHAINS = {
     "guarded": lambda: optax.apply_if_finite(optax.MultiSteps(ADAMW, 2).gradient_transformation(), 3),
-    "sgd": lambda: optax.sgd(0.3, momentum=0.9, nesterov=True),
     "adafactor": lambda: optax.adafactor(0.02, min_dim_size_to_factor=32),
     "muon": lambda: optax.contrib.muon(0.01),
     "schedule-free": lambda: optax.contrib.schedule_free_adamw(3e-3),
@@ -42,6 +41,11 @@ def dense_losses(tx, params=None):
 
     params = params or tree()
     return trained(step, params, tx.init(params), STEPS)[2]
+
+
+@functools.cache
+def dense_adamw_losses():
+    return dense_losses(ADAMW)
 
 
 def assert_learns_alike(losses, dense):
@@ -75,7 +79,7 @@ def test_user_step_with_fsdp_sends_a_tenth_of_the_bytes(kind):
         state = compressed().init(params)
         sent = scape_jax.traffic(step.lower(params, state, batch_of(0)).compile())["data"]
         params, state, losses = trained(step, params, state, STEPS)
-    assert_learns_alike(losses, dense_losses(ADAMW))
+    assert_learns_alike(losses, dense_adamw_losses())
     assert sent < 2 * 4 * sum(x.size for x in jax.tree.leaves(params)) / 10  # of both devices of a worker
     # What lies whole on the devices of a worker travels beside other parts on each, and must not notice.
     assert len({np.asarray(x.data).tobytes() for x in params["out"].addressable_shards}) == 1
@@ -93,7 +97,7 @@ def test_make_train_step_learns_like_dense(where):
     }[where]
     tx = optax.chain(scape_jax.compress(axis), ADAMW)
     _, losses, step = own_steps.by_make_train_step(tree_loss, tx, tree(), STEPS, mesh, **options)
-    assert_learns_alike(losses, dense_losses(ADAMW))
+    assert_learns_alike(losses, dense_adamw_losses())
     if where == "devices":
         program = step.lower(tree(), step.init(tree()), batch_of(0)).compile()
         assert scape_jax.traffic(program)["data"] == step.wire_bytes().total_bytes

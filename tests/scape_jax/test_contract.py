@@ -25,9 +25,18 @@ from tests.scape_jax.contract_table import (
     three_steps,
 )
 
-every_optimizer = pytest.mark.parametrize(
-    "name", marked_long(TABLE, "topk adamw", "topk adams", "demo", "sparseloco", "distributed_lion")
+QUICK = (
+    "adams",
+    "adams bf16 decay",
+    "adamw",
+    "compress",
+    "onebit",
+    "scale_by_adams",
+    "scale_by_scape",
+    "scape",
+    "scape replay",
 )
+every_optimizer = pytest.mark.parametrize("name", marked_long(TABLE, *TABLE.keys() - QUICK))
 
 
 @functools.cache

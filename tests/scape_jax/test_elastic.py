@@ -1,5 +1,7 @@
 """Workers that come and go between two steps: the mean residual stays, masks go to their new owners, training goes on."""
 
+import functools
+
 import jax
 import numpy as np
 import optax
@@ -10,22 +12,26 @@ from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.bits import unpack
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, one_program
-
-pytestmark = pytest.mark.long
+from tests.scape_jax import side_by_side
+from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, one_program
 
 SHAPES = {"a": (12, 64), "short": (37, 19), "bias": (70,)}  # each sparse leaf costs a second to compile
 
 
+@functools.cache
 def scape(codec="bitmap", **options):
     return one_program(scape_jax.scape(1e-2, 0.1, axis_name="data", block_size=BLOCK, codec=codec, **options))
+
+
+# Each step is traced once.
+make_step = functools.cache(side_by_side.make_step)
 
 
 def trained(tx, num_workers, steps=4):
     step = make_step(tx, num_workers)
     params = step.place(make_params(shapes=SHAPES))
     state = step.init(params)
-    for batch in make_batches(8, steps, shapes=SHAPES):
+    for batch in make_batches(24, steps, shapes=SHAPES):
         params, state, _ = step(params, state, batch)
     return jax.device_get((params, state))
 
@@ -42,7 +48,7 @@ def go_on(tx, num_workers, params, state, steps=2, seed=9):
         jax.tree.map(lambda x, new: jax.device_put(x, new.sharding), state, like),
     )
     losses = []
-    for batch in make_batches(12, steps, seed, SHAPES):
+    for batch in make_batches(24, steps, seed, SHAPES):
         params, state, metrics = step(params, state, batch)
         losses.append(float(metrics["loss"]))
     return losses, jax.device_get(params), jax.device_get(state)
@@ -78,13 +84,8 @@ def bits(state):
     return found
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "codec"),
-    [
-        (4, 2, "index"),
-        *(pytest.param(*x, marks=long) for x in [(1, 2, "bitmap"), (2, 4, "bitmap"), (4, 3, "index")]),
-    ],
-)
+@pytest.mark.sampled
+@pytest.mark.parametrize(("before", "after", "codec"), [(4, 3, "bitmap"), (1, 2, "bitmap"), (2, 4, "index")])
 def test_resizing_loses_no_residual(before, after, codec):
     tx = scape(codec)
     params, state = trained(tx, before)
@@ -106,11 +107,13 @@ def test_resizing_loses_no_residual(before, after, codec):
     assert np.isfinite(losses).all()
 
 
+@long
 def test_as_many_workers_change_nothing():
     _, state = trained(scape(), 4)
     assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, 4, block_size=BLOCK)), state)
 
 
+@long
 def test_the_next_exchange_sends_what_it_would_have_sent():
     """On the same data the mean of gradient and residual is the same on 4 workers and on 2, and so is the step."""
     tx = scape()
@@ -132,11 +135,10 @@ def test_the_next_exchange_sends_what_it_would_have_sent():
     assert any(not np.allclose(without[name], x, rtol=1e-5, atol=1e-6) for name, x in on_four.items())
 
 
-@pytest.mark.parametrize(
-    "options", [dict(sharded=True), pytest.param(dict(rule="replay_adam"), marks=long)], ids=str
-)
+@long
+@pytest.mark.parametrize("options", [dict(sharded=True), dict(rule="replay_adam")], ids=str)
 def test_rows_go_to_their_new_owners(options):
-    tx = scape_jax.scape(1e-2, 0.1, axis_name="data", block_size=BLOCK, weight_decay=0.1, **options)
+    tx = scape(weight_decay=0.1, **options)
     params, state = trained(tx, 4)
     new = jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK))
     assert_bit_equal(make_step(tx, 2).weights(params, new), make_step(tx, 4).weights(params, state))
@@ -147,6 +149,7 @@ def test_rows_go_to_their_new_owners(options):
         np.testing.assert_allclose(exact[1][name], x, rtol=1e-5, atol=1e-6)
 
 
+@long
 def test_nested_states_of_other_methods_are_resized():
     tx = optax.chain(scape_jax.topk_gradients(0.1, axis_name="data", block_size=BLOCK), optax.trace(0.9))
     _, state = trained(tx, 4)
@@ -162,6 +165,7 @@ def test_nested_states_of_other_methods_are_resized():
     assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, 4)), state)
 
 
+@long
 def test_invalid_worker_counts_are_refused():
     with pytest.raises(ValueError, match="num_workers must be"):
         scape_jax.resize_workers((), 0)

@@ -14,8 +14,6 @@ import scape_jax
 from scape_jax._core.exchange import communicating_states
 from tests.quick_compile import quickest_compile  # noqa: F401
 
-pytestmark = pytest.mark.long
-
 SHAPE = (16, 32)
 MAKE: dict[str, Any] = {
     "adams": lambda **k: scape_jax.adams(1e-2, **k),
@@ -38,6 +36,7 @@ def gradient(step: int) -> np.ndarray:
     return 1e-4 * values
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MAKE)
 def test_float16_without_eps_takes_finite_steps(name: str) -> None:
     """Steps are finite and of the size of the learning rate; entries whose gradients are all zero stand still."""
@@ -54,6 +53,7 @@ def test_float16_without_eps_takes_finite_steps(name: str) -> None:
         assert not moved[-4:].any()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MAKE)
 def test_non_finite_gradient_stays_in_no_buffer(name: str) -> None:
     """If such steps are taken, no buffer keeps it, and the norm of that step is NaN."""
@@ -75,4 +75,4 @@ def test_non_finite_gradient_stays_in_no_buffer(name: str) -> None:
 def test_states_of_small_leaves_have_no_empty_array(name: str) -> None:
     """Which no checkpoint holds."""
     params = {"w": jnp.ones((3, 4)), "bias": jnp.ones(3), "temperature": jnp.ones(())}
-    assert all(x.size for x in jax.tree.leaves(MAKE[name]().init(params)))
+    assert all(x.size for x in jax.tree.leaves(jax.eval_shape(MAKE[name]().init, params)))

@@ -39,7 +39,7 @@ def run(loss: Any, tx: Any, params: Any, workers: int, accumulate: int) -> Any:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
+@pytest.mark.parametrize(("workers", "accumulate"), [(2, 2), (1, 1)])
 def test_frozen_parameters_act_as_constants(workers, accumulate):
     """The other parameters go as if the frozen ones were constants of the loss function."""
     start = make_params()

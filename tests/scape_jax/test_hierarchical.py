@@ -10,6 +10,8 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from scape_jax._optax.node_traffic import flat_mesh_factor, node_bytes
+from tests.helpers import long, marked_long
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 METHODS = {
     "compress": lambda: optax.chain(scape_jax.compress("data"), optax.sgd(0.1)),
@@ -18,12 +20,6 @@ METHODS = {
     "onebit": lambda: scape_jax.onebit(0.01, axis_name="data"),
     "bfloat16": lambda: scape_jax.adamw(0.01, axis_name="data", payload_dtype=jnp.bfloat16),
 }
-
-
-def methods(*quick, without=()):
-    return [
-        pytest.param(x, marks=() if x in quick else pytest.mark.long) for x in METHODS if x not in without
-    ]
 
 
 def make_params():
@@ -49,7 +45,8 @@ def assert_same_run(found, expected):
     assert expected[1] <= found[1] <= 1.03 * expected[1]
 
 
-@pytest.mark.parametrize("name", methods())
+@long
+@pytest.mark.parametrize("name", METHODS)
 def test_replicas_in_make_train_step_act_as_one_worker(name):
     def train(mesh, **options):
         step, params = (
@@ -69,7 +66,9 @@ def test_replicas_in_make_train_step_act_as_one_worker(name):
         assert_same_run(train(node_mesh(4), param_specs=P()), expected)
 
 
-@pytest.mark.parametrize("name", methods("bfloat16", without=["sharded"]))
+@pytest.mark.parametrize(
+    "name", marked_long(["bfloat16", "compress", "scape", "onebit"], "compress", "scape", "onebit")
+)
 def test_an_explicit_axis_sends_no_copies_and_keeps_the_state(name):
     def train(mesh):
         tx = METHODS[name]()
@@ -93,7 +92,7 @@ def test_an_explicit_axis_sends_no_copies_and_keeps_the_state(name):
     assert_same_run(train(node_mesh(4, AxisType.Explicit)), train(node_mesh(1, AxisType.Explicit)))
 
 
-@pytest.mark.parametrize("injected", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("injected", [False, pytest.param(True, marks=long)])
 @pytest.mark.filterwarnings("ignore:with param_specs and optax.inject_hyperparams")
 def test_a_part_with_only_replicated_leaves_is_sent_and_counted_once(injected):
     def make(rate):
@@ -122,7 +121,7 @@ def test_replicas_weigh_a_masked_mean_by_their_targets():
     assert (params, metrics["loss"]) == pytest.approx((-3, 4))
 
 
-@pytest.mark.long
+@long
 @pytest.mark.parametrize(("name", "is_wasteful"), [("compress", True), ("onebit", True), ("scape", False)])
 def test_the_bytes_of_a_flat_mesh_are_those_of_its_program(name, is_wasteful):
     tx = scape_jax.compress("data") if name == "compress" else METHODS[name]()

@@ -27,6 +27,7 @@ from tests.scape_jax.side_by_side import (
 )
 
 ETA, LAM = 0.01, 0.1
+FEW = {"bias": (3,), "w": (2, 33)}
 
 
 def scape(density: float = 0.1, **options: Any) -> optax.GradientTransformationExtraArgs:
@@ -142,15 +143,10 @@ def test_step_1_is_dense_and_later_ones_are_not(eight: dict) -> None:
 # ---- Rows, owners and ties
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_workers", "selection", "codec"),
-    [
-        (1, "block", "index"),
-        pytest.param(2, "leaf", "bitmap", marks=pytest.mark.long),
-        pytest.param(3, "block", "bitmap", marks=pytest.mark.long),
-        pytest.param(5, "leaf", "index", marks=pytest.mark.long),
-        (8, "block", "index"),
-    ],
+    [(8, "block", "index"), (1, "block", "bitmap"), (2, "leaf", "bitmap"), (5, "leaf", "index")],
 )
 def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selection: str, codec: str) -> None:
     """With equal scores the masks can be written down: first the lowest k of each row, then the next k.
@@ -179,7 +175,7 @@ def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selecti
 
 
 def test_density_1_is_dense_adams() -> None:
-    params, batches = make_params(), make_batches(8, 5)
+    params, batches = make_params(shapes=FEW), make_batches(8, 5, shapes=FEW)
     sparse = run(make_step(scape(1.0, weight_decay=LAM), 8), params, batches)
     dense = run(
         make_step(scape_jax.adams(ETA, weight_decay=LAM, clip_norm=None, axis_name="data"), 8),
@@ -188,9 +184,6 @@ def test_density_1_is_dense_adams() -> None:
     )
     for (p, _, _), (q, _, _) in zip(sparse, dense, strict=True):
         assert_close(p, q)
-
-
-FEW = {"bias": (3,), "w": (2, 33)}
 
 
 def eager_steps(tx: Any, batches: list[dict]) -> list[dict]:
@@ -204,6 +197,7 @@ def eager_steps(tx: Any, batches: list[dict]) -> list[dict]:
     return out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("clip_norm", [None, 1.0])
 def test_one_worker_with_density_1_is_adams_bit_for_bit(clip_norm: float | None, monkeypatch) -> None:
     """Also without an axis."""
@@ -216,6 +210,7 @@ def test_one_worker_with_density_1_is_adams_bit_for_bit(clip_norm: float | None,
         assert_bit_equal(p, q)
 
 
+@pytest.mark.long
 def test_one_worker_sends_nothing_at_any_density() -> None:
     step = make_step(scape(0.1, density_warmup_steps=5, mask_every=2, codec="index"), 1)
     step.init(make_params())
@@ -274,7 +269,8 @@ def test_clipping_acts_once_on_the_average(make: Any, num_workers: int, accumula
     assert_close(metrics["clip_factor"], np.sqrt(np.float32(0.5)))
 
 
-@pytest.mark.parametrize("clip_norm", [None, 1e-30, 1.0])
+@pytest.mark.sampled
+@pytest.mark.parametrize("clip_norm", [1.0, None, 1e-30])
 def test_zero_gradients_give_no_nan(clip_norm: float | None) -> None:
     """0 / 0 of the clip factor, and of the normaliser, must not arise."""
     params = {"w": np.ones((2, 64), np.float32)}

@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from examples import powersgd as example
 from examples.powersgd import PowerSGDState, powersgd
-from tests.helpers import assert_bit_equal, long, marked_long
+from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import batch_of, mesh_of, trained, tree, tree_loss, tree_step
 
@@ -50,7 +50,7 @@ def test_example_is_short_and_uses_only_public_names():
 
 
 @long
-@pytest.mark.parametrize("where", marked_long(["own step", "ready-made", "shared"], "ready-made", "shared"))
+@pytest.mark.parametrize("where", ["own step", "ready-made", "shared"])
 def test_powersgd_matches_the_paper(where):
     if where == "own step":
         with jax.set_mesh(mesh_of()):

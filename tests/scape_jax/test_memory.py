@@ -9,6 +9,7 @@ import pytest
 import scape_jax
 from pallas_kernels import masked, one_bit
 from tests.helpers import make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss
 
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.
@@ -60,6 +61,7 @@ def test_staleness_costs_one_byte_a_parameter() -> None:
 @pytest.mark.parametrize(
     ("make", "bytes_each"),
     [
+        (lambda: scape_jax.onebit(1e-3, axis_name="data"), 4 * (1 + 1 / 2)),
         (lambda: scape_jax.adams(1e-3, axis_name="data"), 4),
         (lambda: scape_jax.adamw(1e-3, axis_name="data"), 8),
         (lambda: scape_jax.topk(1e-3, 0.1, axis_name="data"), 12),
@@ -67,10 +69,9 @@ def test_staleness_costs_one_byte_a_parameter() -> None:
         (lambda: scape_jax.demo(1e-3, axis_name="data"), 4),
         (lambda: scape_jax.sparseloco(1e-3, axis_name="data"), 12),
         (lambda: scape_jax.distributed_lion(1e-3, axis_name="data"), 4),
-        (lambda: scape_jax.onebit(1e-3, axis_name="data"), 4 * (1 + 1 / 2)),
         (lambda: scape_jax.scape(1e-3, 1.0, axis_name="data"), 4),
     ],
-    ids=["adams", "adamw", "topk adamw", "topk adams", "demo", "sparseloco", "lion", "onebit", "scape d=1"],
+    ids=["onebit", "adams", "adamw", "topk adamw", "topk adams", "demo", "sparseloco", "lion", "scape d=1"],
 )
 def test_baselines_have_the_expected_state_size(make: Any, bytes_each: int) -> None:
     for found in state_bytes_per_device(make(), 2):
@@ -84,6 +85,7 @@ def test_dense_leaves_have_no_mask() -> None:
     assert sum(x.nbytes for x in jax.tree.leaves(state)) == 4 * (64 * 4096 + 16) + SCALARS
 
 
+@pytest.mark.long
 def test_leaves_are_searched_together() -> None:
     """A search for each leaf made the step of a small model compile for half a minute longer."""
 

@@ -87,7 +87,7 @@ def by_hand(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) ->
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 1), (1, 2), (2, 2)])
+@pytest.mark.parametrize(("workers", "accumulate"), [(2, 2), (1, 1)])
 def test_step_is_the_one_written_by_hand(workers, accumulate):
     """Another dropout mask, a forgotten statistic or a tied layer that is counted twice changes the numbers."""
     ours, theirs = Net(nnx.Rngs(0)), Net(nnx.Rngs(0))

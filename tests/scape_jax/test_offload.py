@@ -9,8 +9,6 @@ from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, linear_loss, make_batches, make_params, on_host
 
-pytestmark = pytest.mark.long
-
 
 def run(offload, **options):
     """Parameters and state on the host after three steps, and the kinds of memory of the state after each."""
@@ -33,7 +31,8 @@ def memory(tree):
     return {x.sharding.memory_kind for x in jax.tree.leaves(tree)}
 
 
-@pytest.mark.parametrize("sharded", [pytest.param(False, marks=long), True])
+@long
+@pytest.mark.parametrize("sharded", [False, True])
 def test_offloading_is_bit_exact_and_uses_host_memory(sharded):
     found, kinds = run(True, sharded=sharded)
     wanted, usual = run(False, sharded=sharded)

@@ -8,13 +8,18 @@ import numpy as np
 import pytest
 
 import scape_jax
+from pallas_kernels import one_bit
+from pallas_kernels._dispatch import interpret_mode
 from scape_jax import reference, reference_onebit
-from tests.helpers import assert_close
+from tests.helpers import assert_close, long
+from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
+    kernels_of,
     make_batches,
     make_params,
     make_step,
+    one_program,
     run,
     state_of,
     worker_gradients,
@@ -52,28 +57,38 @@ def owners_rows(x: np.ndarray) -> np.ndarray:
     return rows[: sum(ROWS.values())]
 
 
-@pytest.mark.sampled
+TURNS = {"density": 0.25, "clip_norm": 1.0, "weight_decay": 0.1, "linger": 3}
+
+
 @pytest.mark.parametrize(
-    ("num_workers", "options"),
+    ("num_workers", "options", "implementation"),
     [
-        (1, {"density": 1.0, "clip_norm": 1.0, "revision": 1}),
-        (2, {"density": 1.0, "clip_norm": 1.0}),
-        (4, {"density": 1.0, "clip_norm": None, "weight_decay": 0.1}),
-        (1, {"density": 0.25, "clip_norm": None, "weight_decay": 0.1}),
-        (4, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 4}),
-        (2, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 2, "linger": 3}),
+        (2, TURNS | {"density_warmup_steps": 2}, None),
+        (2, TURNS, "xla"),
+        pytest.param(2, TURNS, "pallas", marks=needs_pallas),
+        pytest.param(2, TURNS, "triton", marks=needs_triton),
+        (1, {"density": 1.0, "clip_norm": 1.0, "revision": 1}, None),
+        (4, {"density": 1.0, "clip_norm": None}, None),
+        pytest.param(1, {"density": 0.25, "clip_norm": None, "weight_decay": 0.1}, None, marks=long),
+        pytest.param(4, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 4}, None, marks=long),
     ],
 )
-def test_equals_reference(num_workers: int, options: dict) -> None:
+@interpret_mode()
+def test_equals_reference(num_workers: int, options: dict, implementation: str | None) -> None:
+    steps = 5 if implementation == "triton" else 8  # its interpreter is slow
     options = {"learning_rate": schedule, "block_size": BLOCK} | options
-    params, batches = make_params(shapes=SHAPES), make_batches(num_workers, 8, shapes=SHAPES)
+    params, batches = make_params(shapes=SHAPES), make_batches(num_workers, steps, shapes=SHAPES)
     if options.get("revision", 2) > 1:
         with_idle_parts(batches, num_workers)
     of_rule = {name: value for name, value in options.items() if name in ("revision", "linger")}
     of_reference = {name: value for name, value in options.items() if name not in of_rule}
     settings = reference.Settings(num_workers=num_workers, **of_reference)
     ref = reference_onebit.OneBit(params, settings, **of_rule)
-    records = run(make_step(scape_jax.onebit(**options, axis_name="data"), num_workers), params, batches)
+    tx = scape_jax.onebit(**options, axis_name="data", implementation=implementation)
+    step = make_step(one_program(tx), num_workers)
+    records = run(step, params, batches)
+    language = implementation or ("c" if one_bit.has_kernels() and "revision" not in options else "xla")
+    assert set(kernels_of(step, params, batches[0])) == {language} - {"xla"}
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
         assert_close(found, ref.params, "params", dtype=jnp.float32)
@@ -119,7 +134,7 @@ def test_sent_part_plus_residual_is_conserved() -> None:
         before = found
 
 
-@pytest.mark.parametrize("density", [pytest.param(1.0, marks=pytest.mark.long), 0.25])
+@pytest.mark.parametrize("density", [pytest.param(1.0, marks=long), 0.25])
 def test_what_has_no_gradient_stands_still(density: float) -> None:
     """Unused words of a vocabulary, idle experts, masked outputs, a frozen leaf, a unit that is dead in one layer of two;
     their rows of B hold used entries, too.
@@ -178,6 +193,7 @@ def test_a_rare_word_lingers_until_its_gradient_has_arrived() -> None:
     assert rows_that_move(3, grads) == [[0], [0, 1], [0, 1], [], [0, 1], [0, 1], [0], [0]]
 
 
+@long
 def test_what_lingers_on_one_worker_lingers_after_it_has_left() -> None:
     tx = scape_jax.onebit(1e-2, 0.25, block_size=BLOCK, axis_name="data", linger=3)
     params, (batch,) = make_params(shapes=SHAPES), make_batches(4, 1, shapes=SHAPES)
@@ -202,7 +218,7 @@ def test_nearly_equal_gradients_move_all_alike() -> None:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("after", [1, 3, 8])
+@pytest.mark.parametrize("after", [3, 1, 8])
 def test_resizing_preserves_the_state(after: int) -> None:
     tx = scape_jax.onebit(1e-2, block_size=BLOCK, axis_name="data")
     ((_, state, _),) = run(make_step(tx, 4), make_params(shapes=SHAPES), make_batches(4, 1, shapes=SHAPES))

@@ -1,5 +1,6 @@
 """Whole steps of onebit through its GPU kernels, interpreted, against steps in plain JAX."""
 
+import functools
 from typing import Any
 
 import jax
@@ -19,8 +20,7 @@ from tests.scape_jax.test_onebit import BLOCK, SHAPES, with_idle_parts
 # Name -> the workers, settings.
 CASES: dict[str, Any] = {
     "own devices": (lambda: make_mesh(2), {}),
-    "warm-up": (lambda: make_mesh(3), {"density": 0.25, "density_warmup_steps": 2}),
-    "linger": (lambda: make_mesh(2), {"density": 0.25, "linger": 1}),
+    "warm-up": (lambda: make_mesh(3), {"density": 0.25, "density_warmup_steps": 2, "linger": 1}),
     "alone": (lambda: make_mesh(1), {"density": 0.125, "clip_norm": None}),
     "one device": (lambda: shared_mesh({"data": 4}, jax.devices()[:1]), {"density": 0.5}),
     "two devices": (lambda: shared_mesh({"data": 4}, jax.devices()[:2]), {}),
@@ -45,20 +45,28 @@ def steps(case: str, implementation: str | None) -> list[Any]:
     return records
 
 
+@functools.cache
+def plain_steps(case: str) -> list[Any]:
+    return steps(case, "xla")
+
+
 @long
-@pytest.mark.parametrize("language", ["pallas", pytest.param("triton", marks=[needs_triton, long])])
-@pytest.mark.parametrize("case", [x if x == "own devices" else pytest.param(x, marks=long) for x in CASES])
+@pytest.mark.parametrize(
+    ("case", "language"),
+    [(case, "pallas") for case in ("warm-up", "alone", "one device", "two devices")]
+    + [pytest.param(case, "triton", marks=needs_triton) for case in ("alone", "two devices")],
+)
 def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:
     with interpret_mode():
         found = steps(case, language)
-    assert_close(found, steps(case, "xla"), "params")
+    assert_close(found, plain_steps(case), "params")
 
 
 @long
-@pytest.mark.parametrize("case", ["own devices", "one device", "two devices"])
+@pytest.mark.parametrize("case", ["own devices", "two devices"])
 def test_a_step_that_was_traced_for_gpus_runs_on_cpus(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "_can_use_gpu_kernels", lambda *_: True)
-    assert_close(steps(case, None), steps(case, "xla"), "params")
+    assert_close(steps(case, None), plain_steps(case), "params")
 
 
 def test_named_kernels_are_refused_where_there_are_none() -> None:

@@ -11,7 +11,8 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from scape_jax import plain
-from tests.helpers import assert_bit_equal, make_mesh, marked_long
+from tests.helpers import assert_bit_equal, long, make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
 
 WORKERS, STEPS = 2, 4
 START = np.random.default_rng(0).normal(size=(64, 64)).astype(np.float32) / 8
@@ -67,9 +68,16 @@ def distance(step, expected):
     return np.linalg.norm(np.asarray(params["w"]) - expected) / np.linalg.norm(expected - START)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("form", marked_long(["plain", "replicas", "sharded", "shared"], "sharded", "shared"))
-@pytest.mark.parametrize("tx", [DENSE, pytest.param(FUSED, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("tx", "form"),
+    [
+        (DENSE, "plain"),
+        (FUSED, "plain"),
+        pytest.param(DENSE, "replicas", marks=long),
+        pytest.param(DENSE, "sharded", marks=long),
+        pytest.param(FUSED, "shared", marks=long),
+    ],
+)
 def test_dense_steps_follow_the_equations(tx, form):
     assert distance(step_of(tx, form), by_equations()) < 1e-4
 
@@ -78,12 +86,8 @@ def test_the_equations_differ_from_a_step_without_overlap():
     assert distance(scape_jax.make_train_step(loss_fn, DENSE, make_mesh(WORKERS)), by_equations()) > 0.05
 
 
-@pytest.mark.parametrize(
-    "form",
-    marked_long(
-        ["accumulated", "plain", "replicas", "sharded", "shared"], "plain", "replicas", "sharded", "shared"
-    ),
-)
+@pytest.mark.sampled
+@pytest.mark.parametrize("form", ["accumulated", "replicas", "sharded", "shared"])
 def test_compressed_steps_follow_the_equations(form):
     """The means come from a step without overlap, whose gradients are its batch."""
     nodes = {"mesh": step_of(COMPRESSED, form).mesh, "param_specs": PartitionSpec("gpu")}
@@ -133,7 +137,7 @@ def test_a_nonfinite_gradient_on_one_worker_costs_one_step(tx, form):
     assert optax.tree.get(state.optimizer[1], "count") == STEPS - 1
 
 
-@pytest.mark.long
+@long
 def test_model_state_and_batch_weights_are_those_of_a_step_without_overlap():
     def masked(model, batch):
         loss = jnp.sum((batch[:, 0] > 0) * (batch @ model["params"])) / masked.batch_weight(batch)

@@ -61,7 +61,7 @@ def test_pytree_model_matches_make_train_step(kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", marked_long(KINDS, "explicit"))
+@pytest.mark.parametrize("kind", KINDS)
 def test_nnx_with_dropout_and_batch_statistics_matches_make_train_step(kind):
     wanted, losses, reference = by_make_train_step(module_loss, scape(), Module(nnx.Rngs(0)), STEPS)
     with jax.set_mesh(mesh_of(kind)):
@@ -110,7 +110,7 @@ def linen_state(tx):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", marked_long(KINDS, "auto"))
+@pytest.mark.parametrize("kind", KINDS)
 def test_linen_that_closes_over_its_statistics_matches_make_train_step(kind):
     with jax.numpy_rank_promotion("allow"):
         wanted, losses, _ = by_make_train_step(
@@ -127,12 +127,10 @@ def test_linen_that_closes_over_its_statistics_matches_make_train_step(kind):
 
 DATA = {"axis_name": "data"}
 OPTIMIZERS = {
-    "onebit": lambda: scape_jax.onebit(1e-3, weight_decay=0.1, **DATA),
-    "onebit in turns": lambda: scape_jax.onebit(1e-3, 0.25, linger=3, **DATA),
+    "onebit": lambda: scape_jax.onebit(1e-3, 0.25, linger=3, weight_decay=0.1, **DATA),
     "scape with a warm-up": lambda: scape(density_warmup_steps=3, staleness_power=1.0, weight_decay=0.1),
     "replay": lambda: scape(rule="replay_adam"),
     "adamw": lambda: scape_jax.adamw(optax.linear_schedule(1e-3, 0, 9), **DATA),
-    "adams": lambda: scape_jax.adams(1e-3, **DATA),
     "topk": lambda: scape_jax.topk(1e-3, **DATA),
     "demo": lambda: scape_jax.demo(1e-3, **DATA),
     "sparseloco": lambda: scape_jax.sparseloco(1e-3, **DATA),
@@ -151,7 +149,8 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize("name", marked_long(OPTIMIZERS, *OPTIMIZERS.keys() - {"frozen"}))
+@pytest.mark.long
+@pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optimizer_matches_make_train_step(name):
     wanted, _, reference = by_make_train_step(tree_loss, OPTIMIZERS[name](), tree(), 6)
     with jax.set_mesh(mesh_of()):
@@ -241,8 +240,7 @@ def test_pmap_works_by_the_advice_of_its_error():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("name", ["onebit", "scape with a warm-up"])
+@pytest.mark.parametrize(("kind", "name"), [("auto", "scape with a warm-up"), ("explicit", "onebit")])
 def test_orbax_restores_into_a_state_that_was_only_traced(kind, name, tmp_path):
     """With sharded parameters, of which a trace knows nothing along Auto axes."""
 

@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from tests.helpers import assert_close, marked_long
+from tests.helpers import assert_close, pairs
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import (
     KINDS,
@@ -33,7 +33,6 @@ LAYOUTS = {
     "fsdp": {"in": P("model", None), "bias": P(), "out": P("model", None)},
     "whole": {"in": P(), "bias": P(), "out": P()},
 }
-CASES = [f"{kind} {layout} {name}" for kind in KINDS for layout in LAYOUTS for name in ("scape", "onebit")]
 
 
 def typed_loss(params, batch):
@@ -47,11 +46,8 @@ def share_on_a_device(tree):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    "case", marked_long(CASES, *set(CASES) - {"auto tensor scape", "explicit tensor onebit"})
-)
-def test_parameters_keep_their_sharding(case):
-    kind, layout, name = case.split()
+@pytest.mark.parametrize(("kind", "layout", "name"), pairs(list(KINDS), list(LAYOUTS), ["scape", "onebit"]))
+def test_parameters_keep_their_sharding(kind, layout, name):
     make = lambda: scape(weight_decay=0.1) if name == "scape" else scape_jax.onebit(1e-3, axis_name="data")  # noqa: E731
     specs = LAYOUTS[layout]
     # Along Auto axes the optimizer's parts follow from the shapes alone.
@@ -130,8 +126,9 @@ class Annotated(nn.Module):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.onebit])
-@pytest.mark.parametrize("library", ["linen", "nnx"])
+@pytest.mark.parametrize(
+    ("library", "make"), [("linen", scape_jax.scape), ("nnx", scape_jax.scape), ("nnx", scape_jax.onebit)]
+)
 def test_state_is_sharded_by_flax_annotations(library, make):
     """As trainers pin it. With the names of the parameters, masks could not be sharded, and residuals would be gathered."""
     tx = optax.chain(make(1e-3, axis_name="data"))

@@ -37,7 +37,8 @@ def test_plain_scape_matches_fast_scape():
     assert not any(np.array_equal(a, b) for a, b in itertools.pairwise(masks))
 
 
-@pytest.mark.parametrize("density", [1.0, 0.25])
+@pytest.mark.sampled
+@pytest.mark.parametrize("density", [0.25, 1.0])
 def test_plain_onebit_matches_fast_onebit(density):
     """With a row and a column that have no gradient, and a row of B whose gradients are nearly equal."""
     options = {"density": density, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}

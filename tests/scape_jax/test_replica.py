@@ -20,8 +20,6 @@ from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import on_host, one_program
 
-pytestmark = pytest.mark.long
-
 CONFIG, STEPS = models.preset("tiny"), 4
 # With the usual eps the first steps of an entry whose gradient is nearly zero go by the sign of a rounding error.
 SETTINGS: dict[str, Any] = {"weight_decay": 0.1, "clip_norm": 0.5, "eps": 1e-3}
@@ -103,16 +101,15 @@ OPTIMIZERS = {
 }
 
 
+@long
 @pytest.mark.parametrize(
     ("name", "shape"),
     [
         ("adamw", (4, 2, 1)),
         ("scape", (2, 2, 2)),
-        pytest.param("sharded", (4, 2, 1), marks=long),
-        pytest.param("replay", (2, 2, 2), marks=long),
-        pytest.param("scape", (4, 2, 1), marks=long),
-        pytest.param("index, ages", (2, 2, 2), marks=long),
-        pytest.param("sharded", (2, 2, 2), marks=long),
+        ("sharded", (4, 2, 1)),
+        ("replay", (2, 2, 2)),
+        ("index, ages", (2, 2, 2)),
     ],
 )
 def test_sharded_workers_match_replicated_ones(name, shape):
@@ -146,6 +143,7 @@ def test_sharded_workers_match_replicated_ones(name, shape):
         assert sizes["fsdp"] * sizes["tensor"] * found[kind] == getattr(wire, f"{kind}_operand")
 
 
+@long
 def test_sharded_onebit_nearly_matches_replicated():
     """onebit, whose steps are signs: a rounding may turn one, so all but a few parameters must be those of whole workers."""
     mesh, tx = (

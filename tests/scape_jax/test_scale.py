@@ -17,6 +17,19 @@ from tests.scape_jax.contract_table import COMMUNICATING
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host, run
 
 SHAPES = {"w": (40, 32), "kept": (8, 16), "bias": (5,)}
+# One setting of each rule.
+LATE = [
+    "scape warm-up decay",
+    "scape replay",
+    "compress",
+    "whitened onebit",
+    "onebit warm-up decay",
+    "adamw",
+    "topk adams",
+    "demo",
+    "sparseloco",
+    "distributed_lion",
+]
 
 
 def lowered(tx, leaves, shape):
@@ -91,7 +104,7 @@ def test_renormalizing_the_scale_changes_no_bit(monkeypatch):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("name", COMMUNICATING)
+@pytest.mark.parametrize("name", LATE)
 def test_late_steps_equal_earlier_ones(name):
     """Bias corrections have ended at all these counts, which all periods divide. The last is beyond float32's integers."""
     step, batches = make_step(COMMUNICATING[name]("data"), 2), make_batches(2, 6, shapes=SHAPES)

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from tests import own_models
-from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
+from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, one_program, run
 
@@ -51,15 +51,21 @@ def records(name: str, mesh: Any) -> Any:
     return run(step, make_params(shapes=SHAPES), batches)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=long)])
-@pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[3:]))
+@pytest.mark.parametrize(
+    ("name", "devices"),
+    [
+        ("scape", 2),
+        ("adamw", 1),
+        *(pytest.param(name, 1 + i % 2, marks=long) for i, name in enumerate(list(METHODS)[2:])),
+    ],
+)
 def test_shared_devices_match_separate_devices(name, devices):
     found = records(name, shared(devices))
     assert_close(found, records(name, make_mesh(W)), "params")
     assert_bit_equal(found[2][0], found[1][0])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{"devices": 2}, {"together": True}], ids=str)
 def test_sharing_options_match_separate_devices(options):
     assert_close(records("onebit", shared(**options)), records("onebit", make_mesh(W)), "params")

@@ -56,7 +56,7 @@ METHODS = {
     "onebit": lambda **k: scape_jax.onebit(falling, 0.5, block_size=64, weight_decay=0.1, **k),
 }
 every_method = pytest.mark.parametrize(
-    "name", marked_long(METHODS, *set(METHODS) - {"scape", "adams", "adamw", "onebit"})
+    "name", marked_long(METHODS, *set(METHODS) - {"scape", "adamw", "onebit"})
 )
 
 
@@ -93,7 +93,6 @@ def unsent_entry(opt_state: Any, params: dict) -> tuple:
     return tuple(free[len(free) // 2]) if len(free) else (0, 0)
 
 
-@pytest.mark.sampled
 @every_method
 def test_skipped_steps_change_nothing(name: str) -> None:
     """Bad batches before steps 1, 2, 3 and 6, on either worker; then equal to the run that never saw them."""

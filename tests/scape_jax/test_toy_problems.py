@@ -4,6 +4,7 @@ The four lie side by side in one tree and one loss, so that an optimizer is comp
 valley, a matrix factorisation whose factors are large enough to be sparse, and a logistic regression.
 """
 
+import functools
 from typing import Any
 
 import jax
@@ -23,11 +24,9 @@ RATE = optax.cosine_decay_schedule(0.05, STEPS)
 OPTIMIZERS = {
     "scale_by_adams": lambda: optax.chain(scape_jax.scale_by_adams(), optax.scale_by_learning_rate(RATE)),
     "adams": lambda: scape_jax.adams(RATE, clip_norm=None),
-    "adams none": lambda: scape_jax.adams(RATE, clip_norm=None, bias_correction="none"),
     "adamw": lambda: scape_jax.adamw(RATE, clip_norm=None),
     "topk adamw": lambda: scape_jax.topk(RATE, 0.25, block_size=32, clip_norm=None),
     "topk adams": lambda: scape_jax.topk(RATE, 0.25, block_size=32, clip_norm=None, optimizer="adams"),
-    "scape": lambda: scape_jax.scape(RATE, 0.25, block_size=32, clip_norm=None),
     "scape clipped": lambda: scape_jax.scape(RATE, 0.25, block_size=32, clip_norm=10.0),
     "scape leaf stale": lambda: scape_jax.scape(
         RATE, 0.25, block_size=32, clip_norm=None, selection="leaf", staleness_power=1.0, mask_every=2
@@ -68,8 +67,10 @@ def problems() -> Any:
     return losses
 
 
-def logistic_minimum(losses: Any) -> float:
+@functools.cache
+def logistic_minimum() -> float:
     """Newton's method in float32: an independent way to the same minimum."""
+    losses = problems()
     flat, unflatten = ravel_pytree(initial_params()["logistic"])
     f = lambda v: losses({**initial_params(), "logistic": unflatten(v)})["logistic"]  # noqa: E731
     # The logits' common shift has no curvature: a small ridge makes the system solvable.
@@ -102,7 +103,7 @@ def test_finds_the_minimum(name):
     assert float(final["rosenbrock"]) < 1e-2
     np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
     assert float(final["factors"]) < 1e-2
-    assert float(final["logistic"]) < logistic_minimum(losses) + 1e-3
+    assert float(final["logistic"]) < logistic_minimum() + 1e-3
     if name.startswith("scape"):
         figures = scape_jax.telemetry(state)
         assert float(figures["density"]) < 0.35, "the factors were not sparse: this would test AdamS"

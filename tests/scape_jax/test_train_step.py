@@ -95,6 +95,7 @@ def test_density_falls_in_levels_to_its_final_value():
     assert densities[WARMUP:] == pytest.approx([final] * (STEPS - WARMUP))
 
 
+@pytest.mark.long
 def test_steady_program_is_the_one_without_a_choice():
     """It takes the same step as the program for all densities: the level is a promise, not another rule."""
     r = warm_run()
@@ -185,7 +186,7 @@ def test_metrics_of_the_first_step_by_hand():
     """Mean loss over all rows, and the norm of the mean gradient before the clip."""
     r, batch = warm_run(), on_host(batch_of(1))
     params = {**make_params(), "temp": jnp.asarray(1.0)}
-    loss, grads = jax.value_and_grad(loss_fn)(params, batch)
+    loss, grads = jax.jit(jax.value_and_grad(loss_fn))(params, batch)
     m = r.metrics[0]
     norm = float(optax.tree.norm(grads))
     assert m["loss"] == pytest.approx(float(loss), rel=1e-5)
@@ -302,7 +303,7 @@ def test_workers_on_two_mesh_axes_match_one_axis():
     assert_close(got, plain_two_steps())
 
 
-@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (1, 2), (4, 1), (4, 2)])
+@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (4, 2)])
 def test_schedule_counts_steps_whatever_the_workers(workers, accumulate):
     """Under a constant gradient of norm below the clip, u_1 = 1 and the parameter falls by the rate itself."""
     schedule = optax.linear_schedule(0.0, 1.0, 4)

@@ -91,7 +91,7 @@ def test_directions_come_out_about_equally_strong_and_the_norm_stays():
 @pytest.mark.parametrize(
     ("form", "least"), [(roots.inverse_root_by_newton_schulz, 0.98), (roots.inverse_root_by_eigh, 0.9)]
 )
-@pytest.mark.parametrize(("size", "rank"), [(2, 2), (48, 1), (48, 48), (384, 1), (384, 100)])
+@pytest.mark.parametrize(("size", "rank"), [(48, 48), (2, 2), (48, 1), (384, 1), (384, 100)])
 def test_roots_match_the_reference(size, rank, form, least, monkeypatch):
     for name in ("inverse_root_by_newton_schulz", "inverse_root_by_eigh"):
         monkeypatch.setattr(roots, name, form)

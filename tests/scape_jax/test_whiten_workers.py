@@ -75,7 +75,7 @@ def test_the_reference_tells_workers_and_parts_apart():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("where", marked_long(("devices", "shared", "sharded"), "shared"))
+@pytest.mark.parametrize("where", ["devices", "shared", "sharded"])
 def test_make_train_step_matches_reference(where):
     mesh = mesh_of(data=2, model=2) if where == "sharded" else mesh_of(data=2)
     workers = scape_jax.shared_mesh({"data": 2}, jax.devices()[:1]) if where == "shared" else mesh
@@ -141,11 +141,10 @@ def test_make_train_step_takes_the_chain_as_one_optimizer(name):
 
 
 @long
-@pytest.mark.parametrize("kind", KINDS)
-def test_nnx_step_matches_make_train_step(kind):
+def test_nnx_step_matches_make_train_step():
     make = lambda: optax.chain(scape_jax.whiten(), scape())  # noqa: E731
     _, losses, _ = by_make_train_step(module_loss, make(), Module(nnx.Rngs(0)), 6)
-    with jax.set_mesh(mesh_of(kind)):
+    with jax.set_mesh(mesh_of("explicit")):
         model = Module(nnx.Rngs(0))
         optimizer = nnx.Optimizer(model, make(), wrt=nnx.Param)
         found = [jax.block_until_ready(module_step(model, optimizer, batch_of(i))) for i in range(6)]

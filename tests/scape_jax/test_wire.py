@@ -1,6 +1,7 @@
 """Bytes on the wire: the closed form against collectives in the jaxpr, to the byte, and in compiled code."""
 
 import functools
+import itertools
 import math
 import re
 from typing import Any
@@ -16,6 +17,7 @@ from _scape_common.collectives import low_latency
 from scape_jax._core.collectives import all_reduce_sum
 from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
+from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import SHAPES
 
 ALL_SHAPES = SHAPES | {"b": (5, 64)}
@@ -58,9 +60,7 @@ COMBINATIONS = [
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("num_workers", "options"), [(8, c) for c in COMBINATIONS] + [(2, c) for c in COMBINATIONS[1:4]]
-)
+@pytest.mark.parametrize(("options", "num_workers"), list(zip(COMBINATIONS, itertools.cycle([8, 2]))))
 def test_closed_form_equals_the_jaxpr_at_every_level(num_workers: int, options: dict) -> None:
     """JAX writes the one psum of a tuple as one equation a part; XLA makes one all-reduce of them (below).
 
@@ -106,8 +106,7 @@ def test_steps_between_refreshes_gather_nothing() -> None:
     assert [n > 0 for n in gathered] == [False, True, False, False, True, False, False, True]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("num_workers", [2, 8])
+@pytest.mark.parametrize("num_workers", [8, pytest.param(2, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("method", "options"),
     [
@@ -190,8 +189,7 @@ def test_compiled_step_sends_what_was_counted_by_hand(num_workers: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_large", [False, True])
-@pytest.mark.parametrize("num_workers", [2, 8])
+@pytest.mark.parametrize(("num_workers", "is_large"), [(2, True), (8, False), (8, True)])
 def test_compiled_bfloat16_is_not_widened_on_cpus(num_workers: int, is_large: bool, monkeypatch) -> None:
     """XLA makes float32 of a bfloat16 all-reduce there. In parts it sends what a ring all-reduce would, and 8 bytes."""
     if is_large:

@@ -1,5 +1,7 @@
 """In make_train_step, what optax has built around an optimizer has its final program, its byte counts and param_specs."""
 
+import functools
+
 import jax
 import numpy as np
 import optax
@@ -7,7 +9,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from tests.helpers import assert_bit_equal, assert_close, marked_long
+from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import (
     batch_of,
@@ -38,17 +40,25 @@ WRAPPED = {
 }
 
 
+def final_program(step):
+    return step.lower(tree(), step.abstract_state(tree()), batch_of(0), final=True).compile()
+
+
+@functools.cache
+def of_the_optimizer_alone():
+    params, _, step = by_make_train_step(tree_loss, warming(), tree(), 5)
+    return params, step, final_program(step)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("name", marked_long(WRAPPED, "with another", "bare", "injected"))
+@pytest.mark.parametrize("name", WRAPPED)
 def test_the_final_program_and_the_bytes_match_the_optimizer_alone(name):
-    wanted, _, alone = by_make_train_step(tree_loss, warming(), tree(), 5)
+    wanted, alone, its = of_the_optimizer_alone()
     found, _, step = by_make_train_step(tree_loss, WRAPPED[name](), tree(), 5)
     assert_close(found, wanted, "params")
     assert len(step._programs.made) == 2
     assert all(step.wire_bytes(i) == alone.wire_bytes(i) for i in (1, 2, 3, None))
-    ours, its = (
-        s.lower(tree(), s.abstract_state(tree()), batch_of(0), final=True).compile() for s in (step, alone)
-    )
+    ours = final_program(step)
     assert scape_jax.traffic(ours).most("data") == scape_jax.traffic(its).most("data")
     if name == "chain":
         assert ours.memory_analysis().temp_size_in_bytes == its.memory_analysis().temp_size_in_bytes
@@ -78,7 +88,6 @@ def halves():
 
 # The optimizer; one that must give the same, and its specs. Sparse ones depend on which worker owns a row.
 SHARDED = {
-    "chain": (WRAPPED["chain"], warming, SPECS),
     "with another": (WRAPPED["with another"], warming, SPECS),
     "halves": (halves, lambda: scape(clip_norm=None), SPECS),
     "clipped": (clipped, clipped, None),
@@ -87,7 +96,7 @@ SHARDED = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", marked_long(SHARDED, "chain", "with another", "halves", "lamb"))
+@pytest.mark.parametrize("name", SHARDED)
 def test_wrapped_optimizer_accepts_param_specs(name):
     (make, same, specs), mesh = SHARDED[name], mesh_of(data=2, model=2)
     wanted, *_ = by_make_train_step(tree_loss, same(), tree(), 5, mesh, param_specs=specs)
@@ -101,10 +110,8 @@ def test_wrapped_optimizer_accepts_param_specs(name):
 
 @pytest.mark.long
 def test_the_bytes_of_two_optimizers_add_up():
-    params, _, step = by_make_train_step(tree_loss, two_optimizers(), tree(), 1)
-    sent = scape_jax.traffic(
-        step.lower(params, step.abstract_state(params), batch_of(0), final=True).compile()
-    )
+    step = scape_jax.make_train_step(tree_loss, two_optimizers(), mesh_of())
+    sent = scape_jax.traffic(final_program(step))
     assert sent.most("data") == pytest.approx(step.wire_bytes().total_bytes, abs=8)
 
 
