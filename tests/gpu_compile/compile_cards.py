@@ -10,7 +10,7 @@ from unittest import mock
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh
 
 from pallas_kernels import _compat, _dispatch
 from scripts.gpu._calls import OPS
@@ -38,8 +38,7 @@ def target_of(capability: str) -> str:
 
 def compiled(op: Any, mesh: Mesh, implementation: str | None) -> list[str]:
     call = op.calls[next(name for name in SHAPES if name in op.calls)]
-    sharding = NamedSharding(mesh, PartitionSpec())
-    arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=sharding) for a in call.arrays]
+    arrays = deviceless.replicated(mesh, call.arrays)
     jitted = jax.jit(functools.partial(op.function, **call.static, implementation=implementation))
     return [
         x.name for x in entry_operations(deviceless.compile_on(mesh, jitted, *arrays, spills=True).as_text())

@@ -9,7 +9,7 @@ from unittest import mock
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh
 
 from pallas_kernels import _dispatch, _pallas
 from pallas_kernels.select import arg_specs, select_rows
@@ -29,8 +29,7 @@ def main() -> None:
     call = arg_specs.SELECT_ROWS["odd_tail"]
     for name, (target, capability, has_pallas) in CASES.items():
         mesh = Mesh(np.array(deviceless.devices(1, target)), ("one",))
-        sharding = NamedSharding(mesh, PartitionSpec())
-        arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=sharding) for a in call.arrays]
+        arrays = deviceless.replicated(mesh, call.arrays)
         with (
             mock.patch.object(_dispatch, "capability", lambda found=capability: found),
             mock.patch.object(_pallas, "has_backend", return_value=has_pallas),

@@ -8,7 +8,7 @@ from unittest import mock
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh
 
 from pallas_kernels import _compat, _compress
 from pallas_kernels._arg_specs import Call, Leaf
@@ -46,7 +46,6 @@ def main(language: str, capability: str = "") -> None:
     """With a capability, such as 89, it takes the kernels of compress, whose layouts follow the tensor cores."""
     deviceless.record_jax_triton()
     mesh = Mesh(np.array(deviceless.devices(1)), ("one",))
-    whole = NamedSharding(mesh, PartitionSpec())
     groups = {block: calls(block) for block in BLOCKS}
     if capability:
         groups = {None: calls_of_compress()}
@@ -54,7 +53,7 @@ def main(language: str, capability: str = "") -> None:
     for block, group in groups.items():
         for function, call, donated in group:
             bound = functools.partial(function, **call.static, implementation=language)
-            arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=whole) for a in call.arrays]
+            arrays = deviceless.replicated(mesh, call.arrays)
             deviceless.compile_on(mesh, jax.jit(bound, donate_argnums=donated), *arrays, spills=True)
             for kernel, numbers in deviceless.ptxas_reports().items():
                 if "races" in numbers:

@@ -23,12 +23,9 @@ from pallas_kernels.moment_pass import arg_specs as moment_specs
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.select import arg_specs as select_specs
 from pallas_kernels.select import select_rows
+from scripts.gpu._calls import select_window
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
-
-
-def select_window(x: Any, k: Any, first_row: Any, **options: Any) -> jax.Array:
-    return select_rows(x, k, first_row=first_row, **options)
 
 
 def apply_with(
@@ -72,6 +69,11 @@ def forms(function: Any) -> dict[str, dict[str, Any]]:
     return {name: {}} | ({f"{name}, triton": {"implementation": "triton"}} if function in TWINS else {})
 
 
+def shapes(specs: dict[str, Call]) -> dict[str, Call]:
+    """Leaves out embedding_1, which is mlp_1 with another number of rows, and odd_tail, which the stub runs."""
+    return {name: call for name, call in specs.items() if name not in ("embedding_1", "odd_tail")}
+
+
 def in_place(function: Any, call: Call) -> tuple[int, ...]:
     """The arguments that a kernel replaces, which are donated: of apply_pass theta, h, the last mask and the ages."""
     if function is scatter_rows:
@@ -103,11 +105,10 @@ def main() -> None:
     deviceless.record_jax_triton()
     one = Mesh(np.array(deviceless.devices(1)), ("one",))
     for function, _, specs in CALLS:
-        for (op, options), (name, call) in itertools.product(forms(function).items(), specs.items()):
+        for (op, options), (name, call) in itertools.product(forms(function).items(), shapes(specs).items()):
             donated = in_place(function, call)
             jitted = jax.jit(functools.partial(function, **call.static, **options), donate_argnums=donated)
-            sharding = NamedSharding(one, PartitionSpec())
-            arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=sharding) for a in call.arrays]
+            arrays = deviceless.replicated(one, call.arrays)
             report(op, name, one, jitted, *arrays, donated=donated)
     eight = Mesh(np.array(deviceless.devices(8)), ("worker",))
     x = jax.ShapeDtypeStruct(
@@ -122,7 +123,7 @@ def report(op: str, spec: str, mesh: Mesh, jitted: Any, *arrays: Any, donated: t
     line: dict[str, Any] = {"op": op, "spec": spec}
     line["donated_bytes"] = sum(arrays[i].size * arrays[i].dtype.itemsize for i in donated)
     try:
-        compiled = deviceless.compile_on(mesh, jitted, *arrays)
+        compiled = deviceless.compile_on(mesh, jitted, *arrays, spills=True)
     except Exception as error:  # one kernel that does not compile must not hide the others
         line["error"] = f"{type(error).__name__}: {error}"[:2000]
     else:

@@ -87,11 +87,10 @@ def update_report(name: str) -> dict[str, Any]:
 
 def kernels(language: str) -> None:
     one = Mesh(np.array(deviceless.devices(1)), ("one",))
-    sharding = NamedSharding(one, PartitionSpec())
     for kernel, (function, specs, donated) in CALLS.items():
         for name, call in specs.items():
             bound = functools.partial(function, **call.static, implementation=language)
-            arrays = [jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=sharding) for a in call.arrays]
+            arrays = deviceless.replicated(one, call.arrays)
             jitted = jax.jit(bound, donate_argnums=donated)
             compile_kernels.report(kernel, name, one, jitted, *arrays, donated=donated)
 

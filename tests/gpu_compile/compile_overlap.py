@@ -73,7 +73,7 @@ def main(capability, name):
 
 
 def report(capability, name):
-    return gpu_compiler.run("tests.gpu_compile.compile_overlap", capability, name)[0]
+    return deviceless.run("tests.gpu_compile.compile_overlap", capability, name, with_code=False)[0]
 
 
 if __name__ == "__main__":

@@ -9,11 +9,13 @@ from tests.helpers import long
 
 pytestmark = long
 IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_rows", "mask_rows")
+# These cards have the instructions of 8.6, and at least its shared memory. So a kernel of each language is enough.
+SAMPLES = dict.fromkeys(("8.0", "8.9"), ("compact_rows", "decode_strips"))
 
 
 @pytest.mark.parametrize("capability", compile_cards.CARDS)
 def test_every_kernel_compiles_or_falls_back(compiler, capability):
-    names = list(OPS if deviceless.has_own_plugin() else IN_MOSAIC)
+    names = list(SAMPLES.get(capability, OPS) if deviceless.has_own_plugin() else IN_MOSAIC)
     lines = deviceless.run("tests.gpu_compile.compile_cards", capability, *names)
     assert [line["op"] for line in lines if line["implementation"] is None] == names
     for line in lines:
@@ -21,5 +23,5 @@ def test_every_kernel_compiles_or_falls_back(compiler, capability):
         gives_way = line["op"] in IN_MOSAIC and not _pallas.has_backend() and capability != "9.0"
         assert (line["op"].replace("window", "rows") in line["operations"]) != gives_way, line
         assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
-    if len(names) < len(OPS):
+    if not deviceless.has_own_plugin():
         pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")

@@ -9,8 +9,6 @@ from tests.gpu_compile import compile_kernels, deviceless
 from tests.gpu_compile.races import PROGRAMS, races
 from tests.helpers import long
 
-pytestmark = long
-
 
 @pytest.fixture(scope="module")
 def reports(compiler):
@@ -18,13 +16,14 @@ def reports(compiler):
     return {(line["op"], line["spec"]): line for line in lines}
 
 
+@long
 @pytest.mark.parametrize(
     ("op", "kernel", "spec"),
     [
         (op, kernel, spec)
         for function, kernel, specs in compile_kernels.CALLS
         for op in compile_kernels.forms(function)
-        for spec in specs
+        for spec in compile_kernels.shapes(specs)
     ],
 )
 def test_each_op_compiles_to_one_kernel_without_spills(reports, op, kernel, spec):
@@ -42,6 +41,7 @@ def test_each_op_compiles_to_one_kernel_without_spills(reports, op, kernel, spec
     assert 0 < numbers["registers"] <= 128
 
 
+@long
 @pytest.mark.parametrize("language", ["pallas", "triton"])
 def test_no_warp_overwrites_what_another_has_yet_to_read(language):
     """All warps of apply_pass read the last mask, and the first alone writes the new one over it."""
@@ -54,6 +54,7 @@ def test_no_warp_overwrites_what_another_has_yet_to_read(language):
     assert not [x for x in reports if x["races"]]
 
 
+@long
 @pytest.mark.parametrize("capability", ["89", "90", "100"])
 def test_compress_overwrites_its_residual_without_a_race(capability):
     reports = deviceless.run("tests.gpu_compile.compile_in_place", "triton", capability)
@@ -74,6 +75,7 @@ $L__BB0_2:
     assert races(ptx.replace("bar.sync 0;", "")) == PROGRAMS * 4 * len(range(32 // 3, 63 // 3 + 1))
 
 
+@long
 @pytest.mark.parametrize("op", compile_kernels.SHARDED)
 def test_kernels_compile_between_collectives(reports, op):
     """Under shard_map, with and without check_vma, where masks that all share meet a worker's own entries."""
@@ -82,8 +84,10 @@ def test_kernels_compile_between_collectives(reports, op):
     operations = {name.removesuffix("-start") for name in report["operations"]}
     assert {"select_rows", "index_rows", "mask_rows", "compact_rows", "scatter_rows"} <= operations
     assert {"all-gather", "all-reduce"} <= operations
+    assert not any(numbers["spill_stores"] for numbers in report["kernels"].values())
 
 
+@long
 def test_the_exchange_reads_and_writes_each_state_buffer_once(compiler):
     """Read: anchor, own and received parameters, momentum. Written: momentum, parameters. 6 times their bytes.
 
@@ -94,6 +98,7 @@ def test_the_exchange_reads_and_writes_each_state_buffer_once(compiler):
     assert report["temp_bytes"] == pytest.approx(report["params_bytes"], rel=2e-3)
 
 
+@long
 def test_fallback_compiles_where_pallas_is_unsupported(compiler):
     """Plain JAX for an older GPU, which XLA refuses a kernel for; the twin where JAX does not lower Pallas to Triton."""
     found = {line.pop("case"): line for line in deviceless.run("tests.gpu_compile.compile_elsewhere")}

@@ -1,11 +1,14 @@
 """What a device holds between steps, by the program compiled for GPUs, is what the closed form of the state says."""
 
+import functools
+
 import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc import models
+from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.simulate.compiled_memory import compiled_memory
-from tests.gpu_compile import compile_memory, compile_shared
+from tests.gpu_compile import compile_memory, compile_shared, deviceless
 from tests.helpers import long
 
 pytestmark = long
@@ -21,6 +24,13 @@ KEPT = {
     "sharded, offloaded": 2 + MASKS,
     "scape, fsdp 4": (8 + 1 / 8 + 1 / 16) / 4,
 }
+# Rows of the benchmark's table whose settings all occur in other rows, or that add only a baseline's state.
+REPEATS = "gasloc", "gasloc, remat", "diloco", "noloco", "scape", "sparseloco", "topk"
+
+
+@pytest.fixture(autouse=True)
+def cached_compiler(monkeypatch):
+    monkeypatch.setattr(gpu_compiler, "run", functools.partial(deviceless.run, with_code=False))
 
 
 def test_all_ways_are_tested():
@@ -44,7 +54,9 @@ def test_sharded_workers_compile_with_flash_attention(compiler, mesh):
     assert 0 < found.kept_bytes < found.total_bytes
 
 
-@pytest.mark.parametrize("way", compile_shared.WAYS)
+@pytest.mark.parametrize(
+    "way", [pytest.param(x, marks=[pytest.mark.weekly] * (x in REPEATS)) for x in compile_shared.WAYS]
+)
 def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
     """Into the three quarters of 80 GB that JAX takes."""
     report = compile_shared.report(way)

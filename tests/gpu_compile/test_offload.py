@@ -11,7 +11,7 @@ BUFFERS = compile_offload.LAYERS  # of each leaf moment and residual
 
 @pytest.fixture(scope="module")
 def report(compiler):
-    (line,) = deviceless.run("tests.gpu_compile.compile_offload")
+    (line,) = deviceless.run("tests.gpu_compile.compile_offload", with_code=False)
     return line
 
 

@@ -11,6 +11,12 @@ MODULE = "tests.gpu_compile.compile_onebit"
 LEAVES = 3  # that travel in bits
 
 
+@pytest.fixture(scope="module")
+def programs(compiler):
+    names = [*UPDATES, *PLACES]
+    return dict(zip(names, deviceless.run(MODULE, *names), strict=True))
+
+
 @pytest.mark.parametrize("language", ["pallas", "triton"])
 def test_every_kernel_compiles_in_place_and_without_spills(language):
     reports = deviceless.run(MODULE, language)
@@ -27,9 +33,9 @@ def test_every_kernel_compiles_in_place_and_without_spills(language):
 
 
 @pytest.mark.parametrize("name", UPDATES)
-def test_the_update_moves_little_more_than_it_must(name):
+def test_the_update_moves_little_more_than_it_must(programs, name):
     """Another pass over the gradients, a copy of a residual, or signs that are stored in bytes would exceed this."""
-    (report,) = deviceless.run(MODULE, name)
+    report = programs[name]
     counts, ratio = (
         [report["operations"].count(kernel) for kernel in CALLS],
         report["moved"] / report["floor"],
@@ -41,8 +47,8 @@ def test_the_update_moves_little_more_than_it_must(name):
 
 
 @pytest.mark.parametrize("name", PLACES)
-def test_kernels_run_wherever_a_device_has_its_own_arrays(name):
-    (found,) = deviceless.run(MODULE, name)
+def test_kernels_run_wherever_a_device_has_its_own_arrays(programs, name):
+    found = programs[name]
     assert found["kernels"] == PLACES[name][1]
     if name.startswith("warm-up"):
         assert found["temp"] < 2, "the branches must write residuals and momentum in place"
