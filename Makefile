@@ -9,13 +9,14 @@ unexport PYTHONDONTWRITEBYTECODE
 # What the tests' targets run, and further flags for pytest.
 TESTS ?= tests
 PYTEST_FLAGS ?=
-# One process for each core, four at most: each makes 8 virtual devices and takes up to 2 GB. Whoever is done takes over
-# half of what another one has left.
-PYTEST = $(PY) -m pytest -n logical --maxprocesses 4 --dist worksteal
+# One process for each core, four at most: each makes 8 virtual devices and takes up to 2 GB. A process takes whole files,
+# in their order, so that their fixtures are built once.
+PYTEST = $(PY) -m pytest -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 # Where `make docs` writes.
 SITE ?= build/docs
-# Which tests are left out of all but test-all.
+# Which tests run. test-all and test-weekly choose others, and CHOICE= takes all.
 CHOICE = -m "not long"
+IS_QUICK = $(findstring not long,$(CHOICE))
 
 # The first Python >= 3.11 that can make a virtual environment. Another one: make PYTHON=/path/to/python3
 CAN_USE = import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
@@ -40,23 +41,25 @@ NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatc
 	tests/scape_jax/test_diagnostics.py::test_unsupported_use_is_refused_with_advice \
 	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_warn \
 	tests/gasloc_jax/test_with_gossip_selection.py::test_an_array_is_trained_only_by_a_gradient_of_its_own \
-	$(if $(CHOICE),,$(NEXT_LONG_TESTS))
-NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_kernel_step.py::test_interpreted_kernels_equal_xla \
+	$(if $(IS_QUICK),,$(NEXT_LONG_TESTS))
+NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends.py \
 	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py tests/scape_jax/test_overlap.py \
 	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_warns \
 	tests/gasloc_jax/test_with_gossip_selection.py tests/gasloc_jax/test_recovery.py \
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo dev test test-all test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
 	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (5 to 10 minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
-	@echo "make test-all     run the long tests too, as jobs that resume (JOBS='swarm-* oldest' for some)"
+	@echo "make test-all     run the long tests and the other environments too (JOBS='swarm oldest' for some)"
+	@echo "make test-weekly  run the soaks, and what depends on the outside world: the newest packages, hub models, Tunix"
+	@echo "make test-faults  plant each fault of tests/faults.toml in a copy, and say which test catches it (FAULTS='sharded-*')"
 	@echo "make test-gpu-stub  run the README's script and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
-	@echo "make test-newest  install without constraints.txt into a new environment, and train a few steps"
+	@echo "make test-newest  install without constraints.txt into a new environment, and train in one process and in two"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
 	@echo "make test-torch  test the hook for PyTorch, in an environment without JAX"
@@ -95,14 +98,21 @@ demo: $(VENV)/.installed-test
 test: $(VENV)/.installed-test
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
-# The jobs of tests/jobs.py that have no result for this tree yet, or those that JOBS names. TESTS runs without jobs.
+# The jobs of tests/jobs.py, or those that JOBS names. TESTS runs without jobs.
+RUN_JOBS = set -f; exec "$(PYTHON)" -m tests.jobs --flags='$(subst ','\'',$(PYTEST_FLAGS))'
 ifeq ($(TESTS),tests)
 test-all:
-	@set -f; exec "$(PYTHON)" -m tests.jobs --flags='$(subst ','\'',$(PYTEST_FLAGS))' $(JOBS)
+	@$(RUN_JOBS) $(JOBS)
 else
-test-all: ecosystem gpu-compile s3-server tunix sphinx
-	$(PYTEST) $(PYTEST_FLAGS) $(TESTS)
+test-all: ecosystem gpu-compile s3-server sphinx
+	$(PYTEST) -m "not weekly" $(PYTEST_FLAGS) $(TESTS)
 endif
+
+test-weekly:
+	@$(RUN_JOBS) weekly newest*
+
+test-faults: gpu-compile s3-server
+	set -f; $(PY) -m tests.faults $(FAULTS)
 
 dev: $(VENV)/.installed-dev
 
@@ -110,63 +120,77 @@ test-next:
 	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
 	$(if $(NEXT_PYTHON),$(MAKE) test VENV=.venv-next PYTHON="$(NEXT_PYTHON)" TESTS="$(NEXT_TESTS)")
 
-# On JAX 0.12 wherever there is a Python for it. With CHOICE= it runs all tests on the stub, as test-all does on the first line.
-STUB_TESTS = $(if $(CHOICE),tests/gpu_stub/test_first_run.py,tests/gpu_stub)
+# On JAX 0.12 wherever there is a Python for it. With another CHOICE it takes all files of the stub.
+STUB_TESTS = $(if $(IS_QUICK),TESTS=tests/gpu_stub/test_first_run.py CHOICE=,TESTS=tests/gpu_stub)
 test-gpu-stub:
-	$(MAKE) gpu-compile test $(if $(NEXT_PYTHON),VENV=.venv-next PYTHON="$(NEXT_PYTHON)") TESTS="$(STUB_TESTS)" CHOICE=
+	$(MAKE) gpu-compile test $(if $(NEXT_PYTHON),VENV=.venv-next PYTHON="$(NEXT_PYTHON)") $(STUB_TESTS)
 
 # What a user gets today: the newest versions that pyproject.toml admits, not the pinned ones. It runs in the environment's
-# folder, so that the installed package is imported.
+# folder, so that the installed package is imported. The two processes start twice, to load their programs from the cache.
+TWO_PROCESSES = timeout -k 10 900 bin/scape-gasloc launch --workers 2 -- bin/scape-gasloc train
 test-newest:
 	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check --no-input .
 	cd .venv-newest && bin/python -m pip list --disable-pip-version-check | grep -E '^(jax|flax|optax|orbax)' && \
 		bin/scape-gasloc train --config tiny --run.steps 2 --data.cache data && \
-		bin/scape-gasloc train --resume --run.steps 4
+		bin/scape-gasloc train --resume --run.steps 4 && \
+		$(TWO_PROCESSES) --config tiny --mesh.data 2 --run.steps 2 --data.cache data && \
+		$(TWO_PROCESSES) --resume --run.steps 4
 	rm -rf .venv-newest
 
 # The lower bounds in pyproject.toml that let us be installed beside other trainers. First the libraries with only JAX and that
 # optax, by a script so that the installed package is imported; then, with the other dependencies, what calls these two.
 oldest = $(shell sed -n 's/^ *"$(1)>=\([0-9.]*\)[,"].*/$(1)==\1/p' pyproject.toml)
-OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check --no-input \
+OLDEST_INSTALL = .venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile \
 	-c .venv-oldest/constraints.txt
 OLDEST_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_composition.py tests/gasloc_jax/test_contract.py \
 	tests/scape_jax/test_whiten.py tests/scape_jax/test_whiten_workers.py \
 	tests/scape_jax/test_diagnostics.py tests/scape_jax/test_wrapped.py tests/gasloc_jax/test_with_gossip_errors.py \
 	tests/scape_gasloc/train/test_embedding_factor.py tests/scape_gasloc/train/test_outer.py tests/scape_gasloc/train/test_schedules.py \
 	tests/scape_gasloc/models/test_hf.py
-test-oldest:
-	"$(PYTHON)" -m venv --clear .venv-oldest
-	sed -E '/^(optax|safetensors)==/d' constraints.txt > .venv-oldest/constraints.txt
+test-oldest: .venv-oldest/.complete
+	.venv-oldest/bin/python -m tests.alone --hide
+	$(subst $(PY),.venv-oldest/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(OLDEST_TESTS)
+.venv-oldest/.complete: pyproject.toml constraints.txt
+	"$(PYTHON)" -m venv --clear $(@D)
+	sed -E '/^(optax|safetensors)==/d' constraints.txt > $(@D)/constraints.txt
 	$(OLDEST_INSTALL) jax "$(call oldest,optax)"
 	$(OLDEST_INSTALL) --no-deps .
-	.venv-oldest/bin/python tests/alone.py
-	$(OLDEST_INSTALL) ".[test]" "$(call oldest,optax)" "$(call oldest,safetensors)"
-	$(subst $(PY),.venv-oldest/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(OLDEST_TESTS)
-	rm -rf .venv-oldest
+	$(@D)/bin/python tests/alone.py adams
+	$(OLDEST_INSTALL) -e ".[test]" "$(call oldest,optax)" "$(call oldest,safetensors)"
+	@touch "$@"
 
 # The libraries beside a user's JAX: pip must leave all that is there as it is, and add three packages at most. The tests run
-# from a copy, so that they import what was installed; those that need Flax or the trainer are skipped. Last, the newest
-# GPU compiler gets the kernels, and the stub driver launches them.
+# from a copy, so that they import what was installed; those that need Flax or the trainer are skipped. The newest
+# GPU compiler gets the kernels, and the stub driver launches them. An environment with a named version of JAX is kept.
 JAX ?= jax
-LIBRARY_PIP = .venv-libraries/bin/python -m pip --disable-pip-version-check --no-input
+# What test-all takes: the first JAX with Mosaic GPU alone, and the tests that a new JAX is most likely to break.
+LIBRARY_JAX = jax==0.12.2
+LIBRARY_CORE_TESTS = -m "not long" tests/scape_jax/test_compat.py tests/pallas_kernels/test_compat.py \
+	$(foreach name,contract reference backends,tests/scape_jax/test_$(name).py tests/gasloc_jax/test_$(name).py)
 LIBRARY_TESTS ?= -m "not long" tests/scape_jax tests/gasloc_jax
-test-libraries:
-	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear .venv-libraries
+# These run with their long tests.
+LIBRARY_WHOLE_TESTS = tests/gpu_compile/test_cards.py tests/gpu_stub/test_kernels.py tests/pallas_kernels/test_mosaic.py \
+	tests/gasloc_jax/test_processes.py
+LIBRARY_PIP = .venv-libraries/bin/python -m pip --disable-pip-version-check --no-input
+test-libraries: export GPU_COMPILE_DIR = $(CURDIR)/.venv-libraries/gpu
+test-libraries: .venv-libraries/.has-$(shell echo '$(JAX)' | tr -cd 'a-z0-9.')
+	$(if $(findstring ==,$(JAX)),,rm $<)
+	$(LIBRARY_PIP) install --quiet --no-deps ./libraries
+	$(MAKE) gpu-compile -o .venv-libraries/.installed-test VENV=.venv-libraries PIP_INSTALL="$(LIBRARY_PIP) install --quiet"
+	cd .venv-libraries && rm -rf tests examples docs && cp -R ../tests ../examples ../docs ../pyproject.toml . && \
+		export ONLY_LIBRARIES=1 && bin/python tests/alone.py && \
+		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS)
+	$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_WHOLE_TESTS)
+.venv-libraries/.has-%: libraries/pyproject.toml constraints.txt
+	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear $(@D)
 	$(LIBRARY_PIP) install --quiet "$(JAX)"
-	$(LIBRARY_PIP) freeze > .venv-libraries/before.txt
+	$(LIBRARY_PIP) freeze > $(@D)/before.txt
 	$(LIBRARY_PIP) install --quiet ./libraries
-	$(LIBRARY_PIP) freeze | diff .venv-libraries/before.txt - | awk '{ print } /^</ { n = 9 } /^>/ { n++ } END { exit n > 4 }'
+	$(LIBRARY_PIP) freeze | diff $(@D)/before.txt - | awk '{ print } /^</ { n = 9 } /^>/ { n++ } END { exit n > 4 }'
 	$(LIBRARY_PIP) check
 	$(LIBRARY_PIP) install --quiet -c constraints.txt pytest pytest-xdist hypothesis eclipse-zenoh
-	cp -R tests examples docs pyproject.toml .venv-libraries
-	cd .venv-libraries && export ONLY_LIBRARIES=1 && bin/python tests/alone.py && \
-		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS) && \
-		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/pallas_kernels/test_mosaic.py
-	export GPU_COMPILE_DIR=.venv-libraries/gpu && \
-		$(MAKE) gpu-compile -o .venv-libraries/.installed-test VENV=.venv-libraries PIP_INSTALL="$(LIBRARY_PIP) install --quiet" && \
-		$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) tests/gpu_compile/test_cards.py tests/gpu_stub/test_kernels.py
-	rm -rf .venv-libraries
+	@touch "$@"
 
 # The hook needs only torch, which would slow down mypy and every test process in the main environment. See `ecosystem` for
 # the pins that are left out.
@@ -283,5 +307,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 
 clean:
 	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
-		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all
+		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all .test-cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,9 +1,6 @@
 """The jobs of `make test-all`, and their runner on a small project."""
 
-import os
 import re
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -13,26 +10,30 @@ from tests import jobs
 
 ROOT = Path(__file__).resolve().parents[1]
 CASES = """
-import os, pathlib, signal, time, pytest
+import pytest
 def test_fails(): assert False
-def test_interrupts_once():
-    if not (seen := pathlib.Path(".seen")).exists():
-        seen.touch()
-        os.kill(int(os.environ["RUNNER"]), signal.SIGTERM)
-        time.sleep(60)
 def test_skips(): pytest.skip("no card")
 def test_passes(): pass
 """
 
 
-def test_every_file_is_in_one_suite_and_every_target_exists(monkeypatch):
+def test_every_file_is_in_a_job_and_every_target_exists(monkeypatch):
     monkeypatch.chdir(ROOT)
-    words = [x for arguments, part in jobs.list_jobs().values() if part.startswith("1/") for x in arguments]
+    words = [x for _, arguments in jobs.calls(jobs.JOBS) for x in arguments]
     files = [name for x in words if x.startswith("TESTS=") for name in x.removeprefix("TESTS=").split()]
-    assert sorted(map(Path, files)) == sorted(Path("tests").rglob("test_*.py"))
-    assert {x for x in words if "=" not in x} <= set(
-        re.findall(r"(?m)^([\w-]+):", Path("Makefile").read_text())
-    )
+    left = set(Path("tests").rglob("test_*.py")) - set(map(Path, files))
+    assert len(files) == len(set(files)) and {path.parent.name for path in left} == {"gpu_stub"}  # next-stub
+    makefile = Path("Makefile").read_text()
+    assert {x for x in words if "=" not in x} <= set(re.findall(r"(?m)^([\w-]+):", makefile))
+    for file, function in re.findall(r"(tests/[\w/]+\.py)(?:::(\w+))?", makefile):
+        assert f"def {function}" in Path(file).read_text(), (file, function)
+
+
+def test_the_jobs_of_earlier_versions_can_be_named():
+    names = ["swarm-*", "scape-6", "compile-memory", "next-2", "next-stub-?", "newest"]
+    assert [jobs.select(x) for x in names] == [
+        [x] for x in "swarm scape compile next next-stub newest".split()
+    ]
 
 
 def test_the_workflow_installs_the_documented_packages():
@@ -41,31 +42,24 @@ def test_the_workflow_installs_the_documented_packages():
 
 
 @pytest.mark.long
-def test_a_run_goes_on_after_failures_and_resumes_on_the_same_tree(tmp_path):
-    (tmp_path / "tests/common").mkdir(parents=True)
-    for name in ("__init__.py", "jobs.py", "job_plugin.py"):
-        shutil.copy(ROOT / "tests" / name, tmp_path / "tests")
-    (tmp_path / "tests/common/test_cases.py").write_text(CASES)
-    (tmp_path / ".gitignore").write_text(".*\n__pycache__\n")
-    rules = f"test:\n\t{sys.executable} -m pytest -n1 $(PYTEST_FLAGS) $(TESTS)\ntest-oldest:\n\tfalse\n.DEFAULT:\n\ttrue\n"
-    (tmp_path / "Makefile").write_text(rules)
-    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+def test_a_run_goes_on_after_failures_and_keeps_its_results(tmp_path, monkeypatch, capfd):
+    for file, text in (("common/test_a.py", CASES), ("scape_jax/test_b.py", "def test_passes(): pass")):
+        (tmp_path / "tests" / file).parent.mkdir(parents=True)
+        (tmp_path / "tests" / file).write_text(text)
+    rules = (
+        f"test:\n\t{sys.executable} -m pytest --rootdir . $(PYTEST_FLAGS) $(TESTS)\ntest-oldest:\n\tfalse\n"
+    )
+    (tmp_path / "Makefile").write_text(f"{rules}.DEFAULT:\n\ttrue\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("MAKEFLAGS", raising=False)
 
     def run(*arguments):
-        command = ["sh", "-c", 'RUNNER=$$ exec "$@"', "sh", sys.executable, "-m", "tests.jobs", *arguments]
-        done = subprocess.run(
-            command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True
-        )
-        return done.returncode, re.findall(r"of \d+: (\S+),", done.stdout), re.sub(" +", " ", done.stdout)
+        return jobs.main(arguments), re.sub(" +", " ", capfd.readouterr().out)
 
-    assert run()[:2] == (1, ["kernels-1", "kernels-2"])
-    code, started, said = run()
-    assert (code, started[0], started[-1]) == (1, "kernels-2", "torch")
-    assert (
-        re.search(r"kernels-1 \| 0 \| 1 \| 1 \| \S+ \| 1: no card", said) and "kernels-2 | 2 | 0 | 0" in said
-    )
-    assert re.findall(r"FAILED in (\S+):", said) == ["kernels-1", "oldest"]
-    assert run()[:2] == (1, ["oldest"])  # which failed before any test
-    assert run("newest")[:2] == (0, ["newest"])
-    (tmp_path / "new.py").touch()
-    assert "NOT RUN newest" in run("--table")[2]
+    code, said = run("kernels", "scape", "oldest", "torch")
+    assert code == 1 and re.findall(r"FAILED in (\S+):", said) == ["kernels", "oldest"]
+    assert re.search(r"kernels \| 1 \| 1 \| 1 \|.*1: no card", said) and "scape | 1 | 0 | 0" in said
+    assert re.search(r"torch \| 0 \| 0 \| 1 \|.*no test ran", said)
+    assert run("scape")[0] == 0
+    code, said = run("--table")
+    assert code == 1 and "NOT RUN next" in said and "FAILED in kernels" in said and "Running" not in said

@@ -74,10 +74,7 @@ def run(file, folder, *replacement, **variables):
     return subprocess.run(
         [sys.executable, __file__, str(file), *replacement],
         cwd=folder,
-        # Workers share what they have compiled, however short it took.
-        env=environment()
-        | {"MPLBACKEND": "agg", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
-        | variables,
+        env=environment() | {"MPLBACKEND": "agg"} | variables,
         capture_output=True,
         text=True,
         timeout=280,
@@ -102,7 +99,7 @@ def test_all_notebooks_are_tested():
 
 
 @long
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [x for x in NAMES if x != "multi_host" or not _hosts.can_be_made()])
 def test_a_notebook_runs(name, folder):
     done = run(NOTEBOOKS / f"{name}.ipynb", folder)
     assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"

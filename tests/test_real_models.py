@@ -14,10 +14,9 @@ from scape_gasloc import models
 from scape_gasloc.commands import generate
 from scape_gasloc.data import _hub
 from scape_gasloc.evaluate import trained
-from tests.helpers import long
 from tests.test_project import ROOT, commands_of
 
-pytestmark = long
+pytestmark = pytest.mark.weekly
 CHAT_MODEL, GPT2 = "HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2"
 QUESTION = [{"role": "user", "content": "What is the capital of France?"}]
 TEXT = "<|im_start|>user\nDie Größe von 東京 ist<|im_end|>\n<|endoftext|>The year 2024"

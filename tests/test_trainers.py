@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import long
-
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLE, PAGE = ROOT / "examples" / "tunix_trainer.py", ROOT / "docs" / "trainers.md"
 TUNIX = ROOT / ".venv-tunix"
@@ -26,7 +24,7 @@ def test_the_page_shows_lines_that_are_run():
     assert added and not [line for line in added if line not in source]
 
 
-@long
+@pytest.mark.weekly
 def test_tunix_trains_with_compress_and_sends_fewer_bytes():
     if not (TUNIX / ".complete").exists():
         pytest.skip("Tunix is not installed: make tunix")

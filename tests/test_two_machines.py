@@ -69,7 +69,7 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     assert "model.safetensors" in exports[0] and exports[0] == exports[1]
 
 
-@long
+@pytest.mark.weekly
 @needs_hosts
 def test_the_commands_survive_kills_bit_for_bit(tmp_path):
     result = chaos.main(chaos.Settings(out=tmp_path, method="two-machines", faults=2))

@@ -9,23 +9,13 @@ permissions:
   contents: read
 
 jobs:
-  list:
-    runs-on: ubuntu-latest
-    outputs:
-      jobs: ${{ steps.list.outputs.jobs }}
-    steps:
-      - uses: actions/checkout@v4
-      - id: list
-        run: echo "jobs=$(python3 -m tests.jobs --list)" >> "$GITHUB_OUTPUT"
-
   test:
-    needs: list
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
-        job: ${{ fromJSON(needs.list.outputs.jobs) }}
+        target: [test-all, test-weekly]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -45,23 +35,10 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends slurmctld slurmd slurm-client munge openmpi-bin iproute2 nftables qemu-user bindfs fuse3
       # Slurm needs root. The runner sets CONDA to a folder, and the Makefile expects the program.
-      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make test-all JOBS=${{ matrix.job }} CONDA="$CONDA/bin/conda"
+      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make ${{ matrix.target }} CONDA="$CONDA/bin/conda"
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.job }}
+          name: ${{ matrix.target }}
           path: .test-all
           include-hidden-files: true
-
-  table:
-    needs: test
-    if: always()
-    runs-on: ubuntu-latest
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
-        with:
-          path: .test-all
-          merge-multiple: true
-      - shell: bash
-        run: python3 -m tests.jobs --table | tee -a "$GITHUB_STEP_SUMMARY"
