@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import orbax.checkpoint as ocp
 
 from scape_gasloc import config as settings
 from scape_gasloc.data.token_file import write_tokens
@@ -44,6 +45,16 @@ def tiny(corpus, **changes):
     }  # fmt: skip
     values |= {key.replace("__", "."): value for key, value in changes.items()}
     return settings.update(settings.preset("tiny"), values)
+
+
+def stored_arrays(folder, step):
+    """All arrays of a checkpoint as saved, without a run to fit them to."""
+    restore = ocp.args.StandardRestore
+    with ocp.CheckpointManager(folder.absolute() / "checkpoints") as manager:
+        found = manager.restore(step, args=ocp.args.Composite(params=restore(), opt_state=restore()))
+    return {
+        f"{item}/{path}": np.asarray(x) for item in ("params", "opt_state") for path, x in found[item].items()
+    }
 
 
 def options(config):

@@ -17,11 +17,14 @@ from pathlib import Path
 
 import pytest
 
-from scape_gasloc.checkpoint import runs
+from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint._leaves import by_path
+from scape_gasloc.config import dotted
 from scape_gasloc.report import metrics
-from scape_gasloc.train import build, train
-from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import environment, pretrain
+from scape_gasloc.train import build, restore, train
+from tests.helpers import assert_bit_equal, long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_gasloc.runs_for_tests import environment, pretrain, stored_arrays
 
 
 def unpacked(name, folder):
@@ -55,34 +58,49 @@ LATER = {
     "0f28764": ("compress-overlap", "signs-diloco", "delayed-gossip"),
     "07b54008": ("aged-scape", "decayed-sharded", "four-bit-gossip"),
 }
-# Together they have every format: of onebit, whitening, chats, Muon, compress and overlap, and versioned settings.
-OF_EACH_FORMAT = [
-    ("5ab42f5", "onebit"),
-    ("95c9835", "whitened-onebit"),
-    ("95c9835", "chat"),
-    ("ea194f9", "compress-muon"),
-    ("0f28764", "compress-overlap"),
-    ("07b54008", "four-bit-gossip"),
-]
+STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
+# Together they have every format: of onebit, a swarm's member, whitening, chats, Muon, compress, overlap and four-bit gossip.
+OF_EACH_FORMAT = (
+    "onebit",
+    "member",
+    "whitened-scape",
+    "chat",
+    "compress-muon",
+    "compress-overlap",
+    "four-bit-gossip",
+)
 
 
-def assert_ends_as_it_did(folder, commit, name):
-    expected = json.loads((folder / "expected.json").read_text())[name]
-    summary = json.loads((folder / "runs" / name / "summary.json").read_text())
-    changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
-    assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
-
-
-@pytest.mark.parametrize(("commit", "name"), OF_EACH_FORMAT)
-def test_a_run_of_each_format_continues(commit, name, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("commit", "name"), [x for x in STORED if x[1] in OF_EACH_FORMAT])
+def test_a_run_of_each_format_opens_whole(commit, name, tmp_path, monkeypatch):
+    """Every setting and every array is as stored. No step is compiled, which would take ten times as long."""
     monkeypatch.chdir(unpacked(f"released-{commit}", tmp_path))
     folder = Path("runs", name)
+    config, stored = runs.load_config(folder), json.loads((folder / "config.json").read_text())
+    loaded = json.loads(json.dumps(dotted(config)))
+    settings = {
+        f"{section}.{key}": x for section in stored.keys() - {"about"} for key, x in stored[section].items()
+    }
+    assert {key: loaded[key] for key in settings} == settings | {"run.folder": str(folder)}
+    with Checkpoints(folder) as checkpoints:
+        state = restore(build(config), checkpoints)
+    assert (state.step, state.loader.get_state()["step"], state.told) == (6, 6, "")
+    state.loader.close()
+    arrays = by_path({"params": state.params, "opt_state": state.opt_state})
+    assert_bit_equal(arrays, stored_arrays(folder, 6))
+
+
+def test_a_run_on_separate_disks_continues_from_one_of_them(tmp_path, monkeypatch):
+    """Two hosts of commit 0f28764 wrote the disks a and b, with top-k. The other host's residual restarts."""
+    monkeypatch.chdir(unpacked("separate-disks-0f28764", tmp_path) / "b")
+    folder = Path("runs", "disks")
     assert train(build(runs.load_config(folder)), folder, resume=True, out=io.StringIO()).exit_code == 0
-    assert_ends_as_it_did(tmp_path, commit, name)
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    assert metrics.read(folder)[-1]["validation_loss"] == pytest.approx(expected["validation_loss"], rel=2e-5)
 
 
 @long
-@pytest.mark.parametrize(("commit", "name"), [(commit, x) for commit in LATER for x in LATER[commit]])
+@pytest.mark.parametrize(("commit", "name"), STORED)
 def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     """By the command, since their workers shared one device, which only a new process can restore."""
     unpacked(f"released-{commit}", tmp_path)
@@ -91,7 +109,10 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
         listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
     ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path, timeout=400)
     assert ended.returncode == 0, ended.stderr
-    assert_ends_as_it_did(tmp_path, commit, name)
+    expected = json.loads((tmp_path / "expected.json").read_text())[name]
+    summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
+    changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
+    assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
 
 
 @long

@@ -138,11 +138,10 @@ def corpus(tmp_path_factory):
     return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(c, marks=() if c in ("onebit", "gasloc") else long) for c in CASES],
-)
+QUICK = ("sharded", "onebit", "fragments in flight")  # test_train.py has plain SCAPE
+
+
+@pytest.mark.parametrize("case", [pytest.param(c, marks=() if c in QUICK else long) for c in CASES])
 def test_resume_is_bit_exact_and_needs_every_buffer(case, corpus, tmp_path):
     changes, n, buffers = CASES[case]
     setup = build(tiny(corpus, **changes, **{"run.steps": 2 * n}))

@@ -15,7 +15,6 @@ from typing import get_args
 import jax
 import jax.numpy as jnp
 import numpy as np
-import orbax.checkpoint as ocp
 import pytest
 
 import scape_jax
@@ -34,7 +33,7 @@ from scape_gasloc.train.optimizers import decay_mask, make_optimizer
 from scape_gasloc.train.schedules import make_schedule
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import pretrain, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import pretrain, stored_arrays, tiny, write_corpus
 
 
 @pytest.fixture(scope="module")
@@ -57,16 +56,6 @@ def go_on(setup, folder, *, resume=True):
 def saved_state(setup, folder, step):
     with Checkpoints(folder) as checkpoints:
         return checkpoints.restore(*abstract_state(setup), setup.config, step)
-
-
-def leaves(folder, step):
-    """All arrays of a checkpoint as saved, without a run to fit them to."""
-    restore = ocp.args.StandardRestore
-    with ocp.CheckpointManager(folder / "checkpoints") as manager:
-        found = manager.restore(step, args=ocp.args.Composite(params=restore(), opt_state=restore()))
-    return {
-        f"{item}/{path}": np.asarray(x) for item in ("params", "opt_state") for path, x in found[item].items()
-    }
 
 
 class Noted:
@@ -198,9 +187,9 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
     ended = pretrain("--resume", str(half), cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert "resuming from step 5" in ended.stdout
-    expected = leaves(whole.folder, 10)
+    expected = stored_arrays(whole.folder, 10)
     assert any("h/" in path for path in expected) and any("mask" in path for path in expected)
-    helpers.assert_bit_equal(leaves(half, 10), expected)
+    helpers.assert_bit_equal(stored_arrays(half, 10), expected)
     times = {"secs": 0, "tokens_per_sec": 0, "memory_bytes": 0}
     records = [[r | times for r in run] for run in (metrics.read(half), whole.records)]
     assert records[0] == records[1]
