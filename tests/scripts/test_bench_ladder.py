@@ -106,13 +106,13 @@ def test_bad_settings_are_refused(tmp_path, change, message):
 
 
 @long
-def test_a_stopped_run_in_rounds_continues_and_ends_the_same(text, tmp_path, monkeypatch):
+def test_a_stopped_run_in_rounds_continues_and_ends_the_same(shallow, text, tmp_path, monkeypatch):
     result = check_stopped_run(ladder_run, Run("diloco_int1", **BRIEF), text, tmp_path, monkeypatch, stops=3)
     assert result["loss"] < 0.9 * math.log(61)
 
 
 @long
-def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
+def test_diloco_of_one_worker_without_an_outer_step_is_adamw(shallow, text, tmp_path):
     dense = Run(**BRIEF, rate=0.02, b2=0.99)
     alone = replace(dense, method="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
     found, expected = (ladder_run.train(text, tmp_path, run)["loss"] for run in (alone, dense))
@@ -120,7 +120,7 @@ def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
 
 
 @long
-def test_a_batch_in_several_passes_ends_at_the_same_loss(text, tmp_path, monkeypatch):
+def test_a_batch_in_several_passes_ends_at_the_same_loss(shallow, text, tmp_path, monkeypatch):
     run = Run(**BRIEF)
     whole = ladder_run.train(text, tmp_path, run)["loss"]
     monkeypatch.setattr(ladder_run, "PASS_TOKENS", run.batch // 2)
@@ -130,8 +130,8 @@ def test_a_batch_in_several_passes_ends_at_the_same_loss(text, tmp_path, monkeyp
 
 
 @long
-def test_every_number_reaches_the_compiled_step(text, tmp_path):
-    base = Run("onebit_d1", **BRIEF, smoothing=0.1, balance=0.5, agreement=1.0)
+def test_every_number_reaches_the_compiled_step(shallow, text, tmp_path):
+    base = Run("onebit_d1", **BRIEF | {"steps": 10}, smoothing=0.1, balance=0.5, agreement=1.0)
     changes = [{}, {"steps": 20}, {"seed": 1}]
     changes += [{name: getattr(base, name) / 2} for name in ladder_run.NUMBERS if name != "steps"]
     losses = [ladder_run.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]

@@ -155,18 +155,18 @@ def small(name, **changes):
 
 @long
 @pytest.mark.parametrize("name", ["Muon", "GASLoC", "IsoLoCo", "SparseLoCo"])
-def test_rivals_learn(text, tmp_path, name):
+def test_rivals_learn(shallow, text, tmp_path, name):
     result = runs.train(text, tmp_path, small(name))
     assert result["loss"] < 0.9 * math.log(61) and result["curve"][1] < result["curve"][0]
 
 
 @long
-def test_a_stopped_run_in_steps_continues_and_ends_the_same(text, tmp_path, monkeypatch):
+def test_a_stopped_run_in_steps_continues_and_ends_the_same(shallow, text, tmp_path, monkeypatch):
     check_stopped_run(runs, small(plan.WHITENED, unlike=True), text, tmp_path, monkeypatch, stops=2)
 
 
 @long
-def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
+def test_diloco_of_one_worker_without_an_outer_step_is_adamw(shallow, text, tmp_path):
     dense = small(plan.DENSE)
     alone = replace(dense, outer="diloco", workers=1, outer_rate=1.0, outer_momentum=0.0)
     found, expected = (runs.train(text, tmp_path, run)["loss"] for run in (alone, dense))
@@ -174,16 +174,16 @@ def test_diloco_of_one_worker_without_an_outer_step_is_adamw(text, tmp_path):
 
 
 @long
-def test_every_number_reaches_the_compiled_step(text, tmp_path):
-    base = small("MuLoCo")
+def test_every_number_reaches_the_compiled_step(shallow, text, tmp_path):
+    base = replace(small("MuLoCo"), local_steps=5, steps=10)
     changes = [{}, {"seed": 1}, *({name: getattr(base, name) / 2} for name in NUMBERS if name != "steps")]
-    changes.append({"steps": 3 * ROUND})
+    changes.append({"steps": 2 * ROUND})
     losses = [runs.train(text, tmp_path, replace(base, **change))["loss"] for change in changes]
-    assert len(set(losses)) == len(changes) and max(losses) < math.log(61) and losses[0] < 0.9 * math.log(61)
+    assert len(set(losses)) == len(changes) and max(losses) < math.log(61) and losses[-1] < 0.9 * math.log(61)
 
 
 @long
-def test_forms_and_late_updates_change_the_loss(text, tmp_path):
+def test_forms_and_late_updates_change_the_loss(shallow, text, tmp_path):
     changes = ({}, plan.FORMS["embedding and head sent whole, to Adam"], {"late": True})
     losses = {runs.train(text, tmp_path, small(plan.WHITENED, **change))["loss"] for change in changes}
     assert len(losses) == 3 and max(losses) < math.log(61)

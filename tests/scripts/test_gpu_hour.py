@@ -81,8 +81,9 @@ def test_it_trains_and_continues_where_it_was(tmp_path, monkeypatch, capsys):
 
 @long
 @pytest.mark.skipif(bool(gpu_compiler.missing()), reason="the GPU compiler is not here: make gpu-compile")
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [x for x in METHODS if x not in ("adamw", "compress", "diloco")])
 def test_the_first_size_compiles_for_a_card_and_fits_into_16_gb(method):
+    """Overlap holds all that adamw and compress do, and gasloc all that diloco does."""
     changes = Trial(SIZES["gpu"][0], method).settings() | {
         "model.dtype": "bfloat16",
         "mesh.workers_per_device": 8,
