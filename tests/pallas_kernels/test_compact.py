@@ -56,17 +56,11 @@ def test_row_indices_are_numpys_nonzero(seed, length, share):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("length", [BLOCK, BLOCK + 1])
-@pytest.mark.parametrize("k", [705, 0, 1, BLOCK - 1])
+@pytest.mark.parametrize("k", [705, 0, 1, BLOCK - 1, BLOCK])
 def test_row_indices_of_whole_blocks_against_numpy(length, k):
     """k = 705 is odd and no power of two; the lengths stand on both sides of a block."""
     mask = rows_with_k_bits(k, 5, length, k)
     np.testing.assert_array_equal(jit_row_indices(numpy_pack(mask), k), mask.nonzero()[1].reshape(5, k))
-
-
-def test_row_indices_of_a_full_row_against_numpy():
-    np.testing.assert_array_equal(
-        jit_row_indices(numpy_pack(np.ones((2, BLOCK), bool)), BLOCK), np.tile(np.arange(BLOCK), (2, 1))
-    )
 
 
 def test_bits_at_the_ends_of_words():

@@ -108,6 +108,7 @@ def test_dense_pass_matches_xla(moments, change, both_ways):
     assert_bit_equal([x[1] for x in ours], [x[1] for x in wanted])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams])
 def test_a_masked_decay_and_a_skipped_step_are_the_same_without_a_compiler(make, both_ways):
     tx = make(
@@ -131,7 +132,7 @@ def second_update(tx):
     return tx.update(params, tx.update(params, tx.init(params), params)[1], params)[0]["w"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("make", [functools.partial(scape_jax.scape, block_size=32), scape_jax.adamw])
 def test_rates_may_be_arrays_or_be_differentiated_at_zero(make):
     rates = np.linspace(0.1, 1, 32, dtype=np.float32)[None]

@@ -42,7 +42,7 @@ def test_quantization_matches_numpy(bits, lost):
     assert (((arrived - x) ** 2).sum(1) / (x**2).sum(1)).mean() == pytest.approx(lost, rel=0.03)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("bits", STEPS)
 def test_zero_quantizes_to_zero(bits):
     """Also a message of zeros, which is what a missing one is."""

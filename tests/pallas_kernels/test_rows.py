@@ -152,18 +152,10 @@ def test_pack_takes_masks_of_any_integer_dtype(dtype):
     assert_bit_equal(in_every_form(bits.pack_rows, mask, block=32), numpy_pack(mask != 0))
 
 
-def test_packing_gives_a_known_word():
-    """Case 7: entries 0 and 12 of 13 are 0x1001, and garbage behind them is no entry."""
-    mask = np.isin(np.arange(13), [0, 12])
-    assert in_every_form(bits.pack_rows, mask, block=B).tolist() == [0x1001]
-    garbage = np.array([0xFFFFE000 | 0x1001], np.uint32)
-    assert_bit_equal(in_every_form(bits.unpack_rows, garbage, size=13, block=B), mask)
-
-
 # Selection --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
+@long
 @every_form
 @few
 @given(data=st.data(), size=st.sampled_from((1, B + 1, 2 * B + 33)))

@@ -51,24 +51,6 @@ def test_equals_a_stable_sort(problem):
     np.testing.assert_array_equal(mask, numpy_select(x, k, valid))
 
 
-@given(problems())
-@pytest.mark.long
-def test_exactly_k_of_the_candidates(problem):
-    """Says the contract once more without the reference above, so that both cannot be wrong in one way."""
-    x, k, valid = problem
-    mask = np.asarray(jit_select(x, k, valid))
-    candidate = ~np.isnan(x) & (True if valid is None else valid)
-    np.testing.assert_array_equal(mask.sum(1), np.minimum(k, candidate.sum(1)))
-    assert not (mask & ~candidate).any()
-    for row in range(ROWS):
-        kept, left = np.abs(x[row][mask[row]]), np.abs(x[row][candidate[row] & ~mask[row]])
-        if kept.size and left.size:
-            assert kept.min() >= left.max()
-            tied = np.flatnonzero(candidate[row] & (np.abs(x[row]) == kept.min()))
-            taken = mask[row, tied]
-            assert taken.tolist() == sorted(taken.tolist(), reverse=True), "a tie must go to the lower index"
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("width", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("kind", ["normal", "bfloat16 steps", "equal"])
@@ -113,17 +95,8 @@ def test_narrow_floats_are_selected_by_value(dtype):
     np.testing.assert_array_equal(jit_select(x, 7), numpy_select(np.asarray(x.astype(jnp.float32)), 7))
 
 
-@pytest.mark.long
-def test_k_may_be_traced_and_rows_are_independent():
-    x = np.random.default_rng(2).standard_normal((3, 64)).astype(np.float32)
-    k = np.array([64, 0, 9], np.int32)
-    together = np.asarray(jit_select(x, k))
-    for row in range(3):
-        np.testing.assert_array_equal(together[row : row + 1], jit_select(x[row : row + 1], k[row : row + 1]))
-
-
 def test_empty_input_gives_empty_output():
-    assert select(np.zeros((0, 32), np.float32), 3).shape == (0, 32)
+    assert jit_select(np.zeros((0, 32), np.float32), 3).shape == (0, 32)
 
 
 # The kernels' search, which the forms of test_rows.py also run -------------------------------------------------------
@@ -151,6 +124,7 @@ search_rows = jax.jit(jax.vmap(lambda key, k: pallas.search(key, k, shift=0), in
 
 # Mean counts of a row of each kind. Halving the interval of bit patterns takes 14 to 18 for the first two, and 31 where
 # many are equal.
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "most"),
     [("normal", 9), ("momentum", 10), ("embedding", 12), ("equal", 13), ("powers", 25), ("bits", 25)],

@@ -65,9 +65,9 @@ ROWS = {
 }  # fmt: skip
 # Further combinations and second spellings, in one form each.
 LONG_ROWS = {
-    "eight workers": Row(8, "apply", dict(dense=None, finite_check="kept", clip_norm=None)),
+    "more workers than rows": Row(4, "apply", dict(finite_check="kept", clip_norm=None)),
     "one worker's warm-up": Row(1, "update", dict(density=0.25, density_warmup_steps=2, staleness_power=1.0)),
-    "bitmap in the warm-up": Row(3, "apply", dict(density=0.25, density_warmup_steps=2, weight_decay=0.1)),
+    "bitmap in the warm-up": Row(2, "apply", dict(density=0.25, density_warmup_steps=2, weight_decay=0.1)),
     "rows of 96": Row(2, "apply", dict(block_size=96, sharded="float32")),
     "the paper's top-k": Row(2, "apply", dict(block_size="leaf", codec="index"), SHAPES | {"w": (65, 64)}),
     "replay's warm-up": Row(3, "apply", dict(
@@ -98,7 +98,7 @@ BACKENDS: dict[str, dict[str, Any]] = {
 LEFT_TO_LONG = {
     "triton": ["bfloat16"],
     "gpu fallback": ["rates and ages", "warm-up", "bfloat16"],
-    "sharded xla": ["one worker", "float32 copy", "replay", "replay_adam"],
+    "sharded xla": ["one worker", "whole leaves", "float32 copy", "replay", "replay_adam"],
 }
 NEEDS = {"pallas": [needs_pallas], "triton": [needs_triton]}
 
@@ -134,6 +134,8 @@ def falls_back(backend, options):
 def cells():
     for name, row in ALL_ROWS.items():
         for backend, fixed in BACKENDS.items():
+            if backend == "gpu fallback" and name in LONG_ROWS:  # Pallas runs the same step
+                continue
             first = "apply" if fixed.get("sharded") else row.form
             for form in ("apply", "update") if name in ROWS else (first,):
                 is_quick = name in ROWS and form == first and not falls_back(backend, row.options)
@@ -146,8 +148,8 @@ def scenario(row):
     """Returns the batches and losses. One batch has a NaN where nothing is sent, one is infinite, and one loss spikes."""
     batches = make_batches(row.workers, STEPS, shapes=row.shapes)
     for batch in batches:
-        batch["w"][:, 2, 11] = 0
-    batches[BAD_UNSENT]["w"][-1, 2, 11] = np.nan
+        batch["w"][:, 2, 5] = 0  # the last entry of a row, which loses every tie
+    batches[BAD_UNSENT]["w"][-1, 2, 5] = np.nan
     if row.options.get("skip_nonfinite") is not False:  # or nothing but NaN would be left to compare
         batches[BAD_SENT]["w"][0] = np.inf
     return [(batch, np.float32(9 if t == SPIKE else 3)) for t, batch in enumerate(batches)]

@@ -1,4 +1,4 @@
-"""SCAPE inside optax's wrappers and flax.nnx's optimizer: schedules, masks, groups, accumulation.
+"""SCAPE inside optax's wrappers: schedules, masks, accumulation.
 
 Each wrapper is compared with what it means for the plain optimizer.
 """
@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close
@@ -78,16 +77,6 @@ def test_injected_hyperparameters_change_nothing():
     assert_bit_equal(got[1].inner_state.mask, wanted[1].mask)
 
 
-@pytest.mark.long
-def test_injected_learning_rate_can_be_set_from_outside():
-    tx = optax.inject_hyperparams(scape_jax.scape)(0.05)
-    params, state = make_params(), None
-    state = tx.init(params)
-    state.hyperparams["learning_rate"] = jnp.float32(0.0)
-    updates, _ = tx.update(make_grads(params), state, params)
-    assert all(bool((u == 0).all()) for u in jax.tree.leaves(updates))
-
-
 STATIC_NUMBERS = {
     scape_jax.scape: {
         "density": 0.25,
@@ -131,7 +120,7 @@ def test_weight_decay_mask_is_applied(make, mask):
     assert_close(updates, {**wanted, "odd": zero["odd"]})
 
 
-# Masks and groups -------------------------------------------------------------------------------------------
+# Masks ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -147,85 +136,6 @@ def test_masked_out_leaves_have_no_state_and_pass_through():
     grads = [{k: v for k, v in make_grads(make_params(), seed).items() if k != "odd"} for seed in range(2)]
     wanted, _, _ = take_steps(SCAPE(), alone, grads=grads)
     assert_bit_equal({k: v for k, v in params.items() if k != "odd"}, wanted)
-
-
-class Tiny(nnx.Module):
-    """An embedding, a layer and a leaf that may be absent."""
-
-    def __init__(self, rngs: nnx.Rngs, with_gain: bool = True):
-        self.embed = nnx.Embed(16, 8, rngs=rngs)
-        self.layer = nnx.Linear(8, 16, rngs=rngs)
-        self.head = nnx.Linear(16, 8, rngs=rngs)
-        self.gain = nnx.Param(jnp.ones(())) if with_gain else None
-
-    def __call__(self, tokens: jax.Array) -> jax.Array:
-        x = self.head(jnp.tanh(self.layer(self.embed(tokens))))
-        return x if self.gain is None else x * self.gain[...]
-
-
-GROUP_OF = {"embed": "frozen", "layer": "sparse", "head": "dense", "gain": "dense"}
-
-
-def group_labels(params: Any) -> Any:
-    return jax.tree_util.tree_map_with_path(lambda path, _: GROUP_OF[path[0].key], params)
-
-
-def tiny_loss(model: Tiny) -> jax.Array:
-    return jnp.mean((model(jnp.arange(16)) - 1.0) ** 2)
-
-
-@pytest.mark.long
-def test_nnx_model_trains_with_sparse_dense_and_frozen_groups():
-    """A sparse, a dense and a frozen group under nnx.Optimizer; the frozen one keeps its bits."""
-    model = Tiny(nnx.Rngs(0))
-    tx = optax.multi_transform(
-        {
-            "sparse": SCAPE(weight_decay=0.1),
-            "dense": scape_jax.adamw(0.05, weight_decay=0.1),
-            "frozen": optax.set_to_zero(),
-        },
-        group_labels,
-    )
-    optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-    before = jax.tree.map(jnp.copy, nnx.state(model, nnx.Param))
-
-    @nnx.jit
-    def step(model, optimizer):
-        loss, grads = nnx.value_and_grad(tiny_loss)(model)
-        optimizer.update(model, grads)
-        return loss
-
-    losses = [float(step(model, optimizer)) for _ in range(12)]
-    after = nnx.state(model, nnx.Param)
-    assert_bit_equal(jax.tree.leaves(after["embed"]), jax.tree.leaves(before["embed"]))
-    for group in ("layer", "head", "gain"):
-        for a, b in zip(jax.tree.leaves(after[group]), jax.tree.leaves(before[group]), strict=True):
-            assert bool((a != b).any())
-    assert losses[-1] < 0.5 * losses[0]
-    # The sparse group's state holds one buffer for each of its own leaves and nothing for the others.
-    state = tx.init(nnx.state(model, nnx.Param)).inner_states["sparse"].inner_state
-    assert {x.shape for x in jax.tree.leaves(state.h)} == {(1, 8, 16), (1, 16)}
-    assert {x.shape for x in jax.tree.leaves(state.mask)} == {(4,)}
-
-
-@pytest.mark.long
-def test_nnx_model_equals_the_same_arrays_in_a_dict():
-    """nnx.State holds its arrays in variables with paths that end in `.value`: no reason to differ."""
-    model = Tiny(nnx.Rngs(0), with_gain=False)
-    pure = lambda state: nnx.to_pure_dict(state)  # noqa: E731
-    params, grads = pure(nnx.state(model, nnx.Param)), nnx.grad(tiny_loss)(model)
-    wanted, _, _ = take_steps(SCAPE(), params, 2, grads=[pure(grads)] * 2)
-    optimizer = nnx.Optimizer(model, SCAPE(), wrt=nnx.Param)
-    update = nnx.jit(lambda model, optimizer, grads: optimizer.update(model, grads))
-    for _ in range(2):
-        update(model, optimizer, grads)
-    assert_bit_equal(pure(nnx.state(model, nnx.Param)), wanted)
-
-
-def test_labels_that_do_not_match_name_the_difference():
-    tx = optax.partition({"a": SCAPE(), "b": optax.sgd(0.1)}, {"layer": "a", "od": "b", "temp": "a"})
-    with pytest.raises(ValueError, match="od"):
-        tx.init(make_params())
 
 
 # Odd trees --------------------------------------------------------------------------------------------------

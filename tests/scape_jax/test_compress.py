@@ -184,10 +184,11 @@ def test_the_step_after_overflows_is_exact_at_the_new_loss_scale():
     assert error_of(run(steps)[0][-1], steps[-1]) < 0.2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "weak", [np.s_[..., :48, :], np.s_[..., :32], np.s_[..., ::2]], ids=["rows", "columns", "odd"]
 )
-@pytest.mark.parametrize("since", [0, 20])
+@pytest.mark.parametrize("since", [20, 0])
 def test_strong_lines_never_swamp_those_that_are_1000_times_weaker(weak, since):
     steps, weights = gradients(SHAPE, 40), np.full(SHAPE[2:], 1000, np.float32)
     weights[weak] = 1
@@ -228,6 +229,12 @@ def test_single_worker_gets_its_gradient_plus_the_residual():
     means, _ = run(steps[1:, :1], state=scape_jax.resize_workers(state, 1))
     np.testing.assert_allclose(means[0], steps[1, 0] + state.residual.mean(0), atol=1e-7)
     assert_bit_equal(means[1], steps[2, 0])
+
+
+def test_a_vector_beside_a_matrix_is_averaged_exactly():
+    matrices = gradients(SHAPE, 1)[0]
+    (means,), _ = run([{"w": matrices, "bias": matrices[:, 0, 0]}])
+    np.testing.assert_allclose(means["bias"], matrices[:, 0, 0].mean(0), atol=1e-7)
 
 
 MODEL = {

@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 import gasloc_jax
 import scape_jax
-from tests.helpers import assert_bit_equal, long, marked_long
+from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax import own_steps
 from tests.scape_jax.own_steps import batch_of, mesh_of, trained, tree, tree_loss, tree_step
@@ -63,7 +63,8 @@ def test_a_chain_learns_as_before_in_a_user_step(name):
     assert_learns_alike(losses, dense_losses(CHAINS[name]()))
 
 
-@pytest.mark.parametrize("name", marked_long(CHAINS, *list(CHAINS)[1:]))
+@long
+@pytest.mark.parametrize("name", ["guarded", "muon", "injected"])
 def test_make_train_step_accepts_compress(name):
     step = scape_jax.make_train_step(tree_loss, compressed(CHAINS[name]()), mesh_of())
     step.abstract_state(tree())

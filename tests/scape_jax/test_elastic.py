@@ -54,20 +54,11 @@ def go_on(tx, num_workers, params, state, steps=2, seed=9):
     return losses, jax.device_get(params), jax.device_get(state)
 
 
-def scape_state(state):
-    (found,) = [x for x in jax.tree.leaves(state, is_leaf=is_scape) if is_scape(x)]
-    return found
-
-
-def is_scape(x):
-    return isinstance(x, scape_jax.ScaleByScapeState)
-
-
 def residuals(state):
     """Leaf -> float64 (W, entries), zero on the mask; and the moments on it."""
     found = {}
-    for name, h in scape_state(state).h.items():
-        mask = scape_state(state).mask[name]
+    for name, h in state.h.items():
+        mask = state.mask[name]
         flat = np.asarray(h, np.float64).reshape(len(h), -1)
         on = np.ones(flat.shape[1], bool) if mask is None else np.asarray(unpack(mask, flat.shape[1]))
         found[name] = np.where(on, 0, flat), np.where(on, flat, 0)
@@ -77,9 +68,9 @@ def residuals(state):
 def bits(state):
     """Leaf -> bool (entries,): the next mask of all owners."""
     found = {}
-    for name, own in scape_state(state).next_mask.items():
+    for name, own in state.next_mask.items():
         if own is not None:
-            size = scape_state(state).h[name][0].size
+            size = state.h[name][0].size
             found[name] = np.asarray(unpack(np.asarray(own).reshape(-1), size))
     return found
 
@@ -121,14 +112,13 @@ def test_the_next_exchange_sends_what_it_would_have_sent():
     _, on_four, _ = go_on(tx, 4, params, state, steps=1)
     new = jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK))
     _, on_two, _ = go_on(tx, 2, params, new, steps=1)
-    dropped = scape_state(new)._replace(
+    lost = new._replace(
         h=jax.tree.map(
             lambda h, e: h - e.reshape(h.shape).astype(h.dtype),
-            scape_state(new).h,
+            new.h,
             {n: e for n, (e, _) in residuals(new).items()},
         )
     )
-    lost = jax.tree.map(lambda x: dropped if is_scape(x) else x, new, is_leaf=is_scape)
     _, without, _ = go_on(tx, 2, params, lost, steps=1)
     for name, x in on_four.items():
         np.testing.assert_allclose(on_two[name], x, rtol=1e-5, atol=1e-6)

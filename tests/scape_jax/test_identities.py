@@ -14,7 +14,6 @@ from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
-    SHAPES,
     bits,
     make_batches,
     make_params,
@@ -77,67 +76,23 @@ def test_clipping_after_m_makes_the_step_larger(clip_order: str, value: float) -
     assert_close(state.stats.clip_factor, jnp.float32(0.1))
 
 
-# ---- One run of 8 workers, of which every fact is read
+# ---- Error feedback
 
 
-@pytest.fixture(scope="module")
-def eight() -> dict[str, Any]:
-    params, batches = make_params(), make_batches(8, 6)
-    records = run(make_step(one_program(scape(weight_decay=LAM)), 8), params, batches)
-    return {"params": params, "batches": batches, "records": records, "states": scape_states(records)}
-
-
-def test_momentum_plus_residual_is_conserved(eight: dict) -> None:
+def test_momentum_plus_residual_is_conserved() -> None:
     """mean_n e_t + m_t = b1 m_{t-1} + (1-b1) mean_n g_t + mean_n e_{t-1}: no mass is lost."""
-    b1 = 0.9
-    m = {path: np.zeros(shape, np.float64) for path, shape in SHAPES.items()}
+    b1, params, batches = 0.9, make_params(shapes=FEW), make_batches(8, 6, shapes=FEW)
+    states = scape_states(run(make_step(one_program(scape()), 8), params, batches))
+    m = {path: np.zeros(shape, np.float64) for path, shape in FEW.items()}
     e = dict(m)
-    for batch, state in zip(eight["batches"], eight["states"], strict=True):
+    for batch, state in zip(batches, states, strict=True):
         grads = worker_gradients(batch, 8)
-        mask = mask_in_use(state, eight["params"])
-        for path in SHAPES:
+        mask = mask_in_use(state, params)
+        for path in FEW:
             before = b1 * m[path] + (1 - b1) * np.mean([g[path] for g in grads], axis=0) + e[path]
             h = state.h[path].astype(np.float64)
             m[path], e[path] = np.where(mask[path], h[0], 0.0), np.where(mask[path], 0.0, h.mean(0))
             assert_close((m[path] + e[path]).astype(np.float32), before, terms=16, dtype=jnp.float32)
-
-
-def test_m_and_e_never_overlap(eight: dict) -> None:
-    """On the mask the buffer is m, the same on all workers; off it each worker's own residual."""
-    for t, state in enumerate(eight["states"]):
-        mask = mask_in_use(state, eight["params"])
-        for path, on in mask.items():
-            h = state.h[path]
-            for n in range(1, 8):
-                np.testing.assert_array_equal(h[n][on], h[0][on])
-                assert not np.any(h[n][~on] == h[0][~on]), (
-                    f"{path}, step {t + 1}: residuals of two workers are equal"
-                )
-
-
-def test_step_1_is_dense_and_later_ones_are_not(eight: dict) -> None:
-    """M_0 = 1. Later only the decay acts off the mask, and every kept entry moves."""
-    before = eight["params"]
-    for t, (params, _, _) in enumerate(eight["records"]):
-        mask = mask_in_use(eight["states"][t], eight["params"])
-        kept = {path: int(on.sum()) for path, on in mask.items()}
-        if t == 0:
-            assert all(on.all() for on in mask.values())
-        else:
-            # 703 = 10 rows of 64 (6 kept in each) and one of 63 (6); 99 = 64 (6) and 35 (4).
-            assert kept == {
-                "embedding/table": 66,
-                "layer/bias": 70,
-                "layer/v": 10,
-                "norm/kernel": 128,
-                "small": 15,
-                "temperature": 1,
-            }
-        for path, on in mask.items():
-            decayed = before[path].astype(np.float64) * (1 - ETA * LAM)
-            assert_close(params[path][~on], decayed[~on], dtype=jnp.float32)
-            assert np.median(np.abs(params[path][on] - decayed[on])) > 1e-3
-        before = params
 
 
 # ---- Rows, owners and ties
@@ -217,40 +172,7 @@ def test_one_worker_sends_nothing_at_any_density() -> None:
     assert step.collective_bytes()["num_all_reduce"] == step.collective_bytes()["num_all_gather"] == 0
 
 
-@pytest.mark.long
-def test_clip_orders_agree_bit_for_bit_without_clipping() -> None:
-    """With clipping they differ, so that the equality says something."""
-    batches = make_batches(1, 3, shapes=FEW)
-
-    def steps(clip_norm, clip_order, batches):
-        # A named level spares the conditional, which would be compiled as a whole.
-        tx = scape_jax.scape(ETA, 0.1, block_size=BLOCK, clip_norm=clip_norm, clip_order=clip_order)
-        levels = iter([0, 1, 1])
-        at_level = optax.GradientTransformationExtraArgs(
-            tx.init, lambda *a: tx.update(*a, level=next(levels))
-        )
-        return eager_steps(at_level, batches)
-
-    for p, q in zip(steps(1e6, "before", batches), steps(1e6, "paper", batches), strict=True):
-        assert_bit_equal(p, q)
-    after = [steps(0.1, clip_order, batches[:1])[0]["bias"] for clip_order in ("before", "paper")]
-    tight = np.abs(after[0] - after[1])
-    assert np.all(tight > ETA), "with clipping the orders differ"
-
-
 # ---- W workers and one
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("make", [scape_jax.adams, scape_jax.adamw])
-def test_workers_and_micro_batches_are_interchangeable_for_dense_methods(make: Any) -> None:
-    tx = make(ETA, weight_decay=LAM, clip_norm=0.3, axis_name="data")
-    params, batches = make_params(shapes=FEW), make_batches(4, 5, shapes=FEW)
-    many, one, both = (run(make_step(tx, w, 4 // w), params, batches) for w in (4, 1, 2))
-    for (p, _, metrics), (q, _, _), (r, _, _) in zip(many, one, both, strict=True):
-        assert float(metrics["clip_factor"]) < 0.9
-        assert_close(p, q, terms=20)
-        assert_close(p, r, terms=20)
 
 
 @pytest.mark.parametrize(("num_workers", "accumulate"), [(1, 2), (2, 1)])

@@ -57,6 +57,7 @@ def assert_same(got, want):
         assert_close(metrics, want_metrics, "params")
 
 
+@long
 def test_kernel_step_works_with_only_dense_leaves(on_gpu):
     shapes = {"norm": (4, 32), "bias": (70,)}
     assert_same(steps(2, 2, shapes), steps(2, 2, shapes, implementation="xla"))

@@ -13,16 +13,13 @@ from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss
 
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.
-SHAPES = {"embedding": (256, 1024), "layer": {"kernel": (768, 1024)}}
+PARAMS = {"embedding": np.zeros((256, 1024), np.float32), "kernel": np.zeros((768, 1024), np.float32)}
 P = 1024 * 1024
 SCALARS = 4 + 4 * 4  # count; loss, gradient norm, clip factor, skipped
 
 
 def state_bytes_per_device(tx: Any, num_workers: int) -> list[int]:
-    params = jax.tree.map(
-        lambda shape: np.zeros(shape, np.float32), SHAPES, is_leaf=lambda x: isinstance(x, tuple)
-    )
-    state = scape_jax.make_train_step(linear_loss, tx, make_mesh(num_workers)).init(params)
+    state = scape_jax.make_train_step(linear_loss, tx, make_mesh(num_workers)).init(PARAMS)
     total: dict[Any, int] = {}
     for leaf in jax.tree.leaves(state):
         for shard in leaf.addressable_shards:
@@ -38,10 +35,7 @@ def test_one_worker_needs_4_bytes_and_2_bits_a_parameter(density: float) -> None
 
 
 def test_state_size_is_the_same_without_an_axis() -> None:
-    params = jax.tree.map(
-        lambda shape: np.zeros(shape, np.float32), SHAPES, is_leaf=lambda x: isinstance(x, tuple)
-    )
-    state = scape_jax.scape(1e-3, 0.1).init(params)
+    state = scape_jax.scape(1e-3, 0.1).init(PARAMS)
     assert sum(x.nbytes for x in jax.tree.leaves(state)) == 4 * P + 2 * P // 8 + SCALARS
 
 

@@ -91,7 +91,6 @@ def decayed_weights(steps, **options):
     return on_host((step.weights(params, state), tx.sharded.weights(params, state) if options else params))
 
 
-@long
 def test_sharded_weights_survive_any_amount_of_decay():
     assert_close(decayed_weights(450, sharded=jnp.float32), decayed_weights(450), terms=450)
 

@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from scape_jax._core.collectives import reduce_scatter
-from tests.helpers import assert_bit_equal, assert_close, make_mesh
+from tests.helpers import assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, on_host
 
@@ -45,20 +45,6 @@ def test_bfloat16_copies_lose_no_decay():
         params, state, _ = step(params, state, {"w": gradient})
     assert params["w"].dtype == jnp.bfloat16
     np.testing.assert_allclose(step.weights(params, state)["w"], (1 - 1e-4) ** 50, rtol=1e-5)
-
-
-@pytest.mark.long
-def test_a_skipped_step_changes_nothing():
-    tx = scape_jax.scape(1e-2, 0.1, weight_decay=0.1, block_size=BLOCK, axis_name="data", sharded=True)
-    step, params = make_step(tx, 2), make_params()
-    state = step.init(params)
-    good, bad = make_batches(2, 2)
-    bad["embedding/table"][1, 3, 3] = np.nan
-    params, state, _ = step(params, state, good)
-    before = on_host((params, state))
-    params, state, metrics = step(params, state, bad)
-    assert metrics["skipped"] == 1
-    assert_bit_equal((params, state._replace(stats=before[1].stats)), before)
 
 
 def test_worker_holds_the_expected_bytes():

@@ -9,6 +9,7 @@ import optax
 import pytest
 
 import scape_jax
+from scape_jax._core.exchange import communicating_states
 from tests.helpers import assert_bit_equal, assert_close, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
@@ -82,13 +83,9 @@ def but_stats(opt_state: Any) -> Any:
 
 def unsent_entry(opt_state: Any, params: dict) -> tuple:
     """An entry of w outside the mask in use (entry 0 for methods without one)."""
-    kind = scape_jax.ScaleByScapeState
-    found = [
-        x for x in jax.tree.leaves(opt_state, is_leaf=lambda x: isinstance(x, kind)) if isinstance(x, kind)
-    ]
-    if not found:
+    if not isinstance(state := communicating_states(opt_state)[0], scape_jax.ScaleByScapeState):
         return (0, 0)
-    mask = mask_in_use(found[0], params)["w"]
+    mask = mask_in_use(state, params)["w"]
     free = np.argwhere(~mask)
     return tuple(free[len(free) // 2]) if len(free) else (0, 0)
 

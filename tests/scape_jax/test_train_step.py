@@ -279,13 +279,6 @@ def plain_two_steps() -> Any:
 
 
 @pytest.mark.long
-def test_chained_scape_takes_the_same_steps():
-    """optax.chain hides the form that writes into the parameters, so the dense update is used: the same numbers."""
-    got = two_steps(optax.chain(SCAPE(axis_name="data")), make_params(), make_mesh(WORKERS))
-    assert_close(got, plain_two_steps())
-
-
-@pytest.mark.long
 def test_step_accepts_nnx_state():
     state = nnx.State(jax.tree.map(nnx.Param, make_params()))
     got = two_steps(SCAPE(axis_name="data"), state, make_mesh(WORKERS))

@@ -42,13 +42,16 @@ def linear():
     return optax.chain(scape_jax.whiten(), scape_jax.all_reduce_gradients("data", None), optax.scale(-RATE))
 
 
+worker_gradients = jax.jit(jax.vmap(jax.grad(tree_loss), (None, 0)))
+
+
 @functools.cache
 def by_the_reference(workers, parts=1):
     """How far the parameters move, if each worker whitens `parts` parts of the hidden units apart."""
     params, whitenings = jax.device_get(tree()), {}
     for i in range(STEPS):
         rows = jax.tree.map(lambda x: x.reshape(workers, -1, 64), batch_of(i, 64))
-        grads = jax.device_get(jax.vmap(jax.grad(tree_loss), (None, 0))(params, rows))
+        grads = jax.device_get(worker_gradients(params, rows))
         for name, axis in (("in", 1), ("out", 0)):
             own = []
             for n, g in enumerate(grads[name]):
