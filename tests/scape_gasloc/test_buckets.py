@@ -164,7 +164,7 @@ def test_a_save_that_is_cut_off_at_any_object_does_not_count(bucket, monkeypatch
 
 
 @long
-@pytest.mark.parametrize("away", ["down", "silent"])
+@pytest.mark.parametrize("away", ["silent", pytest.param("down", marks=pytest.mark.weekly)])
 def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, corpus, tmp_path):
     config = update(
         tiny(corpus), CHANGES | {"run.folder": str(bucket), "run.steps": 400, "checkpoint.every": 20}

@@ -6,12 +6,14 @@ import json
 import os
 import random
 import shutil
+import types
 
 import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
-from scape_gasloc.checkpoint._integrity import FILE, damaged, seal
+from scape_gasloc.checkpoint._common_step import require_first_is_newest
+from scape_gasloc.checkpoint._integrity import _CHUNK_BYTES, FILE, damaged, seal
 from scape_gasloc.train import build, train
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
@@ -44,6 +46,20 @@ def test_every_flipped_bit_is_found(folder):
         content[random.Random(bit).randrange(100)] ^= 1 << bit
         path.write_bytes(content)
         assert damaged(folder) == f"{path} fails its checksum"
+
+
+def test_damage_is_found_in_the_first_chunk_of_a_large_file(folder):
+    (folder / "large").write_bytes(b"0" + bytes(_CHUNK_BYTES))
+    seal(folder)
+    (folder / "large").write_bytes(b"1" + bytes(_CHUNK_BYTES))
+    assert damaged(folder) == f"{folder / 'large'} fails its checksum"
+
+
+def test_a_disk_that_is_ahead_of_the_first_is_refused(tmp_path):
+    """test_separate_disks.py has real hosts, and follows the advice."""
+    disks = types.SimpleNamespace(on_each=lambda step_ahead: [step_ahead(), "8"])
+    with pytest.raises(ValueError, match="process 1 has a checkpoint of step 8"):
+        require_first_is_newest(tmp_path, [4], disks)
 
 
 def test_missing_and_short_files_are_found_and_new_ones_are_no_harm(folder):

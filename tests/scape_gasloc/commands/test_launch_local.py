@@ -120,7 +120,6 @@ def test_a_reader_that_leaves_ends_all(trace):
         assert launcher.wait(20) == 128 + signal.SIGPIPE
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("redirection", "exit_code", "message"),
     [
@@ -309,7 +308,6 @@ def test_jax_joins_over_the_links(trace, why_not):
     ]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

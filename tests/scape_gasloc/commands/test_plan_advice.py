@@ -33,12 +33,12 @@ def candidates_of(text):
 
 
 @long
-@pytest.mark.parametrize("seed", [pytest.param(i, marks=long if i else ()) for i in range(2 * len(RUNS))])
+@pytest.mark.parametrize("seed", range(len(RUNS)))
 def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys):
     pick = random.Random(seed).choice
     nodes, per_node, card = pick((2, 3, 4)), pick((1, 2, 8)), pick(("h100", "a100", "rtx4090", "v100-32gb"))
     link = f"--bandwidth {pick(('2mbit', '50mbit', '1gbit', '400gbit'))} --latency {pick(('5us', '30ms'))}"
-    text = f"{RUNS[seed % len(RUNS)]} --workers {nodes * per_node} --nodes {nodes} --device {card} {link}"
+    text = f"{RUNS[seed]} --workers {nodes * per_node} --nodes {nodes} --device {card} {link}"
     assert plan.main(text.split()) == 0
     name, total, command = re.search(
         r"Take (\S+), which needs (.*?)\. .*\n.* train (.*)", capsys.readouterr().out

@@ -219,7 +219,7 @@ def test_memory_estimate_follows_the_settings():
     assert 15e9 < base.total_bytes < 40e9
 
 
-@pytest.mark.parametrize(("backend", "is_kept"), [("gpu", True), pytest.param("cpu", False, marks=long)])
+@pytest.mark.parametrize(("backend", "is_kept"), [("gpu", True), ("cpu", False)])
 @long
 def test_what_is_printed_below_python_is_kept_on_gpus(backend, is_kept, tmp_path):
     """NCCL writes its warnings to C's standard output; gloo, on CPUs, only chatter."""

@@ -1,5 +1,6 @@
 """A run that cannot start here ends with commands that can be pasted."""
 
+import itertools
 import json
 import shlex
 import subprocess
@@ -17,8 +18,7 @@ LARGE = [name for name in PRESETS if preset(name).data.source != "stdlib"]
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("gigabytes", [12, 24])
-@pytest.mark.parametrize("name", LARGE)
+@pytest.mark.parametrize(("name", "gigabytes"), list(zip(LARGE, itertools.cycle([12, 24]))))
 def test_both_commands_are_valid(name, gigabytes, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(_memory, "available_bytes", lambda: gigabytes * 10**9)

@@ -381,7 +381,7 @@ def test_pretrain_names_a_setting_that_differs(tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
-@pytest.mark.parametrize("there", [0, pytest.param(1, marks=long)])
+@pytest.mark.parametrize("there", [0, 1])
 @long
 def test_a_process_that_never_comes_is_named(there):
     command = pair("scripts.pretrain", [], [])[there]

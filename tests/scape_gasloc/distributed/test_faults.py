@@ -6,7 +6,6 @@ import resource
 import shlex
 import signal
 import subprocess
-import time
 
 import pytest
 
@@ -98,16 +97,13 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
 
 
 @long
-def test_a_signal_while_the_first_step_is_compiled_ends_all_at_once(corpus, start):
+def test_a_signal_while_the_first_step_is_compiled_ends_all_at_once(corpus, start, empty_cache):
     """Case 19 (b): there is nothing to save, and a compilation may take longer than a scheduler's grace time."""
     run = start(*options(update(tiny(corpus), STEPS)))
     run.wait(lambda: "compiling" in run.told(0))
     run.processes[1].send_signal(signal.SIGTERM)
-    began = time.monotonic()
-    codes = run.codes(20)
-    if "first step after" not in run.told(0):  # it was still compiling
-        assert codes == [143, 143] and time.monotonic() - began < 10
-        assert "nothing is lost by that" in run.told(0) and not finished(run.folder)
+    assert run.codes(10) == [143, 143] and "first step after" not in run.told(0)
+    assert "nothing is lost by that" in run.told(0) and not finished(run.folder)
     assert not any(
         line.startswith(("error:", "Traceback")) for i in range(2) for line in run.told(i).splitlines()
     )

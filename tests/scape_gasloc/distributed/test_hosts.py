@@ -1,7 +1,9 @@
 """Runs over hosts that differ as real ones do: in boot id, name, home, clock, processor, compiler and what they see."""
 
 import contextlib
+import dataclasses
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -9,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from scape_gasloc.checkpoint import finished
-from scape_gasloc.config import update
+from scape_gasloc.config import OptimizerConfig, update
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import Group, last_step, losses
 from tests import test_readme
-from tests.helpers import long
+from tests.helpers import long, marked_long
 from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
 
 pytestmark = pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
@@ -43,11 +45,12 @@ def two(folder, first=None, second=None):
     ]
 
 
-def ended(folder, arguments, hosts, **more):
-    """The exit codes and the output of hosts, each of which keeps its compiled programs as a user's does."""
-    variables = {
-        name: value for name, value in environment().items() if "_CACHE_" not in name or "JAX" not in name
-    }
+def ended(folder, arguments, hosts, *, own_caches=False, **more):
+    """The exit codes and the output of hosts. With `own_caches` each compiles its programs and C kernels anew."""
+    variables = {k: v for k, v in environment().items() if not (own_caches and re.match("JAX.*_CACHE_", k))}
+    if not own_caches:
+        kernels = {"XDG_CACHE_HOME": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")}
+        hosts = [dataclasses.replace(host, variables=kernels | host.variables) for host in hosts]
     with Group(folder, tuple(arguments), hosts, variables, **more) as group:
         return group.codes(SECS), [group.told(index) for index in range(len(hosts))]
 
@@ -69,57 +72,63 @@ def arguments_of(corpus, changes):
     return options(update(tiny(corpus), changes))
 
 
-@pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=long)])
-def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(resumes, corpus, tmp_path):
+@long
+def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path):
     """Each has the tokens in its home folder, and a cache of programs that the other one does not see."""
     hosts = [Host(tmp_path / f"host{index}") for index in range(2)]
     for host in hosts:
         shutil.copytree(corpus, host.home / "tokens")
     run = tmp_path / "[2026] run"
     at_home = [*arguments_of(corpus, STEPS | {"run.folder": str(run)}), "--data.source", "~/tokens"]
-    trained(tmp_path, at_home, hosts)
+    trained(tmp_path, at_home, hosts, own_caches=True)
     expected = losses(run)
     assert len(expected) == 6 and list((hosts[0].home / "runs" / ".compiled").iterdir())
-    if not resumes:
-        return
     shutil.rmtree(run / "checkpoints" / "6")
     (run / "summary.json").unlink()
-    told = trained(tmp_path, ["--resume", str(run), "--data.source", "~/tokens"], hosts)
+    told = trained(tmp_path, ["--resume", str(run), "--data.source", "~/tokens"], hosts, own_caches=True)
     assert "resuming from step 4" in told[0]
     assert losses(run) == expected
 
 
-@long
-@pytest.mark.parametrize(
-    "changes",
-    [
-        *(
-            STEPS | {"optimizer.name": name}
-            for name in ("adamw", "topk_adams", "demo", "sparseloco", "distributed_lion")
-        ),
-        STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0},
-        STEPS | {"optimizer.sharded": True, "mesh.data": 4},
-        STEPS | {"mesh.fsdp": 2},
-        *(ROUNDS | {"outer.name": name} for name in ("gasloc", "diloco")),
-        ROUNDS | {"outer.name": "gasloc", "outer.payload_density": 0.25},
-        ROUNDS | {"outer.name": "gasloc", "optimizer.name": "scape", "mesh.data": 2},
-    ],
-    ids=lambda changes: " ".join(f"{value}" for key, value in changes.items() if STEPS.get(key) != value),
-)
-def test_every_method_trains_and_resumes_across_hosts(changes, corpus, tmp_path):
-    trained(tmp_path, arguments_of(corpus, changes), two(tmp_path))
-    found = losses(tmp_path / "run")
-    assert found[6] < found[min(found)] and finished(tmp_path / "run") == [4, 6]
+# Each has another kind of state or of exchange. Other tests on hosts take AdamW, `compress`, `onebit`, FSDP and GASLoC.
+METHODS = {
+    "spice": ROUNDS | {"outer.name": "gasloc", "outer.payload_density": 0.25},
+    "compress": STEPS
+    | {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": OptimizerConfig.dense},
+    "sharded": STEPS | {"optimizer.sharded": True, "mesh.data": 4},
+    "demo": STEPS | {"optimizer.name": "demo"},
+    "diloco of islands": ROUNDS | {"outer.name": "diloco", "optimizer.name": "scape", "mesh.data": 2},
+}
+
+
+@pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[1:]))
+def test_methods_train_and_resume_across_hosts(name, corpus, tmp_path):
+    run = tmp_path / "run"
+    trained(tmp_path, arguments_of(corpus, METHODS[name]), two(tmp_path))
+    found = losses(run)
+    assert found[6] < found[min(found)] and finished(run) == [4, 6]
+    shutil.rmtree(run / "checkpoints" / "6")
+    (run / "summary.json").unlink()
+    assert "resuming from step 4" in trained(tmp_path, ["--resume", "run"], two(tmp_path))[0]
+    assert losses(run) == found
+
+
+DOCUMENTED = {
+    name: code
+    for name, code in test_readme.SCRIPTS.items()
+    if name.startswith(test_readme.GUIDES) and "Swarm(" not in code and "shared_mesh(" not in code
+}
+# The first script for each way to place arrays. test_readme.py runs all of them in one process.
+FIRST_OF_A_KIND = {
+    next(name for name, code in DOCUMENTED.items() if word in code)
+    for word in ("value_and_grad(", "with_gossip(", "make_round(", '"fsdp"')
+}
 
 
 @long
 @pytest.mark.parametrize(
     "name",
-    [
-        name
-        for name, code in test_readme.SCRIPTS.items()
-        if name.startswith(test_readme.GUIDES) and "Swarm(" not in code and "shared_mesh(" not in code
-    ]
+    [x if x in FIRST_OF_A_KIND else pytest.param(x, marks=pytest.mark.weekly) for x in DOCUMENTED]
     + ["checkpoints"],
 )
 def test_documented_scripts_agree_across_hosts(name, tmp_path):
@@ -167,7 +176,7 @@ def test_host_without_compiler_and_with_skewed_clock_trains(corpus, tmp_path):
         ],
     }
     onebit = STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0}
-    told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other))
+    told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other), own_caches=True)
     assert "the faster CPU kernels are missing in process 1" in told[0]
 
 

@@ -57,7 +57,6 @@ def test_grouped_heads_equal_full_heads_with_tiled_keys_and_values(kv):
     assert_close(APPLY(config, params, tokens), APPLY(full, wide, tokens), "model")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("family", marked_long(FAMILIES, "gpt"))
 def test_scan_equals_a_loop_over_layers(family):
     """The scan runs every layer, in order, on its own slice; unrolling does not change the result."""

@@ -43,7 +43,7 @@ with Progress(100) as progress:
 @long
 @pytest.mark.parametrize(
     ("columns", "controls", "is_live"),
-    [(80, True, True), pytest.param(0, True, False, marks=long), pytest.param(80, False, False, marks=long)],
+    [(80, True, True), (0, True, False), (80, False, False)],
 )
 def test_the_bar_is_only_for_a_terminal_that_is_looked_at(columns, controls, is_live):
     """A launcher's pseudo-terminal has no size, or does not control the process."""

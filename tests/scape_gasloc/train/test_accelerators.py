@@ -54,11 +54,11 @@ def exported(config, platform):
     "changes",
     [
         pytest.param({"model__dtype": "bfloat16"}, id="scape"),
-        pytest.param({"optimizer__name": "onebit", "optimizer__density": 0.5}, id="onebit", marks=long),
-        pytest.param({"optimizer__name": "adamw"}, id="adamw", marks=long),
+        pytest.param({"optimizer__name": "onebit", "optimizer__density": 0.5}, id="onebit"),
+        pytest.param({"optimizer__name": "adamw"}, id="adamw"),
         pytest.param(ROUND, id="round"),
-        pytest.param({"optimizer__name": "adamw", "mesh__data": 2, "mesh__fsdp": 2}, id="fsdp", marks=long),
-        pytest.param({"mesh__workers_per_device": 2}, id="shared", marks=long),
+        pytest.param({"optimizer__name": "adamw", "mesh__data": 2, "mesh__fsdp": 2}, id="fsdp"),
+        pytest.param({"mesh__workers_per_device": 2}, id="shared"),
     ],
 )
 def test_a_tpu_gets_plain_xla(changes, monkeypatch):

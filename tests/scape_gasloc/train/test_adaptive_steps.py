@@ -5,7 +5,10 @@ import pytest
 
 import gasloc_jax
 from scape_gasloc.config import OuterConfig
+from scape_gasloc.train import build
 from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
+from scape_gasloc.train._state import make_method
+from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 
 ROUNDS = list(range(ADAPT_EVERY))
 OUTER = OuterConfig(name="gasloc", local_steps=4, adapt=True, fewest_steps=1)
@@ -104,3 +107,10 @@ def test_times_since_the_last_choice_go_through_a_checkpoint():
         resumed.add(number, counts, 0.8, 2.0)
     assert measured == [([1, 2, 3, 5, 6], pytest.approx([1.1, 2.1, 3.1, 2.0, 2.0]))]
     assert resumed.get_state()["timed_rounds"] == []
+
+
+def test_a_resumed_run_keeps_its_adapted_local_steps(tmp_path):
+    rounds = {"outer.name": "gasloc", "outer.local_steps": 4, "outer.adapt": True, "outer.fewest_steps": 1}
+    method = make_method(build(tiny(write_corpus(tmp_path), **rounds, mesh__worker=2, mesh__data=1)))
+    method.set_state(method.get_state() | {"local_steps": [4, 1]})
+    assert method.get_state()["local_steps"] == [4, 1]

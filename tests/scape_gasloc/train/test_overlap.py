@@ -150,7 +150,6 @@ def test_a_rollback_gets_past_a_bad_gradient_in_its_checkpoint(toy_config):
     assert (outcome.exit_code, out.getvalue().count("rolling back to step 4")) == (0, 1)
 
 
-@long
 def test_a_run_that_is_ended_at_its_checkpoint_evaluates_the_saved_parameters(toy_config, tmp_path):
     config, folder = settings.update(toy_config, {"eval.every": 8, "eval.batches": 1}), tmp_path / "run"
     train(toy_setup(config), folder, out=io.StringIO())

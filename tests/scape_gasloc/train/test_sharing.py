@@ -14,7 +14,7 @@ from scape_gasloc.config import preset, update
 from scape_gasloc.report import metrics, read_run, run_figure
 from scape_gasloc.train import _memory, build, train
 from scape_gasloc.train._sharing import devices_for, prepare_for
-from tests.helpers import assert_close, marked_long
+from tests.helpers import assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import environment, tiny, write_corpus
 
@@ -29,7 +29,7 @@ OF_THE_MACHINE = {"secs", "tokens_per_sec", "memory_bytes", "local_secs", "excha
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[1:]))
+@pytest.mark.parametrize("name", METHODS)
 def test_same_metrics_and_checkpoints_that_pass_both_ways(name, tmp_path):
     config = tiny(
         write_corpus(tmp_path),

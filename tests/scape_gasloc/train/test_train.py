@@ -326,7 +326,6 @@ def with_loss(setup, loss_fn):
     return dataclasses.replace(setup, step=Watched(step))
 
 
-@long
 def test_logged_learning_rate_is_the_one_applied(corpus, tmp_path):
     """Case 13."""
     config = tiny(
@@ -485,7 +484,6 @@ def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_pat
     assert saved_state(setup, tmp_path / "run", outcome.step).step == outcome.step
 
 
-@long
 def test_rollback_skips_the_bad_data(corpus, tmp_path):
     """From batch 6 on three are bad: back to the checkpoint of step 6, and on with the first batch after the trouble."""
     config = tiny(
@@ -531,7 +529,6 @@ def test_rollbacks_are_limited(corpus, tmp_path):
     assert finished(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
 
 
-@long
 def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, monkeypatch):
     config = tiny(
         corpus, run__steps=6, optimizer__name="adams", run__compare_every=2, checkpoint__every=2, mesh__data=2
