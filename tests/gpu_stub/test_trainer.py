@@ -10,9 +10,10 @@ from tests.gpu_stub.stub import COMPRESS, ONEBIT, ROOT, SCAPE, cache_folder
 from tests.helpers import assert_close, long
 
 pytestmark = long
+# All matrices of the layer have one shape, so that they share their compiled kernels.
 TINY = (
     "train --config tiny --model.n_layers 1 --model.dtype float32 --model.attention xla --run.steps 4 --log.every 1 "
-    "--eval.final_batches 1 --data.length 16 --mesh.data 2"
+    "--eval.final_batches 1 --data.length 16 --model.n_kv_heads 4 --model.ff_width 32 --mesh.data 2"
 )
 TWO_BITS = "--optimizer.name adamw --optimizer.bits 2"
 GASLOC = "--outer.name gasloc --outer.local_steps 2 --outer.payload_dtype int8 --run.steps 6 --mesh.data 1"
