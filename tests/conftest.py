@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from tests import compile_cache
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin on the cores of other tests
 if "JAX_COMPILATION_CACHE_DIR" not in os.environ:  # pytest's workers inherit it
     compile_cache.use()
 # The figure of report.html takes a third of a small run. The fixture `figures` draws it.

@@ -76,3 +76,18 @@ def test_an_interpreter_that_cannot_be_corrected_does_not_run():
     interpreter.interpreter_builder = interpreter.TensorHandle = object()
     with pytest.raises(NotImplementedError, match=r"Triton has changed inside.*create_fp_trunc"):
         _compat.patch_interpreter(interpreter)
+
+
+def test_results_in_place_come_last_for_the_launcher_of_jax_0_12(monkeypatch):
+    """It hands out the results in order, and a kernel has no pointer for an aliased one. The stub runs the real one."""
+    calls = []
+    triton_call = lambda *_, **options: calls.append(options) or options["out_type"]  # noqa: E731
+    library = types.SimpleNamespace(triton_call=triton_call, triton_lib=None)
+    monkeypatch.setattr(_triton, "_OLD_LINE", False)
+    monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: library)
+    monkeypatch.setattr(_compat, "assumed_capability", lambda _: 90)
+    monkeypatch.setattr(_compat, "add_unused_pointers", lambda kernel, *_: kernel)
+    kernel = types.SimpleNamespace(params=[types.SimpleNamespace(name=x, is_constexpr=False) for x in "xab"])
+    shapes = ["in place", "fresh"]
+    assert _triton._call_with_jax_triton(kernel, [], ["x"], {0: "a"}, shapes, {}, 128) == shapes
+    assert (calls[0]["out_type"], calls[0]["input_output_aliases"]) == (shapes[::-1], {1: 1})

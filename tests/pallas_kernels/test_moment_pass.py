@@ -160,6 +160,16 @@ def test_next_mask_against_numpy(form, data, size, dtype):
     assert_bit_equal(got, numpy_pack(whole[first * B : (first + 2) * B]))
 
 
+@every_form
+def test_a_dropped_gradient_wins_no_place_in_the_next_mask(form):
+    h, g = np.random.default_rng(0).standard_normal((2, B)).astype(np.float32)
+    h[:3], g[:3], had_m = 0, (np.inf, np.nan, 2.0**41), np.zeros(B, bool)
+    arrays = (h, g, numpy_pack(had_m), np.array([5], np.int32), np.int32(0))
+    got = np.asarray(jitted(next_mask, form, num_rows=1, finite=True)(*arrays))
+    g[:3] = 0
+    assert_bit_equal(got, numpy_pack(selected(numpy_score(h, g, had_m), [5], B)))
+
+
 def numpy_score(h, g, had_m):
     half = np.float32(0.5)
     with np.errstate(all="ignore"):

@@ -62,6 +62,14 @@ def test_verdicts_last_until_a_version_changes_but_errors_do_not(monkeypatch, tm
     assert not fault_of(jnp.square)
 
 
+def test_a_full_card_is_not_taken_for_a_broken_one(monkeypatch, tmp_path):
+    def full(*_):
+        raise RuntimeError("RESOURCE_EXHAUSTED: Out of memory")
+
+    monkeypatch.setattr(_verify, "_run", full)
+    assert "Out of memory" in fault_of(jnp.square) and not list(tmp_path.rglob("*.json"))
+
+
 def test_it_works_without_a_writable_cache(monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", os.devnull)
     assert not fault_of(jnp.square) and fault_of(jnp.sin)

@@ -167,6 +167,18 @@ def test_model_state_and_batch_weights_are_those_of_a_step_without_overlap():
     np.testing.assert_allclose(*found, atol=1e-5, equal_nan=False)
 
 
+def test_statistics_that_overflow_beside_a_finite_loss_are_not_kept():
+    def loss(model, batch):
+        return jnp.sum(model["params"] ** 2), {"mean": model["mean"] + batch.mean()}
+
+    step = scape_jax.make_train_step(
+        loss, FUSED, make_mesh(WORKERS), wrt="params", has_aux=True, overlap=True
+    )
+    model = {"params": START[0], "mean": np.float32(0)}
+    model, *_ = run(step, np.float32([[1, 1], [np.inf, 1], [2, 2]]), (model, step.init(model)))
+    assert model["mean"] == 3
+
+
 def test_flush_takes_a_state_that_holds_one_buffer_twice():
     step = step_of(DENSE)
     params, state, _ = run(step, BATCHES[:1])

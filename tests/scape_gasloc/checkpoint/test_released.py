@@ -59,7 +59,7 @@ LATER = {
     "07b54008": ("aged-scape", "decayed-sharded", "four-bit-gossip"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
-# Together they have every format: of onebit, a swarm's member, whitening, chats, Muon, compress, overlap and four-bit gossip.
+# Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap and four-bit gossip.
 OF_EACH_FORMAT = (
     "onebit",
     "member",

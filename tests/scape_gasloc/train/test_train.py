@@ -582,3 +582,10 @@ def test_accumulation_and_layout_do_not_change_the_validation_tokens(corpus, bat
         batches = _validation_batches(build(settings.update(tiny(corpus), layout)), 2, 0, 1)
         found.append([row.tolist() for x in batches for row in x["tokens"][x["weight"].any(1)]])
     assert found[0] == found[1] == found[2] and len(found[0]) == rows
+
+
+def test_validation_separates_documents_if_training_does(tmp_path):
+    config = tiny(write_corpus(tmp_path, vocab_size=257, tokenizer="byte"), model__vocab_size=257)
+    for masked in (False, True):
+        setup = build(settings.update(config, {"data.mask_documents": masked}))
+        assert ("documents" in next(iter(_validation_batches(setup, 1, 0, 1)))) == masked
