@@ -49,7 +49,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile s3-server tunix \
+.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -95,7 +95,8 @@ demo: $(VENV)/.installed-test
 	@echo
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png
 
-test: $(VENV)/.installed-test
+# The Triton kernels are checked in its interpreter, which exists for Linux alone.
+test: $(VENV)/.installed-test $(if $(filter Linux,$(shell uname)),triton)
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
 # The jobs of tests/jobs.py, or those that JOBS names. TESTS runs without jobs.
@@ -236,17 +237,18 @@ GPU_COMPILER = jax-cuda13-pjrt jax-cuda13-plugin nvidia-cuda-nvcc nvidia-nvvm
 GPU_TRITON = triton jax-triton
 GPU_UNUSED = nvidia/cu13/bin/nvcc nvidia/cu13/bin/nvlink nvidia/cu13/bin/cudafe++ nvidia/cu13/bin/fatbinary \
 	nvidia/cu13/nvvm/bin nvidia/cu13/lib triton/backends/nvidia/bin triton/backends/nvidia/lib/cupti* triton/backends/amd/lib
-gpu-compile: $(VENV)/.installed-test
-	@folder="$${GPU_COMPILE_DIR:-.gpu-compile}/$$($(PY) -c 'import jax; print(jax.__version__)')"; \
-	fetch() { \
-		[ "$$1/.complete" -nt constraints.txt ] && return; \
-		echo "Fetching the GPU compiler into $$1" && \
-		rm -rf "$$1" && \
-		$(PIP_INSTALL) --no-deps --target "$$@" && \
-		(cd "$$1" && rm -rf $(GPU_UNUSED)) && \
-		touch "$$1/.complete"; \
-	}; \
-	fetch "$$folder" $(GPU_COMPILER) && fetch "$$folder-triton" $(GPU_TRITON)
+# Arguments: the end of the folder's name, and the packages.
+fetch = folder="$${GPU_COMPILE_DIR:-.gpu-compile}/$$($(PY) -c 'import jax; print(jax.__version__)')$(1)"; \
+	[ "$$folder/.complete" -nt constraints.txt ] || { \
+		echo "Fetching $(2) into $$folder" && \
+		rm -rf "$$folder" && \
+		$(PIP_INSTALL) --no-deps --target "$$folder" $(2) && \
+		(cd "$$folder" && rm -rf $(GPU_UNUSED)) && \
+		touch "$$folder/.complete"; }
+gpu-compile: triton
+	@$(call fetch,,$(GPU_COMPILER))
+triton: $(VENV)/.installed-test
+	@$(call fetch,-triton,$(GPU_TRITON))
 
 # A real S3 server for the tests of buckets, which are skipped without it. One on PATH, `weed`, does as well.
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)

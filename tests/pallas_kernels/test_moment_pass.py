@@ -24,7 +24,7 @@ from tests.pallas_kernels.test_rows import (
     selected,
     wide,
 )
-from tests.pallas_kernels.triton_on_cpu import both_kernels
+from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 # XLA may divide by 1 - b1 or multiply by its inverse. Where bits are compared, b1 is HALF: there both are exact.
@@ -160,7 +160,7 @@ def test_next_mask_against_numpy(form, data, size, dtype):
     assert_bit_equal(got, numpy_pack(whole[first * B : (first + 2) * B]))
 
 
-@every_form
+@pytest.mark.parametrize("form", ["xla", "pallas", pytest.param("triton", marks=needs_triton)])
 def test_a_dropped_gradient_wins_no_place_in_the_next_mask(form):
     h, g = np.random.default_rng(0).standard_normal((2, B)).astype(np.float32)
     h[:3], g[:3], had_m = 0, (np.inf, np.nan, 2.0**41), np.zeros(B, bool)
