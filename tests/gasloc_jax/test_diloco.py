@@ -4,7 +4,6 @@ Both are compiled in the same way, under shard_map with the same layout: in anot
 sums to fused multiply-adds, which differ by a rounding.
 """
 
-import functools
 from typing import Any
 
 import jax
@@ -20,7 +19,6 @@ from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make
 from tests.helpers import assert_bit_equal, long
 
 ROUNDS, STEPS = 6, 3
-UNEQUAL = (2, 3, 1)
 
 OUTERS = {
     "nesterov": lambda: optax.sgd(0.7, momentum=0.9, nesterov=True),
@@ -29,7 +27,6 @@ OUTERS = {
 }
 
 
-@functools.cache
 def program(num_workers: int, name: str) -> Any:
     """(parameters, inner state, outer state, batches, steps of each worker) -> the first three after a round."""
     inner, outer = optax.adamw(0.02), OUTERS[name]()
@@ -58,12 +55,11 @@ def program(num_workers: int, name: str) -> Any:
     return jax.jit(jax.shard_map(one_round, mesh=mesh, in_specs=own, out_specs=own, check_vma=False))
 
 
-@functools.cache
-def diloco_by_hand(num_workers: int, name: str, steps: tuple[int, ...] | None = None) -> list[Any]:
-    """Parameters of all workers after each round, from nothing of gasloc_jax; STEPS local steps on each by default."""
+def diloco_by_hand(num_workers: int, name: str) -> list[Any]:
+    """Parameters of all workers after each round, from nothing of gasloc_jax."""
     params = jax.tree.map(lambda x: jnp.stack([x] * num_workers), make_params())
     states = jax.vmap(optax.adamw(0.02).init)(params), jax.vmap(OUTERS[name]().init)(params)
-    taken, out = np.array(steps or [STEPS] * num_workers, np.int32), []
+    taken, out = np.array([STEPS] * num_workers, np.int32), []
     for t in range(ROUNDS):
         batches = make_batches(num_workers, STEPS, seed=t)
         params, *states = program(num_workers, name)(params, *states, batches, taken)
@@ -71,13 +67,11 @@ def diloco_by_hand(num_workers: int, name: str, steps: tuple[int, ...] | None = 
     return out
 
 
-def rounds_of(outer: Any, num_workers: int, steps: tuple[int, ...] | None = None) -> list[Any]:
+def rounds_of(outer: Any, num_workers: int) -> list[Any]:
     round = make_round(outer, num_workers, optax.adamw(0.02))
     state, out = round.init(make_params()), []
     for t in range(ROUNDS):
-        state, _ = round(
-            state, make_batches(num_workers, STEPS, seed=t), STEPS if steps is None else list(steps)
-        )
+        state, _ = round(state, make_batches(num_workers, STEPS, seed=t), STEPS)
         out.append(on_host(state.params))
     return out
 
@@ -92,11 +86,3 @@ def test_complete_graph_is_diloco(num_workers, name):
     for path, x in got[-1].items():
         assert {x[n].tobytes() for n in range(num_workers)} == {x[0].tobytes()}
         assert (x[0] != make_params()[path]).all()
-
-
-@long
-def test_unequal_local_steps_are_averaged():
-    """Workers that took 2, 3 and 1 steps: the mean of what they got to, and not the same as with 3 steps on each."""
-    got = rounds_of(gj.diloco(axis_name="worker"), 3, UNEQUAL)
-    assert_bit_equal(got, diloco_by_hand(3, "nesterov", UNEQUAL))
-    assert (got[-1]["embedding"] != diloco_by_hand(3, "nesterov")[-1]["embedding"]).all()

@@ -7,7 +7,6 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from _scape_common.arrays.resize import resize_worker_axis
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -133,13 +132,3 @@ def test_only_whole_rounds_can_be_resized():
     state = run.exchange(run.init(params()))
     with pytest.raises(ValueError, match="between the two halves of a round"):
         make(4, delay=1).resize(state)
-
-
-@long
-@pytest.mark.parametrize("after", [1, 2, 3, 4, 7])
-def test_resized_arrays_keep_their_mean(after):
-    x = np.random.default_rng(0).standard_normal((4, 5)).astype(np.float32)
-    found = np.asarray(resize_worker_axis(jnp.asarray(x), after))
-    assert found.shape == (after, 5)
-    np.testing.assert_allclose(found.mean(0), x.mean(0), rtol=0, atol=3e-7)
-    assert resize_worker_axis(jnp.asarray(x, jnp.bfloat16), after).dtype == jnp.bfloat16

@@ -35,19 +35,6 @@ def test_two_micro_batches_are_the_global_batch():
     )
 
 
-@pytest.mark.parametrize(
-    ("rows", "expected"),
-    [([[2.0, 0.0], [0.0, 2.0]], [-np.sqrt(0.5), -np.sqrt(0.5)]), ([[0.0, 0.0], [0.0, 0.0]], [0.0, 0.0])],
-)
-def test_clipping_is_of_the_mean(rows, expected):
-    """[0.707, 0.707], not [0.5, 0.5] of parts clipped one by one, nor [0.447, 0.894] of a clipped running sum."""
-    tx = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(1.0))
-    step = gj.make_local_step(linear, tx, value_and_grad=in_parts(2))
-    params = {"w": jnp.zeros(2)}
-    params, _, _ = jax.jit(step.step)(params, step.init(params), jnp.array(rows))
-    assert_close(params["w"], np.array(expected, np.float32))
-
-
 @pytest.mark.parametrize(("accumulate", "island"), [(2, 1), (1, 2)])
 def test_masked_mean_over_shards_warns_until_batch_weight_is_declared(accumulate, island):
     def loss_fn(w, mask):

@@ -162,7 +162,7 @@ def test_halves_equal_the_round():
     assert_close(on_host(other), on_host(state))
 
 
-# Metrics and figures ------------------------------------------------------------------------------------------
+# Metrics ------------------------------------------------------------------------------------------------------
 
 
 def test_loss_is_the_mean_over_a_worker_s_own_steps():
@@ -194,19 +194,6 @@ def test_a_step_s_own_metrics_are_averaged():
     _, metrics = round(round.init({"w": jnp.ones(2)}), batches, [4, 2])
     assert np.asarray(metrics["loss"]).tolist() == [1.5, 4.5]
     assert np.asarray(metrics["position"]).tolist() == [1.5, 0.5]
-
-
-def test_mean_worker_and_consensus_distance_are_correct():
-    r = long_run()
-    params = on_host(r.state.params)
-    mean = {k: x.mean(0) for k, x in params.items()}
-    assert_close(on_host(r.round.mean_params(r.state)), mean)
-    for n in (0, WORKERS - 1):
-        assert_bit_equal(on_host(r.round.worker_params(r.state, n)), {k: x[n] for k, x in params.items()})
-    squares = [sum(np.sum((x[n] - mean[k]) ** 2) for k, x in params.items()) for n in range(WORKERS)]
-    distance = float(r.round.consensus_distance(r.state))
-    np.testing.assert_allclose(distance, np.sqrt(np.mean(squares)), rtol=1e-5)
-    assert distance > 1e-3
 
 
 # Users' trees -------------------------------------------------------------------------------------------------

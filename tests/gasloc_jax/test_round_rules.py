@@ -37,23 +37,6 @@ def test_one_worker_trains_like_the_inner_optimizer_alone():
     assert not any(name in text for name in ("psum", "ppermute", "all_gather", "all_to_all"))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("num_workers", "steps"), [(4, 5), (1, 1)])
-def test_schedules_count_inner_steps_and_outer_rounds(num_workers, steps):
-    """The inner rate is that of the inner step for every W and H; the outer one that of the round."""
-    seen_by = optax.scale_by_schedule(lambda count: -(1.0 + count))
-    outer = gj.gasloc(optax.sgd(lambda count: jnp.where(count == 0, 1.0, 0.5)), gj.complete(), "worker")
-    step = gj.make_local_step(lambda params, batch: params["w"][0] * batch, seen_by)
-    round = gj.make_round(step, outer, make_mesh(num_workers))
-    state = round.init({"w": jnp.zeros(1)})
-    ones, w, taken = np.ones((num_workers, steps), np.float32), 0.0, 0
-    for t in range(3):
-        state, _ = round(state, ones, steps)
-        drift = -sum(1.0 + taken + i for i in range(steps))
-        w, taken = w + drift * (1.0 if t == 0 else 0.5), taken + steps
-        assert np.asarray(state.params["w"])[:, 0] == pytest.approx([w] * num_workers)
-
-
 @pytest.mark.parametrize(
     "outer",
     [

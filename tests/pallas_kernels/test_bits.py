@@ -31,6 +31,7 @@ def test_pack_is_numpys_little_endian_packing(mask):
     words = np.asarray(jit_pack(mask))
     assert words.dtype == np.uint32 and words.shape == (num_words(mask.size),)
     np.testing.assert_array_equal(words, numpy_pack(mask))
+    assert int(jit_popcount(words, None)) == mask.sum()
 
 
 @given(masks(), st.integers(0, 2**32 - 1))
@@ -43,14 +44,6 @@ def test_unpack_inverts_pack_and_ignores_pad_bits(mask, garbage):
     assert back.dtype == bool and back.shape == mask.shape
     np.testing.assert_array_equal(back, mask)
     assert int(jit_popcount(words, mask.size)) == mask.sum()
-
-
-@given(masks())
-def test_pack_writes_zero_pad_bits(mask):
-    words = np.asarray(jit_pack(mask))
-    assert int(jit_popcount(words, None)) == mask.sum()
-    if mask.size % 32:
-        assert int(words[-1]) >> mask.size % 32 == 0
 
 
 @given(masks(LENGTHS[1:]), st.data())

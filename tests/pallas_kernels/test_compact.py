@@ -44,16 +44,6 @@ def rows_with_k_bits(seed: int, rows: int, length: int, k: int) -> np.ndarray:
     return mask
 
 
-@pytest.mark.long
-@given(st.integers(0, 2**32 - 1), st.sampled_from(LENGTHS), st.sampled_from(SHARES))
-def test_row_indices_are_numpys_nonzero(seed, length, share):
-    k = round(share * length)
-    mask = rows_with_k_bits(seed, 2, length, k)
-    index = jit_row_indices(numpy_pack(mask), k)
-    assert index.dtype == jnp.int32
-    np.testing.assert_array_equal(index, mask.nonzero()[1].reshape(2, k))
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("length", [BLOCK, BLOCK + 1])
 @pytest.mark.parametrize("k", [705, 0, 1, BLOCK - 1, BLOCK])
@@ -74,7 +64,7 @@ def test_bits_at_the_ends_of_words():
 def test_rows_with_more_or_fewer_bits_against_numpy(mask, k):
     """The first k where there are more; where there are fewer, those, then columns inside the row."""
     index = np.asarray(jit_row_indices(numpy_pack(mask), k))
-    assert ((index >= 0) & (index < mask.shape[1])).all()
+    assert index.dtype == np.int32 and ((index >= 0) & (index < mask.shape[1])).all()
     for row, columns in zip(mask, index, strict=True):
         want = row.nonzero()[0][:k]
         np.testing.assert_array_equal(columns[: len(want)], want)

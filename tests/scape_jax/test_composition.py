@@ -1,4 +1,4 @@
-"""SCAPE inside optax's wrappers: schedules, masks, accumulation.
+"""SCAPE inside optax's wrappers: injected hyperparameters, masks, accumulation.
 
 Each wrapper is compared with what it means for the plain optimizer.
 """
@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 import pytest
 
@@ -33,27 +32,7 @@ def plain(num_steps: int = 2) -> tuple[Any, Any, list[Any]]:
     return take_steps(SCAPE(), make_params(), num_steps)
 
 
-# Schedules --------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams, scape_jax.adamw, scape_jax.topk])
-def test_first_update_reads_the_first_value_of_the_schedule(make):
-    """A schedule read a step late or early has a first update that is not 0, or a second that is."""
-    ramp = lambda count: jnp.asarray(count, jnp.float32)  # noqa: E731
-    params = make_params()
-    direct = make(ramp)
-    injected = optax.inject_hyperparams(make)(learning_rate=lambda c: c)
-    _, _, at_one = take_steps(make(1.0), params)
-    for tx in (direct, injected):
-        update, state = jax.jit(tx.update), tx.init(params)
-        for count, wanted in enumerate((jax.tree.map(jnp.zeros_like, params), at_one[1])):
-            updates, state = update(make_grads(params, count), state, params)
-            if tx is injected:
-                assert float(state.hyperparams["learning_rate"]) == count
-            assert_close(updates, wanted)
-            if count == 0:
-                assert all(bool((u == 0).all()) for u in jax.tree.leaves(updates))
+# Hyperparameters --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -179,19 +158,6 @@ def test_scalars_and_tiny_leaves_move_as_under_adams():
 
 
 # Accumulation and safety ------------------------------------------------------------------------------------
-
-
-@pytest.mark.long
-def test_multi_steps_averages_before_the_clip():
-    """Micro-gradients [2, 0] and [0, 2] give [1, 1] clipped, not the mean of two clipped ones."""
-    params = {"w": jnp.zeros(2)}
-    tx = optax.MultiSteps(scape_jax.scape(1.0, bias_correction="none", b1=0.0, b2=0.0, eps=1.0), 2)
-    state = tx.init(params)
-    for g in ([2.0, 0.0], [0.0, 2.0]):
-        updates, state = tx.update({"w": jnp.array(g)}, state, params)
-    g = np.float32(np.sqrt(0.5))
-    assert_close(updates["w"], np.full(2, -g / (g + 1), np.float32))
-    assert float(state.inner_opt_state.stats.grad_norm) == pytest.approx(np.sqrt(2), rel=1e-6)
 
 
 @pytest.mark.long

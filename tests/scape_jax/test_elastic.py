@@ -3,6 +3,7 @@
 import functools
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -176,3 +177,4 @@ def test_resizing_keeps_the_mean(after):
     found = np.asarray(resize_worker_axis(x, after))
     assert found.shape == (after, 5)
     np.testing.assert_allclose(found.mean(0), x.mean(0), rtol=0, atol=3e-7)
+    assert resize_worker_axis(x.astype(jnp.bfloat16), after).dtype == jnp.bfloat16

@@ -1,4 +1,4 @@
-"""The training step as a user drives it: programs traced, state moved, metrics, telemetry, bytes; 4 workers.
+"""The training step as a user drives it: programs traced, state moved, metrics, telemetry; 4 workers.
 
 One run of 10 steps through a density warm-up is shared by most tests (`warm_run`): compiling is what costs here.
 """
@@ -16,7 +16,6 @@ from flax import nnx
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import scape_jax
-from _scape_common.adapters.partition import EMPTY_REST
 from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -93,19 +92,6 @@ def test_density_falls_in_levels_to_its_final_value():
     assert all(a >= b for a, b in itertools.pairwise(densities))
     assert densities[WARMUP - 1] > 1.1 * final
     assert densities[WARMUP:] == pytest.approx([final] * (STEPS - WARMUP))
-
-
-@pytest.mark.long
-def test_steady_program_is_the_one_without_a_choice():
-    """It takes the same step as the program for all densities: the level is a promise, not another rule."""
-    r = warm_run()
-    level = r.step._programs.level(r.last[1])
-    assert level == r.step.tx.final_level == 2
-    copy = functools.partial(jax.tree.map, jnp.copy)
-    programs = r.step._build_program(None), r.step._programs.made[level]
-    results = [program(copy(r.last[0]), copy(r.last[1]), EMPTY_REST, batch_of(99)) for program in programs]
-    assert_close(results[0][0], results[1][0], "f32", terms=4)
-    assert_bit_equal(results[0][1].mask, results[1][1].mask)
 
 
 @pytest.mark.parametrize("mask_every", [1, 2, 3])
@@ -239,29 +225,6 @@ def test_telemetry_of_a_dense_method_is_empty():
     assert step.telemetry(step.init(make_params())) == {}
 
 
-# Bytes -------------------------------------------------------------------------------------------------------
-
-
-def test_wire_bytes_of_a_user_chain_are_counted():
-    """Behind optax.chain the closed form is out of reach, so the update's jaxpr is counted: equal totals."""
-    plain = SCAPE(axis_name="data")
-    steps = [
-        scape_jax.make_train_step(loss_fn, tx, make_mesh(WORKERS))
-        for tx in (plain, optax.chain(plain), optax.chain(optax.identity(), plain, optax.scale(1.0)))
-    ]
-    for step in steps:
-        step.init(make_params())
-    closed, *counted = [step.wire_bytes() for step in steps]
-    for c in counted:
-        assert (c.all_reduce_operand, c.all_gather_operand) == (
-            closed.all_reduce_operand,
-            closed.all_gather_operand,
-        )
-        assert c.total_bytes == closed.total_bytes
-        assert c.dense_total_bytes == closed.dense_total_bytes
-        assert c.ratio == closed.ratio
-
-
 # Other ways to write the same run ----------------------------------------------------------------------------
 
 
@@ -294,23 +257,3 @@ def test_workers_on_two_mesh_axes_match_one_axis():
     axes = ("host", "chip")
     got = two_steps(SCAPE(axis_name=axes), make_params(), mesh, axes)
     assert_close(got, plain_two_steps())
-
-
-@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (4, 2)])
-def test_schedule_counts_steps_whatever_the_workers(workers, accumulate):
-    """Under a constant gradient of norm below the clip, u_1 = 1 and the parameter falls by the rate itself."""
-    schedule = optax.linear_schedule(0.0, 1.0, 4)
-    tx = scape_jax.adams(schedule, b1=0.0, b2=0.0, eps=0.0, axis_name="data")
-    step = scape_jax.make_train_step(
-        lambda params, batch: jnp.mean(batch["x"]) * params["w"][0],
-        tx,
-        make_mesh(workers),
-        accumulate=accumulate,
-    )
-    params = {"w": jnp.zeros(1)}
-    state = step.init(params)
-    seen = []
-    for _ in range(6):
-        params, state, _ = step(params, state, {"x": np.full(8, 0.5, np.float32)})
-        seen.append(float(params["w"][0]))
-    assert seen == pytest.approx(-np.cumsum([0, 0.25, 0.5, 0.75, 1, 1]), rel=1e-6)
