@@ -1,15 +1,21 @@
 """Small runs for the tests of the trainer: token files of a learnable text, settings of a few seconds."""
 
+import io
 import os
+import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
 import orbax.checkpoint as ocp
 
 from scape_gasloc import config as settings
+from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data.token_file import write_tokens
+from scape_gasloc.report import metrics
+from scape_gasloc.train import abstract_state, restore, save, train
 from tests import quick_compile
 
 ROOT = Path(__file__).parents[2]
@@ -34,6 +40,7 @@ def write_corpus(folder, *, vocab_size=61, tokens=20_000, tokenizer="test"):
 
 # Embedding, head and the layers' last matrix stay sparse: each sparse leaf costs a second to compile.
 DENSE = ["norm", "attention", "up", "gate"]
+BITS = {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": settings.OptimizerConfig.dense}
 
 
 def tiny(corpus, **changes):
@@ -45,6 +52,46 @@ def tiny(corpus, **changes):
     }  # fmt: skip
     values |= {key.replace("__", "."): value for key, value in changes.items()}
     return settings.update(settings.preset("tiny"), values)
+
+
+def train_in(setup, folder, *, resume=False):
+    """Trains in a new folder, or resumes there; returns (outcome, records, printed text)."""
+    if not resume:
+        runs.new_folder(settings.update(setup.config, {"run.folder": str(folder)}))
+    outcome = train(setup, folder, resume=resume, out=(out := io.StringIO()))
+    return outcome, metrics.read(folder), out.getvalue()
+
+
+def advance(setup, state, steps):
+    """Takes so many steps, whole rounds of them, as the trainer does; returns the losses that it would log."""
+    losses, end = [], state.step + steps
+    while state.step < end:
+        ahead = setup.method.steps_ahead(state.step)
+        batch = setup.method.read(state.loader, ahead)
+        state.params, state.opt_state, measured = setup.method.advance(
+            state.params, state.opt_state, batch, ahead
+        )
+        losses += [float(found["loss"]) for found in setup.method.collect([measured])]
+        state.step += ahead
+    return losses
+
+
+def save_run(setup, state, folder):
+    """Makes the folder of a run whose only checkpoint is `state`, and closes its loader."""
+    runs.new_folder(settings.update(setup.config, {"run.folder": str(folder)}))
+    with state.loader, Checkpoints(folder) as checkpoints:
+        save(setup, state, checkpoints)
+
+
+def restored(setup, folder):
+    """The state from which `setup` would resume, with its loader closed."""
+    with Checkpoints(folder) as checkpoints, (state := restore(setup, checkpoints)).loader:
+        return state
+
+
+def saved_state(setup, folder, step):
+    with Checkpoints(folder) as checkpoints:
+        return checkpoints.restore(*abstract_state(setup), setup.config, step)
 
 
 def stored_arrays(folder, step):
@@ -84,8 +131,61 @@ def environment():
     return {k: v for k, v in os.environ.items() if k not in ("XLA_FLAGS", "JAX_NUM_CPU_DEVICES")} | changed
 
 
-def pretrain(*arguments, cwd, timeout=120):
-    """Runs scripts/pretrain.py in a process of its own."""
+def python(*arguments, cwd=None, timeout=120):
+    """Runs Python to its end in a process of its own."""
     return subprocess.run(
-        command(*arguments), cwd=cwd, env=environment(), capture_output=True, text=True, timeout=timeout
+        [sys.executable, *arguments],
+        cwd=cwd,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=timeout,
     )
+
+
+def pretrain(*arguments, cwd, timeout=120):
+    return python(PRETRAIN, *arguments, cwd=cwd, timeout=timeout)
+
+
+def free_port():
+    with socket.socket() as s:
+        s.bind(("127.0.0.1", 0))
+        return s.getsockname()[1]
+
+
+def together(*arguments_of_each, variables=({}, {}), cwd=ROOT, secs=300):
+    """Runs the processes at the same time; returns (exit code, output, errors) of each."""
+    processes = [
+        subprocess.Popen(
+            [sys.executable, "-m", *map(str, arguments)],
+            cwd=cwd,
+            env=environment() | own,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for arguments, own in zip(arguments_of_each, variables, strict=True)
+    ]
+    try:
+        told = [process.communicate(timeout=secs) for process in processes]
+    finally:
+        for process in processes:
+            process.kill()
+    return [(process.returncode, *text) for process, text in zip(processes, told, strict=True)]
+
+
+def pair(module, *extra):
+    """Two processes by flags, each with what is its own."""
+    port = free_port()
+    return [
+        [module, "--coordinator", f"127.0.0.1:{port}", "--processes", 2, "--process", index, *own]
+        for index, own in enumerate(extra)
+    ]
+
+
+def wait_for(condition, tell=str, secs=20):
+    """Polls `condition()`; a failure shows `tell()`."""
+    deadline = time.monotonic() + secs
+    while not condition():
+        assert time.monotonic() < deadline, tell()
+        time.sleep(0.01)

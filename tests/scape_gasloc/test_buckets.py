@@ -24,7 +24,7 @@ from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.processes import Group, losses
 from tests import helpers, s3_server
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import environment, options, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import environment, options, tiny
 
 pytestmark = pytest.mark.skipif(s3_server.PROGRAM is None, reason=s3_server.MISSING)
 CHANGES = {
@@ -50,11 +50,6 @@ def bucket(server, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
     return place(f"s3://{s3_server.BUCKET}/{tmp_path.name}/[2026] a*b?c%20#d:é+日本")
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"), vocab_size=257, tokenizer="byte")
 
 
 def copy(source, target):
@@ -83,9 +78,9 @@ def save(checkpoints, step):
 
 
 @long
-def test_bucket_works_from_tokens_to_export(bucket, corpus, tmp_path, capsys):
+def test_bucket_works_from_tokens_to_export(bucket, byte_corpus, tmp_path, capsys):
     run, model = bucket / "run", bucket / "model"
-    copy(corpus, bucket / "tokens")
+    copy(byte_corpus, bucket / "tokens")
     assert run_in(run, bucket / "tokens", **{"log.tensorboard": True})[0].exit_code == 0
     names = run.names()
     assert {"config.json", "metrics.jsonl", "summary.json", "report.html", "tokenizer/tokenizer.json"} < set(
@@ -116,22 +111,22 @@ def test_bucket_works_from_tokens_to_export(bucket, corpus, tmp_path, capsys):
 
 
 @long
-def test_a_run_that_was_copied_there_continues(bucket, corpus, tmp_path):
-    run_in(tmp_path / "run", corpus)
+def test_a_run_that_was_copied_there_continues(bucket, byte_corpus, tmp_path):
+    run_in(tmp_path / "run", byte_corpus)
     expected = losses(tmp_path / "run")
     shutil.rmtree(tmp_path / "run" / "checkpoints" / "6")
     copy(tmp_path / "run", bucket)
-    _, told = run_in(bucket, corpus, resume=True)
+    _, told = run_in(bucket, byte_corpus, resume=True)
     assert "resuming from step 4" in told and losses(bucket) == expected
 
 
 @long
-def test_a_damaged_checkpoint_is_set_aside(bucket, corpus):
-    run_in(bucket, corpus)
+def test_a_damaged_checkpoint_is_set_aside(bucket, byte_corpus):
+    run_in(bucket, byte_corpus)
     file = bucket / next(name for name in bucket.names() if name.startswith("checkpoints/6/opt_state/ocdbt"))
     file.write_bytes(file.read_bytes()[:-1])
     assert trained.load(bucket).told == f"step 6 of {bucket}"  # which needs the parameters alone
-    _, told = run_in(bucket, corpus, resume=True, **{"run.steps": 8})
+    _, told = run_in(bucket, byte_corpus, resume=True, **{"run.steps": 8})
     assert f"step 6 is damaged: {file} has" in told and "resuming from step 4" in told
     assert finished(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
 
@@ -165,9 +160,9 @@ def test_a_save_that_is_cut_off_at_any_object_does_not_count(bucket, monkeypatch
 
 @long
 @pytest.mark.parametrize("away", ["silent", pytest.param("down", marks=pytest.mark.weekly)])
-def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, corpus, tmp_path):
+def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, byte_corpus, tmp_path):
     config = update(
-        tiny(corpus), CHANGES | {"run.folder": str(bucket), "run.steps": 400, "checkpoint.every": 20}
+        tiny(byte_corpus), CHANGES | {"run.folder": str(bucket), "run.steps": 400, "checkpoint.every": 20}
     )
     with Group(tmp_path, tuple(options(config)), 2, environment()) as group:
         group.wait_until(lambda: bool(finished(bucket)), 300)
@@ -248,12 +243,12 @@ def test_what_else_lies_in_the_folder_is_left_alone(bucket):
 
 @long
 def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
-    bucket, corpus, tmp_path, monkeypatch
+    bucket, byte_corpus, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(_downloads, "_PIECE_BYTES", 3001)
-    copy(corpus, bucket)
+    copy(byte_corpus, bucket)
     file = tmp_path / _downloads.tokens_here(str(bucket)) / "train.tokens"
-    assert file.read_bytes() == (corpus / "train.tokens").read_bytes()
+    assert file.read_bytes() == (byte_corpus / "train.tokens").read_bytes()
     before = file.stat().st_ino
     _downloads.tokens_here(str(bucket))
     assert file.stat().st_ino == before
@@ -311,10 +306,12 @@ def test_errors_name_the_cause(bucket, monkeypatch):
 
 @long
 @pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
-def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(bucket, corpus, tmp_path):
+def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(bucket, byte_corpus, tmp_path):
     changes = {"mesh.data": 2, "model.vocab_size": 257, "run.steps": 400, "checkpoint.every": 50}
-    arguments = tuple(options(update(tiny(corpus), changes)))
-    result = hosts.main(hosts.Settings(out=tmp_path, source=corpus, arguments=arguments, bucket=str(bucket)))
+    arguments = tuple(options(update(tiny(byte_corpus), changes)))
+    result = hosts.main(
+        hosts.Settings(out=tmp_path, source=byte_corpus, arguments=arguments, bucket=str(bucket))
+    )
     assert list(result["runs"]) == ["shared folder", "bucket"]
     for run in result["runs"].values():
         assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 400

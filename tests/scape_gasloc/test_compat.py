@@ -2,8 +2,6 @@
 
 import hashlib
 import importlib
-import subprocess
-import sys
 import types
 
 import jax
@@ -18,7 +16,7 @@ from scape_gasloc import _compat
 from scape_gasloc.distributed import _cpu_isa, _host_collectives, programs
 from scape_gasloc.report.trackers import TensorBoard
 from scape_gasloc.simulate import gpu_compiler
-from tests.scape_gasloc.runs_for_tests import environment
+from tests.scape_gasloc.runs_for_tests import python
 
 CHECKS = ("check_cudnn_version", "check_compute_capability", "is_cuda_compute_capability_equal")
 
@@ -31,14 +29,7 @@ def patches_are_undone(monkeypatch):
 
 
 def output_of(code, folder):
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=folder,
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    done = python("-c", code, cwd=folder, timeout=60)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 

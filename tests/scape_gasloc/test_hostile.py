@@ -16,16 +16,16 @@ import pytest
 import yaml
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._integrity import FILE, damaged, seal
 from scape_gasloc.commands import pretrain as script
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from scape_gasloc.models import import_hf
-from scape_gasloc.train import build, restore, save, start
+from scape_gasloc.train import build, start
 from tests import helpers
 from tests.scape_gasloc.data.test_token_file import _Hostile
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import restored, save_run, tiny
 from tests.test_layering import ROOT, imported_names, modules
 
 # No archive is unpacked anywhere, so no name in one can lead out of its folder.
@@ -109,17 +109,12 @@ def hostile(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory):
+def finished(corpus, tmp_path_factory):
     """The setup and the folder of a run with a checkpoint of step 7, and its state."""
-    home = tmp_path_factory.mktemp("home")
-    config = tiny(write_corpus(home), **{"mesh.data": 2, "optimizer.name": "adams"})
-    setup, folder = build(config), home / "run"
-    runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    state = start(setup)
+    setup = build(tiny(corpus, **{"mesh.data": 2, "optimizer.name": "adams"}))
+    state, folder = start(setup), tmp_path_factory.mktemp("home") / "run"
     state.step = 7
-    with Checkpoints(folder) as checkpoints:
-        save(setup, state, checkpoints)
-    state.loader.close()
+    save_run(setup, state, folder)
     return setup, folder, (state.params, state.opt_state)
 
 
@@ -132,9 +127,7 @@ def checkpoint(finished, tmp_path):
 
 
 def loaded(setup, checkpoint):
-    with Checkpoints(checkpoint.parents[1]) as checkpoints:
-        state = restore(setup, checkpoints)
-    state.loader.close()
+    state = restored(setup, checkpoint.parents[1])
     return state.params, state.opt_state
 
 

@@ -1,6 +1,5 @@
 """A clock that is set back harms nothing: steps, not times, say what is newest."""
 
-import io
 import itertools
 import os
 import shutil
@@ -8,14 +7,13 @@ import time
 
 import pytest
 
-from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.report import metrics
-from scape_gasloc.train import build, train
+from scape_gasloc.train import build
 from tests import helpers
 from tests.helpers import long
 from tests.scape_gasloc.checkpoint.test_checkpoint import make_state, save
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import tiny, train_in, write_corpus
 
 HOUR, DAY = 3600, 24 * 3600
 
@@ -44,10 +42,9 @@ def test_run_resumes_after_the_clock_is_set_back(backwards, tmp_path):
     changes = {"run.steps": 10, "checkpoint.every": 2, "checkpoint.keep": 3, "mesh.data": 2}
     config = tiny(write_corpus(tmp_path), **changes, **{"optimizer.name": "adams"})
     setup, folder = build(config), tmp_path / "run"
-    runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    assert train(setup, folder, out=io.StringIO()).exit_code == 0
+    outcome, first, _ = train_in(setup, folder)
+    assert outcome.exit_code == 0
     assert next(backwards) > 10, "the run must look at the clock"
-    first = metrics.read(folder)
     assert [r["step"] for r in first if "loss" in r] == list(range(1, 11))
     assert steps_in(folder) == [6, 8, 10]
 
@@ -55,11 +52,9 @@ def test_run_resumes_after_the_clock_is_set_back(backwards, tmp_path):
     (folder / "summary.json").unlink()
     for step, secs in ((6, DAY), (8, -DAY)):
         touch(folder / "checkpoints" / str(step), os.stat(folder).st_mtime + secs)
-    out = io.StringIO()
-    outcome = train(setup, folder, resume=True, out=out)
-    assert (outcome.exit_code, outcome.step) == (0, 10) and "resuming from step 8" in out.getvalue()
+    outcome, again, told = train_in(setup, folder, resume=True)
+    assert (outcome.exit_code, outcome.step) == (0, 10) and "resuming from step 8" in told
     assert steps_in(folder) == [6, 8, 10]
-    again = metrics.read(folder)
     assert [r["step"] for r in again] == [r["step"] for r in first]
     for key in ("loss", "validation_loss", "bytes_sent_total"):
         assert metrics.series(again, key) == metrics.series(first, key)

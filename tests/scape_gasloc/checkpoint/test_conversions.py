@@ -10,13 +10,12 @@ import numpy as np
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._leaves import by_path
-from scape_gasloc.train import build, save, start
+from scape_gasloc.train import build, start
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.checkpoint.test_resume_matrix import ROUNDS, SCAPE, advance, three_leaves
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.checkpoint.test_resume_matrix import ROUNDS, SCAPE, three_leaves
+from tests.scape_gasloc.runs_for_tests import advance, save_run, tiny
 
 __all__ = ["three_leaves"]
 KINDS = {
@@ -29,8 +28,7 @@ FACTORS = np.array([2, 2, -2, 2], np.float32)
 
 
 @pytest.fixture(scope="module")
-def setups(tmp_path_factory):
-    corpus = write_corpus(tmp_path_factory.mktemp("corpus"))
+def setups(corpus):
     return {kind: build(tiny(corpus, **changes)) for kind, changes in KINDS.items()}
 
 
@@ -40,7 +38,6 @@ def saved(setups, tmp_path_factory):
     found = {}
     for kind, setup in setups.items():
         folder, config = tmp_path_factory.mktemp(kind), settings.update(setup.config, {"run.seed": 1})
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
         setup = dataclasses.replace(setup, config=config)
         state = start(setup)
         params = jax.device_get(state.params)
@@ -52,9 +49,7 @@ def saved(setups, tmp_path_factory):
             lambda x: jax.device_put(np.asarray(x) + np.ones((), x.dtype), x.sharding), state.opt_state
         )
         state.step = 7
-        with Checkpoints(folder) as checkpoints:
-            save(setup, state, checkpoints)
-        state.loader.close()
+        save_run(setup, state, folder)
         found[kind] = folder, params
     return found
 
@@ -89,6 +84,7 @@ def test_the_parameters_alone_are_taken_over(source, worker, target, factor, set
     assert state.step == 0 and not any(state.totals.values())
     assert state.loader.get_state() == fresh.loader.get_state() and state.loader.step == 0
     assert f"step 7 of {folder}" in state.source
+    assert state.source.startswith("worker 2 of 4, ") == (worker == 2)
 
     losses = advance(setup, state, setup.method.steps_ahead(0))
     assert np.all(np.isfinite(losses)) and state.step > 0

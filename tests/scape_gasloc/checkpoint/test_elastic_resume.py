@@ -1,6 +1,5 @@
 """A run goes on with another number of workers: nothing is lost but what has no meaning for others (case 16)."""
 
-import io
 import json
 import shutil
 
@@ -9,22 +8,16 @@ import numpy as np
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, runs
-from scape_gasloc.report import metrics
-from scape_gasloc.train import abstract_state, build, restore, train
+from scape_gasloc.checkpoint import Checkpoints
+from scape_gasloc.train import build
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import restored, saved_state, tiny, train_in
 
 ROUNDS = {
     "outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 4, "mesh.data": 1, "optimizer.name": "adams",
     "run.steps": 4,
 }  # fmt: skip
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
 @pytest.fixture(scope="module")
@@ -37,17 +30,9 @@ def four_workers(corpus, tmp_path_factory):
 
 def run(config, folder, *, resume=False):
     """(setup, records, what was printed)."""
-    setup, out = build(config), io.StringIO()
-    if not resume:
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    outcome = train(setup, folder, resume=resume, out=out)
+    outcome, records, told = train_in(setup := build(config), folder, resume=resume)
     assert outcome.exit_code == 0
-    return setup, metrics.read(folder), out.getvalue()
-
-
-def saved(setup, folder, step):
-    with Checkpoints(folder) as checkpoints:
-        return checkpoints.restore(*abstract_state(setup), setup.config, step)
+    return setup, records, told
 
 
 def read_rows(folder):
@@ -60,11 +45,9 @@ def read_rows(folder):
 def test_data_parallel_run_resumes_with_other_workers(four_workers, tmp_path):
     data, (before, setup, folder) = 2, four_workers
     shutil.copytree(folder, tmp_path / "run")
-    old = saved(setup, tmp_path / "run", 5)
+    old = saved_state(setup, tmp_path / "run", 5)
     after = settings.update(before, {"mesh.data": data, "run.steps": 8})
-    with Checkpoints(tmp_path / "run") as checkpoints:
-        state = restore(build(after), checkpoints)
-        state.loader.close()
+    state = restored(build(after), tmp_path / "run")
     helpers.assert_bit_equal(state.params, old.params)
     assert {x.sharding.mesh.devices.size for x in jax.tree.leaves(state.params)} == {data}
     _, records, told = run(after, tmp_path / "run", resume=True)
@@ -83,13 +66,11 @@ def test_run_in_rounds_resumes_with_other_workers(corpus, tmp_path):
     workers = 2
     before = tiny(corpus, **ROUNDS)
     setup, _, _ = run(before, tmp_path / "run")
-    old = saved(setup, tmp_path / "run", 4)
+    old = saved_state(setup, tmp_path / "run", 4)
     after = settings.update(
         before, {"mesh.worker": workers, "run.steps": 8, "outer.local_steps": [2] * workers}
     )
-    with Checkpoints(tmp_path / "run") as checkpoints:
-        state = restore(build(after), checkpoints)
-        state.loader.close()
+    state = restored(build(after), tmp_path / "run")
     mean = lambda tree: jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0), jax.device_get(tree))  # noqa: E731
     jax.tree.map(
         lambda x, y: np.testing.assert_allclose(x, y, rtol=0, atol=1e-6), mean(state.params), mean(old.params)
@@ -103,11 +84,9 @@ def test_run_in_rounds_resumes_with_other_workers(corpus, tmp_path):
 def test_the_pseudo_gradient_of_islands_that_leave_can_be_dropped(corpus, tmp_path):
     before = tiny(corpus, **ROUNDS)
     setup, _, _ = run(before, tmp_path / "run")
-    old = saved(setup, tmp_path / "run", 4)
+    old = saved_state(setup, tmp_path / "run", 4)
     after = settings.update(before, {"mesh.worker": 2, "outer.leaving_drift": "drop"})
-    with Checkpoints(tmp_path / "run") as checkpoints:
-        state = restore(build(after), checkpoints)
-        state.loader.close()
+    state = restored(build(after), tmp_path / "run")
     assert "workers that stay keep their own" in state.told
     helpers.assert_bit_equal(state.params, jax.tree.map(lambda x: x[:2], old.params))
 
@@ -132,8 +111,8 @@ def test_run_resumes_with_another_island_size(corpus, tmp_path):
 def test_another_model_is_still_refused(four_workers):
     before, _, folder = four_workers
     other = build(settings.update(before, {"mesh.data": 2, "model.n_layers": 3}))
-    with Checkpoints(folder) as checkpoints, pytest.raises(ValueError, match="nothing was loaded"):
-        restore(other, checkpoints)
+    with pytest.raises(ValueError, match="nothing was loaded"):
+        restored(other, folder)
     leaf = build(settings.update(before, {"mesh.data": 2, "optimizer.selection": "leaf"}))
-    with Checkpoints(folder) as checkpoints, pytest.raises(ValueError):
-        restore(leaf, checkpoints)
+    with pytest.raises(ValueError):
+        restored(leaf, folder)

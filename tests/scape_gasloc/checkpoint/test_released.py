@@ -9,9 +9,6 @@ their commands in config.json. released.tar.xz is of commit c301b51, and has the
 
 import io
 import json
-import socket
-import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
@@ -24,7 +21,7 @@ from scape_gasloc.report import metrics
 from scape_gasloc.train import build, restore, train
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_gasloc.runs_for_tests import environment, pretrain, stored_arrays
+from tests.scape_gasloc.runs_for_tests import free_port, pretrain, python, stored_arrays
 
 
 def unpacked(name, folder):
@@ -104,9 +101,7 @@ def test_a_run_on_separate_disks_continues_from_one_of_them(tmp_path, monkeypatc
 def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     """By the command, since their workers shared one device, which only a new process can restore."""
     unpacked(f"released-{commit}", tmp_path)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        listen = ["--swarm.listen", f"127.0.0.1:{free.getsockname()[1]}"] if name == "member" else []
+    listen = ["--swarm.listen", f"127.0.0.1:{free_port()}"] if name == "member" else []
     ended = pretrain("--resume", f"runs/{name}", *listen, cwd=tmp_path, timeout=400)
     assert ended.returncode == 0, ended.stderr
     expected = json.loads((tmp_path / "expected.json").read_text())[name]
@@ -120,9 +115,6 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
 def test_a_users_own_step_continues_from_its_stored_state(commit, loss, tmp_path):
     """The scripts use whitened SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
     folder = unpacked(f"released-{commit}", tmp_path)
-    command = [sys.executable, "own_step.py"]
-    ended = subprocess.run(
-        command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=120
-    )
+    ended = python("own_step.py", cwd=folder)
     assert ended.returncode == 0, ended.stderr
     assert float(ended.stdout) == pytest.approx(loss, rel=2e-5, abs=0.02 if commit == "ea194f9" else None)

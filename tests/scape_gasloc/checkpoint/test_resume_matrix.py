@@ -15,7 +15,7 @@ from scape_gasloc.checkpoint._leaves import by_path, like
 from scape_gasloc.train import build, restore, save, start
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import advance, tiny
 
 SCAPE = {"mesh.data": 2, "optimizer.dense": ["norm", "embed"], "schedule.learning_rate": 1e-2}
 ROUNDS = {
@@ -105,20 +105,6 @@ def three_leaves():
         yield
 
 
-def advance(setup, state, steps):
-    """Takes so many steps, whole rounds of them, as the trainer does; returns the losses that it would log."""
-    losses, end = [], state.step + steps
-    while state.step < end:
-        ahead = setup.method.steps_ahead(state.step)
-        batch = setup.method.read(state.loader, ahead)
-        state.params, state.opt_state, measured = setup.method.advance(
-            state.params, state.opt_state, batch, ahead
-        )
-        losses += [float(found["loss"]) for found in setup.method.collect([measured])]
-        state.step += ahead
-    return losses
-
-
 def without(opt_state, buffer):
     """With zeros in a buffer, as in a fresh state; "unsent" is what is off SCAPE's mask."""
     leaves = by_path(opt_state)
@@ -131,11 +117,6 @@ def without(opt_state, buffer):
     assert lost, f"no {buffer} in {list(leaves)}"
     changed = {path: (leaves[path] * kept).astype(leaves[path].dtype) for path, kept in lost.items()}
     return like(opt_state, leaves | changed)
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
 QUICK = ("sharded", "onebit", "fragments in flight")  # test_train.py has plain SCAPE

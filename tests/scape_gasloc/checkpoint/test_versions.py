@@ -10,8 +10,7 @@ from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._integrity import FILE
 from scape_gasloc.train import build, restore
 from tests.scape_gasloc.checkpoint.checkpoints.write import FOLDER, MORE, STEP, TOKENS, sums
-from tests.scape_gasloc.checkpoint.test_resume_matrix import advance
-from tests.scape_gasloc.runs_for_tests import write_corpus
+from tests.scape_gasloc.runs_for_tests import advance, write_corpus
 
 LINES = ("jax0.10", "jax0.12")
 

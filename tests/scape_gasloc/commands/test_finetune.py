@@ -5,8 +5,6 @@ import io
 import json
 import re
 import shutil
-import socket
-import subprocess
 from pathlib import Path
 
 import jax
@@ -36,7 +34,7 @@ from tests.scape_gasloc.chat_models import (
     save_model,
     save_tokenizer,
 )
-from tests.scape_gasloc.runs_for_tests import command, environment
+from tests.scape_gasloc.runs_for_tests import free_port, pair, together
 
 START = (
     "--config finetune --checkpoint.parameters_from model --data.cache cache --log.tensorboard False".split()
@@ -375,34 +373,14 @@ def test_a_base_model_learns_the_template_of_its_data_and_a_second_run_keeps_it(
 
 
 def start_all(*commands):
-    options = {"env": environment(), "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    processes = [subprocess.Popen(command(*START, *map(str, flags)), **options) for flags in commands]
-    try:
-        said = [process.communicate(timeout=280)[0] for process in processes]
-    finally:
-        for process in processes:
-            process.kill()
-    assert [process.returncode for process in processes] == [0] * len(processes), "\n".join(said)
-
-
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
+    found = together(*commands, cwd=".", secs=280)
+    assert [code for code, _, _ in found] == [0, 0], found
 
 
 @long
 def test_two_processes_prepare_once_and_get_a_worker_each():
-    common = (
-        "--data.source",
-        "notes",
-        "--run.folder",
-        "run",
-        "--coordinator",
-        free_address(),
-        "--processes",
-        2,
-    )
-    start_all((*common, "--process", 0), (*common, "--process", 1))
+    flags = [*START, "--data.source", "notes", "--run.folder", "run"]
+    start_all(*pair("scripts.pretrain", flags, flags))
     summary = read("run/summary.json")
     assert summary["workers"] == 2 and summary["validation_loss"] < summary["validation_loss_before"]
 
@@ -410,10 +388,10 @@ def test_two_processes_prepare_once_and_get_a_worker_each():
 @long
 def test_a_swarm_continues_a_model_on_different_texts():
     # Whoever is first listens there.
-    common = "--outer.name", "gasloc", "--swarm.round_secs", 3, "--swarm.join", free_address()
+    common = "--outer.name", "gasloc", "--swarm.round_secs", 3, "--swarm.join", f"127.0.0.1:{free_port()}"
     start_all(
-        (*common, "--data.source", "notes", "--run.folder", "a"),
-        (*common, "--data.source", "chats.jsonl", "--run.folder", "b"),
+        ("scripts.pretrain", *START, *common, "--data.source", "notes", "--run.folder", "a"),
+        ("scripts.pretrain", *START, *common, "--data.source", "chats.jsonl", "--run.folder", "b"),
     )
     for name in "ab":
         summary = read(f"{name}/summary.json")

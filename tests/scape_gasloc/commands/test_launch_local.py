@@ -13,19 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from scape_gasloc.launch import Cluster
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, environment, wait_for
 
 SCRIPT = [sys.executable, str(ROOT / "scripts" / "launch_local.py")]
 PYTHON = [sys.executable, "-c"]
-
-
-@pytest.fixture(scope="module")
-def why_not():
-    """Why this machine makes no namespaces; "" if it does."""
-    with Cluster(1) as cluster:
-        return "" if cluster.shaped else cluster.note
 
 
 class Trace:
@@ -57,11 +49,7 @@ class Trace:
         return processes, own & used, host_links() - self.links
 
     def assert_nothing_left(self):
-        for _ in range(500):
-            if not any(left := self.left()):
-                return
-            time.sleep(0.01)
-        raise AssertionError(left)
+        wait_for(lambda: not any(self.left()), self.left)
 
 
 def namespaces_of(process):

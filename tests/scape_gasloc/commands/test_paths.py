@@ -3,7 +3,6 @@
 import json
 import shlex
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from scape_gasloc.checkpoint._integrity import seal
 from scape_gasloc.config import Config
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, python
 
 ODD = "[red] [2026] a*b?c%20#d:e:smile: $x^{$ 'é\" 日本 Ελ"
 
@@ -110,13 +109,7 @@ def test_a_checkpoint_without_its_index_opens_if_its_arrays_are_there(tmp_path):
 
 
 def scape_gasloc(folder, *arguments):
-    ended = subprocess.run(
-        [sys.executable, "-m", "scape_gasloc", *arguments],
-        cwd=folder,
-        env=environment(),
-        capture_output=True,
-        text=True,
-    )
+    ended = python("-m", "scape_gasloc", *arguments, cwd=folder, timeout=None)
     return ended.returncode, ended.stdout + ended.stderr
 
 

@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -18,8 +17,7 @@ from scape_gasloc.simulate import METHODS, exchange_of, gpu_compiler
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.train._hardware import device_of, mfu_per_token
 from tests.gpu_compile import compile_memory
-
-ROOT = Path(__file__).parents[3]
+from tests.scape_gasloc.runs_for_tests import ROOT
 
 
 def lines(capsys):

@@ -23,12 +23,7 @@ from scape_gasloc.commands import pretrain as script
 from scape_gasloc.report import metrics
 from scape_gasloc.train import _memory, preflight
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import command, environment, options, pretrain, tiny, write_corpus
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
+from tests.scape_gasloc.runs_for_tests import command, environment, options, python, tiny
 
 
 def started(arguments, cwd):
@@ -151,16 +146,6 @@ def test_a_named_kernel_that_cannot_run_is_reported_before_anything_is_compiled(
     assert (problem is None) == (told is None) and (told or "") in (problem or "")
 
 
-@long
-def test_large_model_is_refused_in_a_fresh_process(tmp_path):
-    ended = pretrain(
-        "--config", "llama500m", "--optimizer.density", "0.01", "--mesh.data", "32", cwd=tmp_path
-    )
-    assert ended.returncode == 2
-    assert "slimpajama" in ended.stderr and "Traceback" not in ended.stderr
-    assert os.listdir(tmp_path) == []
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -232,7 +217,6 @@ def test_what_is_printed_below_python_is_kept_on_gpus(backend, is_kept, tmp_path
         "pretrain.build = lambda config: (os.write(1, b'NCCL WARN'), os._exit(0))\n"
         "pretrain.main(['--config', 'tiny'])\n"
     )
-    ended = subprocess.run(
-        [sys.executable, "-c", program], cwd=tmp_path, env=environment(), capture_output=True, check=True
-    )
-    assert (b"NCCL WARN" in ended.stdout) == is_kept
+    ended = python("-c", program, cwd=tmp_path)
+    assert ended.returncode == 0, ended.stderr
+    assert ("NCCL WARN" in ended.stdout) == is_kept

@@ -1,6 +1,5 @@
 """The papers' runs: their published hyper-parameters, and each trained with a small width and few steps."""
 
-import io
 import re
 from pathlib import Path
 
@@ -8,14 +7,12 @@ import numpy as np
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import runs
 from scape_gasloc.commands.pretrain import parse
-from scape_gasloc.report import metrics
-from scape_gasloc.train import build, train
+from scape_gasloc.train import build
 from scape_gasloc.train.schedules import make_schedule
 from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_gasloc.runs_for_tests import write_corpus
+from tests.scape_gasloc.runs_for_tests import train_in
 
 SCAPE = {
     "run.steps": 100_000, "optimizer.name": "scape", "optimizer.b1": 0.9, "optimizer.clip_norm": 1.0,
@@ -82,11 +79,6 @@ def test_one_flag_gives_a_recipe_another_method(name):
     assert settings.update(settings.preset("gasloc134m"), {"outer.name": name}).outer.name == name
 
 
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
-
-
 def shrunk(name, corpus):
     """The recipe with a small width, batch and number of steps; all that is no size stays."""
     config = settings.preset(name)
@@ -112,12 +104,9 @@ def shrunk(name, corpus):
     "name", [*PUBLISHED, "llama500m-onebit", "llama500m-whitened", "llama134m", "llama551m"]
 )
 def test_the_recipe_trains(name, corpus, tmp_path):
-    config = shrunk(name, corpus)
-    setup, folder = build(config), tmp_path / "run"
-    runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    outcome = train(setup, folder, out=io.StringIO())
+    outcome, records, _ = train_in(build(shrunk(name, corpus)), tmp_path / "run")
     assert outcome.exit_code == 0
-    losses = [r["loss"] for r in metrics.read(folder) if "loss" in r]
+    losses = [r["loss"] for r in records if "loss" in r]
     # From a uniform guess downwards, in bfloat16 as published.
     assert np.isfinite(losses).all() and abs(losses[0] - np.log(61)) < 0.3
     assert np.mean(losses[-3:]) < np.mean(

@@ -5,14 +5,11 @@ import json
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.commands import plan, pretrain
+from scape_gasloc.commands import plan
 from scape_gasloc.config.presets import _UNTUNED, PRESETS
+from tests.scape_gasloc.config.test_outer_step import parsed
 
 UNTIED = "--model.tie_embeddings False"
-
-
-def parsed(line):
-    return pretrain.parse(line.split())[0]
 
 
 def changes(line, base):

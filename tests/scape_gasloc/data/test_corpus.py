@@ -1,7 +1,6 @@
 """The standard-library corpus: what is a document, the split, the cache, several processes at once."""
 
 import logging
-import pathlib
 import subprocess
 import sys
 import sysconfig
@@ -19,8 +18,7 @@ from scape_gasloc.data.corpus import (
     stdlib_documents,
 )
 from scape_gasloc.data.tokenizer import ByteTokenizer
-
-ROOT = pathlib.Path(__file__).parents[3]
+from tests.scape_gasloc.runs_for_tests import ROOT
 
 FILES = {
     "a.py": b"a = 1\n",

@@ -18,11 +18,15 @@ from scape_gasloc.data.token_file import TokenFile, open_tokens, write_tokens
 LENGTH = 4
 
 
+def write_and_open(path, tokens, vocab_size):
+    write_tokens(path, [tokens], vocab_size, "position")
+    return open_tokens(path)
+
+
 def numbered(folder, sequences: int, extra: int = 0) -> TokenFile:
     """A file whose token at position p is p: the first token of a window tells its number."""
     count = sequences * LENGTH + 1 + extra
-    write_tokens(folder / f"{count}.tokens", [np.arange(count)], count, "position")
-    return open_tokens(folder / f"{count}.tokens")
+    return write_and_open(folder / f"{count}.tokens", np.arange(count), count)
 
 
 @pytest.fixture
@@ -317,12 +321,6 @@ def test_processes_share_an_evaluation_batch(tmp_path, extra):
         eval_batches(file, 6, LENGTH, num_workers=4)
 
 
-def _seconds(call):
-    start = time.perf_counter()
-    call()
-    return time.perf_counter() - start
-
-
 @pytest.mark.long
 def test_a_mixture_gives_each_file_its_share(tmp_path):
     """Each file goes through its own epochs: every window once before any comes again."""
@@ -358,11 +356,6 @@ def test_a_mixture_gives_each_file_its_share(tmp_path):
     other = make_loader(mixture(marked, [5, 3, 1]), global_batch=10, length=LENGTH, seed=3)
     with pytest.raises(ValueError, match="shares was"):
         other.set_state(state)
-
-
-def write_and_open(path, tokens, vocab_size):
-    write_tokens(path, [tokens], vocab_size, "position")
-    return open_tokens(path)
 
 
 def test_a_mixture_is_evaluated_in_its_proportions(tmp_path):

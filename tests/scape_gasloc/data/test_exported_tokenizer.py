@@ -17,7 +17,6 @@ ADDING = {
     "in a sequence": (Sequence([ByteLevel(), TemplateProcessing("<s> $A", special_tokens=MARKS)]), (260,)),
     "none": (ByteLevel(trim_offsets=False), ()),
 }
-TEXT = "né <s> text"
 
 
 @pytest.fixture(scope="module")

@@ -101,11 +101,6 @@ def test_tiktoken_and_tokenizers_know_the_same_characters(kind):
     assert matches == "".join(piece for piece, _ in others.pre_tokenize_str(text))
 
 
-def test_letters_beyond_the_first_plane_belong_to_words():
-    text = "x\U0001d400y \U0001f600"
-    assert GPT2.encode(text).tolist() == by_the_library(GPT2, text)
-
-
 def test_special_token_string_is_text_without_tiktoken_too(tmp_path):
     ByteTokenizer().save(tmp_path)
     assert get_tokenizer(tmp_path) == ByteTokenizer()

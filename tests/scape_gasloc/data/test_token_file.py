@@ -1,6 +1,5 @@
 """Token files: round trips, id widths at their boundaries, damage of every kind, nothing executed."""
 
-import pathlib
 import pickle
 import struct
 import subprocess
@@ -14,9 +13,9 @@ from hypothesis import strategies as st
 
 from scape_gasloc.data import token_file
 from scape_gasloc.data.token_file import open_tokens, token_dtype, write_tokens
+from tests.scape_gasloc.runs_for_tests import ROOT
 
 HEADER_BYTES = 128
-ROOT = pathlib.Path(__file__).parents[3]
 
 
 @pytest.fixture

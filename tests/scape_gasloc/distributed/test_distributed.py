@@ -17,8 +17,7 @@ from scape_gasloc.distributed._consistency import collect_facts
 from scape_gasloc.distributed._group import NO_FLAGS
 from scape_gasloc.distributed._launchers import expand_node_list
 from tests.helpers import long
-from tests.scape_gasloc.distributed.test_processes import free_port, together
-from tests.scape_gasloc.runs_for_tests import ROOT, options, tiny
+from tests.scape_gasloc.runs_for_tests import ROOT, free_port, options, pair, tiny, together
 
 JAX = {"JAX_COORDINATOR_ADDRESS": "a:1", "JAX_NUM_PROCESSES": "4", "JAX_PROCESS_ID": "3"}
 SLURM = {
@@ -111,6 +110,8 @@ def test_process_group_is_read_from_each_launcher(environment, flags, expected):
         (JAX | MPI, Flags(), "^JAX_PROCESS_ID and OMPI_COMM_WORLD_RANK must say the same, got 3 and 2"),
         ({}, Flags(processes=2), "got no --coordinator and no --process. Set them, or unset --processes for"),
         ({"JAX_NUM_PROCESSES": "2"}, Flags(process=0), "got no --coordinator. Set it, or unset --process and JAX_NUM"),
+        ({"JAX_NUM_PROCESSES": "2"}, Flags(), "got no JAX_COORDINATOR_ADDRESS and no JAX_PROCESS_ID. Set them, or unset"),
+        ({"JAX_COORDINATOR_ADDRESS": "a:1"}, Flags(), "got no JAX_NUM_PROCESSES and no JAX_PROCESS_ID"),
         ({}, Flags("a:1", 2, 2), r"^--process must be in 0\.\.--processes - 1 = 1, got 2"),
         ({}, Flags("a", 2, 1), "^--coordinator must be the host and a free port of process 0, got 'a'. Write host:port"),
         ({}, Flags("http://127.0.0.1:12377", 2, 1), "got 'http://127.0.0.1:12377'. Write host:port alone"),
@@ -333,15 +334,6 @@ def test_a_taken_port_is_named():
         port = taken.getsockname()[1]
         with pytest.raises(ValueError, match=f"cannot listen on port {port} of 127.0.0.1:{port} on .*in use"):
             _rendezvous.rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
-
-
-def pair(module, *extra):
-    """Two processes by flags, each with what is its own."""
-    port = free_port()
-    return [
-        [module, "--coordinator", f"127.0.0.1:{port}", "--processes", 2, "--process", index, *own]
-        for index, own in enumerate(extra)
-    ]
 
 
 @long

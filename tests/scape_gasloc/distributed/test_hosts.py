@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from scape_gasloc.checkpoint import finished
-from scape_gasloc.config import OptimizerConfig, update
+from scape_gasloc.config import update
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import Group, last_step, losses
 from tests import test_readme
 from tests.helpers import long, marked_long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import BITS, ROOT, environment, options, tiny
 
 pytestmark = pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
 
@@ -30,11 +30,6 @@ ROUNDS = STEPS | {"mesh.worker": 2, "mesh.data": 1, "optimizer.name": "adamw", "
 def needs(*programs):
     missing = [name for name in programs if shutil.which(name) is None]
     return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}; see CONTRIBUTING.md")
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
 def two(folder, first=None, second=None):
@@ -93,8 +88,7 @@ def test_scape_trains_and_resumes_on_hosts_with_their_own_homes(corpus, tmp_path
 # Each has another kind of state or of exchange. Other tests on hosts take AdamW, `compress`, `onebit`, FSDP and GASLoC.
 METHODS = {
     "spice": ROUNDS | {"outer.name": "gasloc", "outer.payload_density": 0.25},
-    "compress": STEPS
-    | {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": OptimizerConfig.dense},
+    "compress": STEPS | BITS,
     "sharded": STEPS | {"optimizer.sharded": True, "mesh.data": 4},
     "demo": STEPS | {"optimizer.name": "demo"},
     "diloco of islands": ROUNDS | {"outer.name": "diloco", "optimizer.name": "scape", "mesh.data": 2},

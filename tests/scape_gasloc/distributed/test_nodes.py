@@ -18,7 +18,7 @@ from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import losses
 from tests.helpers import long
 from tests.scape_gasloc.config.test_resolver import request_of
-from tests.scape_gasloc.distributed.test_hosts import corpus, trained  # noqa: F401
+from tests.scape_gasloc.distributed.test_hosts import trained
 
 on_hosts = pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
 TINY = "--config tiny --model.n_layers 1 --run.steps 6 --log.every 2 --run.compare_every 2 --run.folder run"
@@ -48,7 +48,7 @@ def two_nodes(folder, processes=1, devices=2):
     [("--optimizer.name muon --optimizer.bits 2", 2, (1, 2, 2)), ("", 1, (1, 2, 2)), (ROUNDS, 2, (2, 2, 1))],
 )
 @pytest.mark.usefixtures("figures")
-def test_a_node_trains_like_one_worker_and_times_its_link(flags, processes, mesh, corpus, tmp_path):  # noqa: F811
+def test_a_node_trains_like_one_worker_and_times_its_link(flags, processes, mesh, corpus, tmp_path):
     arguments, run = [*f"{TINY} {flags}".split(), "--data.source", str(corpus)], tmp_path / "run"
     told = trained(tmp_path, arguments, two_nodes(tmp_path, processes, 2 // processes))[0]
     stored = runs.load_config(run).mesh
@@ -72,7 +72,7 @@ def test_a_node_trains_like_one_worker_and_times_its_link(flags, processes, mesh
 
 @long
 @on_hosts
-def test_a_given_mesh_stays_and_gets_one_warning(corpus, tmp_path):  # noqa: F811
+def test_a_given_mesh_stays_and_gets_one_warning(corpus, tmp_path):
     flags = f"{TINY} {ROUNDS} --mesh.worker 4 --mesh.data 1 --data.source {corpus}"
     told = trained(tmp_path, flags.split(), two_nodes(tmp_path))[0]
     assert told.count("wastes the link") == 1 and "--mesh.worker 2 --mesh.data 2" in told

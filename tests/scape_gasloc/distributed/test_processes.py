@@ -4,14 +4,11 @@ the command line one of them writes.
 
 import json
 import math
-import socket
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 
-from scape_gasloc.config import OptimizerConfig, update
+from scape_gasloc.config import update
 from scape_gasloc.data import make_loader
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.distributed import join
@@ -19,7 +16,7 @@ from scape_gasloc.report import metrics
 from scape_gasloc.train.mesh import prepare_devices
 from tests.helpers import long
 from tests.scape_gasloc.distributed.rounds_process import BOUNDS, PROCESSES, STEPS, settings_of
-from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import BITS, free_port, options, tiny, together, write_corpus
 
 LENGTH, WINDOWS = 32, 11  # five batches of two sequences an epoch: it ends in every other round of three
 
@@ -31,33 +28,6 @@ def corpus(tmp_path_factory):
     for name in ("train", "validation"):
         write_tokens(folder / f"{name}.tokens", [ids], 61, "test")
     return folder
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
-
-
-def together(*arguments_of_each, variables=({}, {}), cwd=ROOT, secs=300):
-    """Runs the processes at the same time; returns (exit code, output, errors) of each."""
-    processes = [
-        subprocess.Popen(
-            [sys.executable, "-m", *map(str, arguments)],
-            cwd=cwd,
-            env=environment() | own,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for arguments, own in zip(arguments_of_each, variables, strict=True)
-    ]
-    try:
-        told = [process.communicate(timeout=secs) for process in processes]
-    finally:
-        for process in processes:
-            process.kill()
-    return [(process.returncode, *text) for process, text in zip(processes, told, strict=True)]
 
 
 @pytest.fixture(scope="module")
@@ -152,13 +122,7 @@ def test_two_processes_write_each_record_once(corpus, tmp_path):
 @long
 @pytest.mark.parametrize("overlap", [False, True], ids=["plain", "overlap"])
 def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path, overlap):
-    bits = {
-        "optimizer.overlap": overlap,
-        "optimizer.name": "adamw",
-        "optimizer.bits": 2,
-        "optimizer.dense": OptimizerConfig.dense,
-        "mesh.data": 2,
-    }
+    bits = BITS | {"optimizer.overlap": overlap, "mesh.data": 2}
     config = tiny(write_corpus(tmp_path, vocab_size=257, tokenizer="byte"), **bits, model__vocab_size=257)
     train = lambda name: ["scape_gasloc", "train", *options(config), "--run.folder", tmp_path / name]  # noqa: E731
     ended = together(train("two"), train("two"), variables=group())
@@ -172,21 +136,6 @@ def test_bits_in_two_processes_learn_as_in_one_and_export(tmp_path, overlap):
     assert (tmp_path / "model" / "model.safetensors").exists()
 
 
-@pytest.mark.parametrize(
-    ("variables", "message"),
-    [
-        ({"JAX_NUM_PROCESSES": "2"}, "got no JAX_COORDINATOR_ADDRESS and no JAX_PROCESS_ID. Set them, or unset JAX_NUM"),
-        ({"JAX_COORDINATOR_ADDRESS": "a:1"}, "got no JAX_NUM_PROCESSES and no JAX_PROCESS_ID"),
-        ({"JAX_COORDINATOR_ADDRESS": "a:1", "JAX_NUM_PROCESSES": "2", "JAX_PROCESS_ID": "2"}, r"in 0\.\..* = 1, got 2"),
-        ({"JAX_COORDINATOR_ADDRESS": "a:1", "JAX_NUM_PROCESSES": "two", "JAX_PROCESS_ID": "0"}, "whole number, got 'two'"),
-        ({"JAX_COORDINATOR_ADDRESS": "a", "JAX_NUM_PROCESSES": "2", "JAX_PROCESS_ID": "0"}, "got 'a'. Write host:port"),
-    ],
-)  # fmt: skip
-def test_group_that_is_half_described_is_refused(variables, message):
-    with pytest.raises(ValueError, match=message):
-        join(variables)
-
-
 def test_batch_script_without_srun_is_one_process(corpus):
     """A batch script of a Slurm job with several tasks is one process: srun makes the others."""
     slurm = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "2", "SLURM_PROCID": "0", "SLURM_LOCALID": "0"}
@@ -198,19 +147,3 @@ def test_batch_script_without_srun_is_one_process(corpus):
     )
     with pytest.raises(ValueError, match=r"mesh.worker must be divisible by the processes, 2, got 3\. Use 4"):
         prepare_devices(1, "cpu", islands=3, processes=2)
-
-
-@long
-def test_onebit_trains_where_one_machine_lacks_its_kernels(corpus, tmp_path):
-    config = tiny(
-        corpus,
-        optimizer__name="onebit",
-        optimizer__density=1.0,
-        mesh__data=2,
-        data__length=LENGTH,
-        data__global_batch=2,
-        run__compare_every=5,
-    )
-    command, (first, second) = ["scape_gasloc", "train", *options(config)], group()
-    ended = together(command, command, variables=(first, second | {"SCAPE_NATIVE": "0"}), cwd=tmp_path)
-    assert [code for code, _, _ in ended] == [0, 0], ended

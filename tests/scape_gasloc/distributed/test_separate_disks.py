@@ -16,7 +16,7 @@ from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import Group, losses
 from tests.helpers import long
 from tests.scape_gasloc.distributed.test_hosts import ADAMS, ROUNDS, SECS, STEPS, arguments_of, at_start
-from tests.scape_gasloc.runs_for_tests import environment, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import environment, tiny
 
 pytestmark = [long, pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)]
 
@@ -48,11 +48,6 @@ def parameters(run, **changes):
     config = update(runs.load_config(run), changes)
     with Checkpoints(run) as checkpoints:
         return jax.device_get(checkpoints.restore_params(models.init_params(config.model.build()), config))
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
 @pytest.fixture(scope="module")

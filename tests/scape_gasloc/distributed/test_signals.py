@@ -10,7 +10,7 @@ import time
 import pytest
 
 from scape_gasloc.distributed._signals import StopSignals
-from tests.scape_gasloc.runs_for_tests import environment
+from tests.scape_gasloc.runs_for_tests import environment, wait_for
 
 # Derives a key for minutes in one C call, in which Python runs no signal handlers.
 BUSY = """
@@ -20,14 +20,6 @@ with StopSignals(lambda number: print("wish", number, flush=True), lambda: print
     print("ready", flush=True)
     hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
 """
-
-
-def wait_until(condition):
-    for _ in range(500):
-        if condition():
-            return
-        time.sleep(0.01)
-    raise AssertionError("nothing happened in 5 s")
 
 
 @pytest.mark.parametrize(
@@ -55,7 +47,7 @@ def test_first_signal_is_only_noted(number, code):
     with StopSignals(seen.append) as stop:
         assert stop.received is None and stop.exit_code == 0
         os.kill(os.getpid(), number)
-        wait_until(lambda: seen)
+        wait_for(lambda: seen)
         os.kill(os.getpid(), number)  # passed on by a launcher in the same moment: the same wish
         time.sleep(0.05)
     assert (stop.received, stop.exit_code, seen) == (number, code, [number])
@@ -78,4 +70,4 @@ def test_works_without_signals_outside_the_main_thread():
 def test_thread_ends_with_the_block():
     with StopSignals():
         assert any(t.name == "stop-signals" for t in threading.enumerate())
-    wait_until(lambda: not any(t.name == "stop-signals" for t in threading.enumerate()))
+    wait_for(lambda: not any(t.name == "stop-signals" for t in threading.enumerate()))

@@ -14,6 +14,7 @@ import pytest
 from scape_gasloc.distributed._peers import Peers
 from scape_gasloc.distributed._shutdown import StopCoordinator
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
+from tests.scape_gasloc.runs_for_tests import wait_for
 
 SECS = 20.0
 
@@ -98,18 +99,9 @@ def test_process_0_starts_again_last(group, asks):
     """JAX in the others would end them once its service is gone; none of them counts as lost."""
     members = group(3)
     members.peers[asks].restart_all()
-    until = time.monotonic() + SECS
-    while len(members.again) < 3 and time.monotonic() < until:
-        time.sleep(0.01)
+    wait_for(lambda: len(members.again) >= 3)
     assert sorted(members.again) == [0, 1, 2] and members.again[-1] == 0
     assert members.lost == [[], [], []]
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + SECS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_lost_process_is_named_in_all_others(group):

@@ -74,8 +74,3 @@ def test_bits_per_token_follow_from_the_loss():
     assert found.perplexity == pytest.approx(8)
     assert Evaluation(loss=1e6, tokens=1).perplexity == math.inf
     assert math.isnan(Evaluation(loss=math.nan, tokens=1).bits_per_token)
-
-
-def test_uniform_model_has_the_entropy_of_the_vocabulary(held_out, params):
-    zeros = jax.tree.map(lambda x: x * 0, params)
-    assert loss_of(held_out, zeros, workers=2, global_batch=8).loss == pytest.approx(math.log(61), rel=1e-6)

@@ -15,16 +15,15 @@ from tokenizers.processors import TemplateProcessing
 
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.commands import export_hf, generate, import_hf, pretrain
 from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from scape_gasloc.evaluate import trained
-from scape_gasloc.train import build, save, start, train
+from scape_gasloc.train import build, start
 from scape_jax._core.exchange import communicating_states
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import advance, save_run, tiny, train_in
 
 SCALED = dataclasses.replace(
     models.preset("llama134m"),
@@ -36,23 +35,16 @@ SCALED = dataclasses.replace(
 
 
 @pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"), vocab_size=257, tokenizer="byte")
-
-
-@pytest.fixture(scope="module")
-def run(corpus, tmp_path_factory):
+def run(byte_corpus, tmp_path_factory):
     """A run of two workers in rounds whose parameters differ, and the parameters."""
     changes = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1, "optimizer.name": "adamw"}
-    config = settings.update(tiny(corpus, model__vocab_size=257), changes | {"outer.local_steps": 5})
+    config = settings.update(tiny(byte_corpus, model__vocab_size=257), changes | {"outer.local_steps": 5})
     folder = tmp_path_factory.mktemp("runs") / "run"
     setup = build(config)
     state = start(setup)
     factors = jnp.array([1.0, 3.0])
     state.params = jax.tree.map(lambda x: x * factors.reshape(2, *[1] * (x.ndim - 1)), state.params)
-    runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    with Checkpoints(folder) as checkpoints:
-        save(setup, state, checkpoints)
+    save_run(setup, state, folder)
     return folder, jax.tree.map(np.asarray, state.params)
 
 
@@ -118,13 +110,13 @@ def test_text_is_printed_once_characters_are_whole():
 
 
 @long
-def test_training_starts_from_a_hugging_face_model(exported, corpus, capsys):
+def test_training_starts_from_a_hugging_face_model(exported, byte_corpus, capsys):
     """With its shape, whatever the configuration's own is; settings on the command line still count."""
     arguments = [
         "--config",
         "demo",
         "--data.source",
-        str(corpus),
+        str(byte_corpus),
         "--checkpoint.parameters_from",
         str(exported),
     ]
@@ -199,13 +191,12 @@ def test_byte_tokenizer_matches_in_transformers(tmp_path):
 
 @long
 @pytest.mark.parametrize("tied", [True, False])
-def test_output_head_is_exported_after_scape_steps(tied, corpus, tmp_path):
+def test_output_head_is_exported_after_scape_steps(tied, byte_corpus, tmp_path):
     """Case 28: a tied head is one matrix for the optimizer and in the exported file."""
     changes = {"model.tie_embeddings": tied, "optimizer.density_warmup_fraction": 0.0}
-    config = settings.update(tiny(corpus, model__vocab_size=257, run__steps=2), changes)
+    config = settings.update(tiny(byte_corpus, model__vocab_size=257, run__steps=2), changes)
     setup, folder, out = build(config), tmp_path / "run", tmp_path / "out"
-    runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    assert train(setup, folder, out=io.StringIO()).exit_code == 0
+    assert train_in(setup, folder)[0].exit_code == 0
     assert get_tokenizer(folder / "tokenizer") == ByteTokenizer()  # kept from the start
     export_hf.main(export_hf.Settings(run=folder, out=out))
 
@@ -223,17 +214,12 @@ def test_output_head_is_exported_after_scape_steps(tied, corpus, tmp_path):
 
 
 @long
-def test_a_run_with_sharded_parameters_gives_the_exact_ones(corpus, tmp_path):
+def test_a_run_with_sharded_parameters_gives_the_exact_ones(byte_corpus, tmp_path):
     changes = {"optimizer.sharded": True, "optimizer.density_warmup_fraction": 0.0, "mesh.data": 2}
-    setup = build(settings.update(tiny(corpus, model__vocab_size=257), changes))
-    runs.new_folder(settings.update(setup.config, {"run.folder": str(tmp_path / "run")}))
+    setup = build(settings.update(tiny(byte_corpus, model__vocab_size=257), changes))
     state, method = start(setup), setup.method
-    with Checkpoints(tmp_path / "run") as checkpoints:
-        for _ in range(2):
-            batch = method.read(state.loader, 1)
-            state.params, state.opt_state, _ = method.advance(state.params, state.opt_state, batch, 1)
-        save(setup, state, checkpoints)
-    state.loader.close()
+    advance(setup, state, 2)
+    save_run(setup, state, tmp_path / "run")
     exact, found = method.model(state.params, state.opt_state), trained.load(tmp_path / "run").params
     assert_bit_equal(found, exact)
     rounded = by_path(state.params)["embed/embedding"]

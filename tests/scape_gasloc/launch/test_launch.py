@@ -13,14 +13,7 @@ import pytest
 
 from scape_gasloc.launch import Cluster, _bandwidth, _output_lines
 from scape_gasloc.launch._output_lines import LineSplitter
-from tests.scape_gasloc.runs_for_tests import environment
-
-
-@pytest.fixture(scope="module")
-def why_not():
-    """Why this machine makes no namespaces; "" if it does."""
-    with Cluster(1) as cluster:
-        return "" if cluster.shaped else cluster.note
+from tests.scape_gasloc.runs_for_tests import environment, wait_for
 
 
 @pytest.fixture(params=["namespaces", "loopback"])
@@ -44,11 +37,7 @@ def alive(marker):
 
 
 def assert_gone(marker):
-    for _ in range(500):
-        if not (left := alive(marker)):
-            return
-        time.sleep(0.01)
-    raise AssertionError(f"processes {left} are left")
+    wait_for(lambda: not alive(marker), lambda: f"processes {alive(marker)} are left")
 
 
 @pytest.fixture
@@ -78,12 +67,8 @@ def run(marker):
     return run
 
 
-def wait_for(lines, text):
-    for _ in range(1500):
-        if all(text in own for own in lines):
-            return
-        time.sleep(0.01)
-    raise AssertionError(lines)
+def wait_for_line(lines, text):
+    wait_for(lambda: all(text in own for own in lines), lambda: lines)
 
 
 def test_output_comes_in_whole_lines_and_in_order(run, loopback):
@@ -130,7 +115,7 @@ while True:
     exit_code, lines, failure = run(
         code,
         loopback,
-        act=lambda cluster, lines: (wait_for(lines, "ready"), cluster.send("go", worker=1)),
+        act=lambda cluster, lines: (wait_for_line(lines, "ready"), cluster.send("go", worker=1)),
         grace_secs=0.3,
     )
     assert (exit_code, failure) == (3, "worker 1 failed with exit code 3")
@@ -162,7 +147,7 @@ print("saved", got)
 sys.exit(128 + {int(number)})
 """
     exit_code, lines, failure = run(
-        code, loopback, act=lambda cluster, lines: (wait_for(lines, "ready"), cluster.signal(number))
+        code, loopback, act=lambda cluster, lines: (wait_for_line(lines, "ready"), cluster.signal(number))
     )
     assert (exit_code, failure) == (128 + number, "")
     assert lines == [["ready", f"saved [{int(number)}]"]] * 2

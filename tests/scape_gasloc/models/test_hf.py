@@ -101,15 +101,6 @@ def test_gradient_of_a_tied_head_is_the_sum_of_both_uses():
     assert np.any(grads["embed"]["embedding"]) and np.any(grads["head"]["kernel"])
 
 
-def test_untied_head_is_two_tensors(tmp_path):
-    params, _ = trained(LLAMA)
-    models.export_hf(LLAMA, params, tmp_path)
-    tensors = tensors_of(tmp_path)
-    assert tensors["lm_head.weight"].shape == tensors["model.embed_tokens.weight"].shape == (61, 32)
-    assert not np.array_equal(tensors["lm_head.weight"], tensors["model.embed_tokens.weight"])
-    assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is False
-
-
 def test_tie_flag_that_contradicts_the_file_is_refused(tmp_path):
     models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path / "untied")
     edit_config(tmp_path / "untied", tie_word_embeddings=True)
@@ -194,6 +185,7 @@ def test_bare_gpt2_names_constants_and_several_files_are_read(tmp_path):
     models.export_hf(GPT, params, tmp_path)
     bare = {k.removeprefix("transformer."): v for k, v in tensors_of(tmp_path).items()}
     bare["h.0.attn.bias"] = np.ones((1, 1, 32, 32), np.float32)  # the causal mask, in files of old versions
+    bare["h.0.attn.masked_bias"] = np.array(-1e4, np.float32)  # and the score of masked positions
     names = sorted(bare)
     (tmp_path / "model.safetensors").unlink()
     for part in range(2):

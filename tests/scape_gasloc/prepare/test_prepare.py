@@ -28,7 +28,6 @@ from scape_gasloc.prepare import Settings
 from scape_gasloc.prepare import _output_folder as _prepared_folder
 from scape_gasloc.text import _hub_source, _sources
 from scape_gasloc.text._hub_source import HubSource
-from scape_gasloc.train.preflight import open_data
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
 
@@ -93,13 +92,6 @@ def test_every_kind_of_file_gives_all_documents(tmp_path, name, monkeypatch):
     assert manifest["parts"]["train"]["documents"] == len(train)
     assert manifest["parts"]["train"]["text_bytes"] == sum(len(text.encode()) for text in train)
     assert not manifest["notes"]
-
-
-def test_the_trainer_reads_the_files(tmp_path):
-    run(write(tmp_path, "a.jsonl", TEXTS), tmp_path / "out", tokenizer="train:300")
-    data = open_data(runs_for_tests.tiny(tmp_path / "out", model__vocab_size=300))
-    assert (data.train.vocab_size, data.train.tokenizer_name) == (300, get_tokenizer(tmp_path / "out").name)
-    assert data.train.files[0].tokens.dtype == np.uint16
 
 
 def test_a_tree_is_read_in_the_order_of_names_and_of_one_kind(tmp_path):

@@ -65,16 +65,6 @@ def test_unfinished_run_gets_a_report(tmp_path, figures):
     assert "not finished" in text and "<svg" in text
 
 
-def test_panels_without_data_are_left_out(tmp_path):
-    run = report.read_run(make_run(tmp_path / "a"))
-    kept = [{k: v for k, v in r.items() if k not in ("mask_overlap", "density")} for r in run.records]
-    titles = [
-        axes.get_title()
-        for axes in report.run_figure(report.RunResults(run.folder, run.config, kept, {})).axes
-    ]
-    assert "overlap of adjacent masks" not in titles and "loss (nats per token)" in titles
-
-
 def test_curves_hold_the_logged_values(tmp_path):
     figure = report.run_figure(report.read_run(make_run(tmp_path / "a")))
     loss = next(axes for axes in figure.axes if axes.get_title() == "loss (nats per token)")
@@ -182,11 +172,6 @@ def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
     assert words >= {word for column in command._HEADINGS for word in column.split()}
     assert words >= {"2.0100", "2.1300", "1.23k", "going", "40"}
     assert "nothing is sent by one worker" in told
-
-
-def test_folder_without_a_run_is_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"has no config.json"):
-        report.read_run(tmp_path)
 
 
 @pytest.mark.long

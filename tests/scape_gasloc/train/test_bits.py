@@ -1,6 +1,5 @@
 """`--optimizer.bits`: `compress` in front of the dense optimizers, in every kind of run."""
 
-import io
 import json
 
 import jax
@@ -11,17 +10,15 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._leaves import by_path
-from scape_gasloc.report import metrics
-from scape_gasloc.train import build, train
+from scape_gasloc.train import build
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import abstract_state, restore, save, start
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import BITS, restored, tiny, train_in, write_corpus
 
-BITS = {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.dense": settings.OptimizerConfig.dense}
 ISLANDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2}
 
 
@@ -105,12 +102,10 @@ def test_switching_bits_keeps_moments_step_and_data_position(tmp_path, before, a
 
 
 def losses_of(config, folder, resume=False):
-    out = io.StringIO()
-    if not resume:
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    assert train(build(config), folder, resume=resume, out=out).exit_code == 0
-    assert f"adamw in {config.optimizer.bits} bit" in out.getvalue()
-    return [record["loss"] for record in metrics.read(folder) if "loss" in record]
+    outcome, records, told = train_in(build(config), folder, resume=resume)
+    assert outcome.exit_code == 0
+    assert f"adamw in {config.optimizer.bits} bit" in told
+    return [record["loss"] for record in records if "loss" in record]
 
 
 @long
@@ -120,20 +115,19 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
     losses = losses_of(config, folder)
     assert losses[-1] < 0.95 * losses[0]
 
-    def restored(**changes):
-        with Checkpoints(folder) as checkpoints:
-            return restore(build(settings.update(config, changes)), checkpoints)
+    def resumed(**changes):
+        return restored(build(settings.update(config, changes)), folder)
 
-    assert "bits is now off" in restored(optimizer={"bits": 0}).told
+    assert "bits is now off" in resumed(optimizer={"bits": 0}).told
     if "mesh.fsdp" in more:
         with pytest.raises(ValueError, match="is tied to its sharding"):
-            restored(mesh={"data": 4})
+            resumed(mesh={"data": 4})
         return
-    assert restored(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps
+    assert resumed(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps
     if more:
-        assert "bits is now off" in restored(mesh={"data": 1}).told
+        assert "bits is now off" in resumed(mesh={"data": 1}).told
         return
-    assert restored(mesh={"data": 1}).step == config.run.steps
+    assert resumed(mesh={"data": 1}).step == config.run.steps
     wire = scape_jax.wire_bytes(
         models.abstract_params(config.model.build()), num_workers=2, method="compress"
     )

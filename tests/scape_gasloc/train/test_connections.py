@@ -2,8 +2,7 @@
 
 from scape_gasloc.train._gloo_warmup import partitions
 from tests.helpers import long
-from tests.scape_gasloc.distributed.test_processes import free_port, together
-from tests.scape_gasloc.runs_for_tests import options, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import options, pair, tiny, together, write_corpus
 
 
 def test_mesh_groups_are_listed():
@@ -32,8 +31,7 @@ def test_no_group_is_connected_later(tmp_path):
     config = tiny(
         write_corpus(tmp_path), **GOSSIP, **{"run.steps": 8, "eval.every": 4, "checkpoint.every": 4}
     )
-    address = ["--coordinator", f"127.0.0.1:{free_port()}", "--processes", 2, "--process"]
-    run = ["tests.scape_gasloc.train.groups_process", *options(config), *address]
-    found = together([*run, 0], [*run, 1], cwd=tmp_path, secs=300)
+    commands = pair("tests.scape_gasloc.train.groups_process", options(config), options(config))
+    found = together(*commands, cwd=tmp_path)
     assert [code for code, _, _ in found] == [0, 0], found
     assert "connected: " in found[0][1] and "later: []" in found[0][1]

@@ -18,8 +18,8 @@ from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.summary import startup_text
 from tests.helpers import assert_bit_equal, long, marked_long
-from tests.scape_gasloc.checkpoint.test_resume_matrix import ROUNDS, advance
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.checkpoint.test_resume_matrix import ROUNDS
+from tests.scape_gasloc.runs_for_tests import advance, tiny, write_corpus
 
 FACTOR = 8.0
 RNG = np.random.default_rng(0)

@@ -1,15 +1,14 @@
 """Checkpoints of a run that has gone bad do not displace its last good ones."""
 
-import io
 import math
 import shutil
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import finished, runs
-from scape_gasloc.train import _last_good, build, train
+from scape_gasloc.checkpoint import finished
+from scape_gasloc.train import _last_good, build
 from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import tiny, train_in, write_corpus
 
 
 def test_last_good_checkpoints_are_kept_and_reported():
@@ -33,12 +32,11 @@ def test_a_run_that_diverges_keeps_them_across_resumes_and_continues_from_them(t
     corpus, folder = write_corpus(tmp_path / "corpus"), tmp_path / "run"
     base = {"optimizer__name": "adamw", "mesh__data": 1, "checkpoint__every": 20, "checkpoint__keep": 2}
     config = tiny(corpus, **base, schedule__name="constant", run__folder=str(folder), run__steps=100)
-    train(build(config), runs.new_folder(config), out=io.StringIO())
+    train_in(build(config), folder)
 
     def resumed(steps, rate):
         changed = settings.update(config, {"run.steps": steps, "schedule.learning_rate": rate})
-        train(build(changed), folder, resume=True, out=(out := io.StringIO()))
-        return " ".join(out.getvalue().split())
+        return " ".join(train_in(build(changed), folder, resume=True)[2].split())
 
     assert "That of step 100 is kept until the loss is back" in resumed(160, 5.0)
     resumed(200, 5.0)

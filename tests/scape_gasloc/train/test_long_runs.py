@@ -1,6 +1,5 @@
 """Runs that are extended, lack their log, or have taken ten million steps report the right results."""
 
-import io
 import shutil
 
 import jax
@@ -12,24 +11,19 @@ from scape_gasloc.commands import compare
 from scape_gasloc.config import update
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import read_run
-from scape_gasloc.train import _state, _train, build, train
+from scape_gasloc.train import _state, _train, build
 from tests.helpers import assert_bit_equal
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import tiny, train_in
 
 STEPS = {"optimizer.name": "adamw", "mesh.data": 2, "model.n_layers": 1, "model.vocab_size": 257}
 ROUNDS = STEPS | {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1, "outer.local_steps": (2, 1)}
 
 
 @pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"), vocab_size=257, tokenizer="byte")
-
-
-@pytest.fixture(scope="module")
-def finished_run(corpus, tmp_path_factory):
+def finished_run(byte_corpus, tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
-    config = update(tiny(corpus), ROUNDS | {"run.steps": 4, "checkpoint.every": 2, "run.folder": str(folder)})
-    train(build(config), runs.new_folder(config), out=io.StringIO())
+    config = update(tiny(byte_corpus), ROUNDS | {"run.steps": 4, "checkpoint.every": 2})
+    train_in(build(config), folder)
     return folder
 
 
@@ -40,7 +34,7 @@ def run(finished_run, tmp_path):
 
 def resume(folder, steps):
     config = update(runs.load_config(folder), {"run.steps": steps})
-    return train(build(config), folder, resume=True, out=io.StringIO())
+    return train_in(build(config), folder, resume=True)[0]
 
 
 @pytest.mark.long
@@ -79,12 +73,12 @@ def test_any_kept_checkpoint_loads_and_no_other_stands_in_for_it(run):
 
 @pytest.mark.long
 @pytest.mark.parametrize("changes", [STEPS, ROUNDS], ids=["steps", "rounds"])
-def test_counters_schedule_and_data_are_exact_at_step_ten_million(changes, corpus, tmp_path):
+def test_counters_schedule_and_data_are_exact_at_step_ten_million(changes, byte_corpus, tmp_path):
     start, sent = 10**7, 1e15
     schedule = {"name": "wsd", "decay_fraction": 4 / start, "learning_rate": 4e-3, "end_learning_rate": 0.0}
     # The number of sequences read so far exceeds 2^32.
     more = {"run.steps": start + 4, "run.folder": str(tmp_path), "data.global_batch": 512, "data.length": 4}
-    setup = build(update(tiny(corpus), changes | more | {"schedule": schedule}))
+    setup = build(update(tiny(byte_corpus), changes | more | {"schedule": schedule}))
     state = _state.start(setup)
     state.step, state.totals["bytes_sent"] = start, sent
     is_counter = lambda path: jax.tree_util.keystr(path).endswith((".count", ".steps", ".round"))  # noqa: E731

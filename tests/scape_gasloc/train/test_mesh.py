@@ -1,8 +1,5 @@
 """Devices: virtual ones are made while that is possible, and a clear error comes where it is not."""
 
-import subprocess
-import sys
-
 import jax
 import pytest
 from jax.sharding import AxisType
@@ -10,7 +7,7 @@ from jax.sharding import AxisType
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.train import mesh
 from scape_gasloc.train.mesh import make_mesh, prepare_devices
-from tests.scape_gasloc.runs_for_tests import environment
+from tests.scape_gasloc.runs_for_tests import python
 
 IN_A_FRESH_PROCESS = """
 import jax
@@ -30,13 +27,7 @@ print([flag for flag in os.environ["XLA_FLAGS"].split() if "collective" in flag]
 
 @pytest.mark.long
 def test_fresh_process_gets_virtual_devices():
-    ended = subprocess.run(
-        [sys.executable, "-c", IN_A_FRESH_PROCESS],
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=200,
-    )
+    ended = python("-c", IN_A_FRESH_PROCESS, timeout=200)
     assert ended.returncode == 0, ended.stderr
     assert "mesh.data = 5 needs 5 devices, this process has 3 (cpu). JAX had already started" in ended.stdout
     # A virtual worker that is a minute late must not end the process.

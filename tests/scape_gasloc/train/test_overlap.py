@@ -22,10 +22,10 @@ from scape_gasloc.simulate._time_to_loss import steps_to_loss
 from scape_gasloc.train import build, train
 from scape_gasloc.train._link_clock import SIMULATED, LinkClock
 from scape_gasloc.train._overlap import overlap_start
-from scape_gasloc.train._state import restore, start
+from scape_gasloc.train._state import start
 from scape_gasloc.train.schedules import make_schedule
 from tests.helpers import assert_bit_equal, long
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import restored, tiny, train_in, write_corpus
 
 OVERLAP = {"optimizer.name": "adamw", "optimizer.overlap": True, "mesh.data": 2}
 OVERLAP |= {"optimizer.dense": settings.OptimizerConfig.dense, "schedule.warmup_fraction": 0.2}
@@ -79,16 +79,13 @@ def run(config, folder, resume_from=None):
     if resume_from:
         with Checkpoints(folder) as checkpoints:
             checkpoints.set_aside(after=resume_from)
-    else:
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    setup = build(config)
-    assert train(setup, folder, resume=bool(resume_from), out=io.StringIO()).exit_code == 0
-    with Checkpoints(folder) as checkpoints, (state := restore(setup, checkpoints)).loader:
-        assert (
-            max(x for path, x in by_path(state.opt_state).items() if path.endswith("count"))
-            == config.run.steps
-        )
-    return metrics.series(metrics.read(folder), "loss")[1], jax.device_get((state.params, state.opt_state))
+    outcome, records, _ = train_in(setup := build(config), folder, resume=bool(resume_from))
+    assert outcome.exit_code == 0
+    state = restored(setup, folder)
+    assert (
+        max(x for path, x in by_path(state.opt_state).items() if path.endswith("count")) == config.run.steps
+    )
+    return metrics.series(records, "loss")[1], jax.device_get((state.params, state.opt_state))
 
 
 @long

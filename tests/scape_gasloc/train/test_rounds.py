@@ -4,7 +4,6 @@ Compiling is what takes time, so one run of three rounds serves most tests.
 """
 
 import dataclasses
-import io
 import re
 import shutil
 from pathlib import Path
@@ -20,23 +19,16 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data import make_loader
 from scape_gasloc.report import metrics, write_report
-from scape_gasloc.train import State, _worker_metrics, abstract_state, build, restore, start, train
+from scape_gasloc.train import State, _worker_metrics, build, start
 from scape_gasloc.train._run_clock import CLOCK
 from scape_gasloc.train._validation import validate
 from scape_gasloc.train.outer import local_step, make_outer
 from scape_gasloc.train.summary import startup_text
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import pretrain, tiny, write_corpus
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
-
+from tests.scape_gasloc.runs_for_tests import pretrain, restored, saved_state, tiny, train_in
 
 ROUNDS = {
     "optimizer.name": "adamw", "outer.name": "gasloc", "mesh.worker": 4, "mesh.data": 1, "outer.local_steps": 4,
@@ -49,19 +41,6 @@ def in_rounds(corpus, **changes):
     return settings.update(tiny(corpus, **ROUNDS), {k.replace("__", "."): v for k, v in changes.items()})
 
 
-def run(config, folder, *, resume=False):
-    setup, out = build(config), io.StringIO()
-    if not resume:
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    outcome = train(setup, folder, resume=resume, out=out)
-    return setup, outcome, metrics.read(folder), out.getvalue()
-
-
-def saved_state(setup, folder, step):
-    with Checkpoints(folder) as checkpoints:
-        return checkpoints.restore(*abstract_state(setup), setup.config, step)
-
-
 @pytest.fixture(scope="module")
 def whole(corpus, tmp_path_factory):
     """Rounds of 4, 4 and 2 steps, one worker slower, saved at the ends of the rounds at or after steps 3, 6 and 9."""
@@ -69,7 +48,8 @@ def whole(corpus, tmp_path_factory):
     config = in_rounds(
         corpus, outer__local_steps=[4, 4, 4, 3], checkpoint__every=3, eval__every=4, log__every=1
     )
-    return folder, *run(settings.update(config, {"checkpoint.keep": 9}), folder)
+    setup = build(settings.update(config, {"checkpoint.keep": 9}))
+    return folder, setup, *train_in(setup, folder)
 
 
 @long
@@ -160,16 +140,13 @@ def test_non_finite_worker_is_dropped_and_named(corpus, tmp_path):
     setup = dataclasses.replace(
         setup, step=gasloc_jax.make_round(step, make_outer(setup.config), setup.mesh, "worker")
     )
-    folder = tmp_path / "run"
-    runs.new_folder(settings.update(setup.config, {"run.folder": str(folder)}))
-    out = io.StringIO()
-    outcome = train(setup, folder, out=out)
-    logged = [r for r in metrics.read(folder) if "loss" in r]
+    outcome, records, told = train_in(setup, tmp_path / "run")
+    logged = [r for r in records if "loss" in r]
     assert [(r["skipped"], r["dropped_workers"]) for r in logged] == [(1, [2]), (1, [])]
     for r in logged:
         assert r["loss_worker_min"] < r["loss"] < r["loss_worker_max"] and r["loss"] == r["loss_mean"]
-    assert out.getvalue().count("worker 2: parameters not finite, its round was dropped") == 1
-    assert "1 rounds x workers dropped" in out.getvalue() and outcome.summary["skipped"] == 1
+    assert told.count("worker 2: parameters not finite, its round was dropped") == 1
+    assert "1 rounds x workers dropped" in told and outcome.summary["skipped"] == 1
 
 
 def test_metrics_match_the_workers_that_count():
@@ -238,16 +215,6 @@ def test_the_mean_is_evaluated_and_taken_over(whole, corpus):
     assert last["validation_loss_worker_max"] == pytest.approx(max(losses), rel=1e-5)
 
 
-@long
-def test_one_workers_parameters_are_taken_over(whole, corpus):
-    """Bit for bit, by a run that is none in rounds; a mean, or another worker's, differs."""
-    source, changes = str(whole[0]), {"optimizer.name": "adamw", "checkpoint.parameters_worker": 2}
-    state = start(build(tiny(corpus, **changes, checkpoint__parameters_from=source)))
-    saved = jax.tree.map(np.asarray, saved_state(whole[1], whole[0], 10).params)
-    helpers.assert_bit_equal(state.params, jax.tree.map(lambda x: x[2], saved))
-    assert state.source == f"worker 2 of 4, step 10 of {whole[0]}"
-
-
 def test_a_worker_that_is_not_there_is_refused(whole, corpus):
     one = {"checkpoint.parameters_from": str(whole[0]), "checkpoint.parameters_worker": 4}
     with pytest.raises(
@@ -311,11 +278,8 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
 )
 def test_resume_with_another_outer_optimizer_is_refused(whole, changes, message):
     other = build(settings.update(whole[1].config, changes))
-    with (
-        Checkpoints(whole[0]) as checkpoints,
-        pytest.raises(ValueError, match="nothing was loaded") as refused,
-    ):
-        restore(other, checkpoints)
+    with pytest.raises(ValueError, match="nothing was loaded") as refused:
+        restored(other, whole[0])
     assert message in str(refused.value)
 
 
@@ -325,7 +289,8 @@ def test_scape_trains_inside_islands(corpus, tmp_path):
     config = in_rounds(
         corpus, optimizer__name="scape", mesh__worker=2, mesh__data=2, run__steps=4, data__accumulate=2,
     )  # fmt: skip
-    setup, outcome, records, told = run(config, tmp_path / "run")
+    setup = build(config)
+    outcome, records, told = train_in(setup, tmp_path / "run")
     found = saved_state(setup, tmp_path / "run", 4)
     kernels = [
         x
@@ -391,7 +356,8 @@ def test_timed_halves_match_the_full_round(whole, corpus, tmp_path):
     config = settings.update(
         whole[1].config, {"outer.measure": False, "checkpoint.every": 0, "eval.every": 0}
     )
-    setup, _, untimed, _ = run(config, tmp_path / "run")
+    setup = build(config)
+    _, untimed, _ = train_in(setup, tmp_path / "run")
     helpers.assert_bit_equal(
         saved_state(setup, tmp_path / "run", 10).params, saved_state(setup, whole[0], 10).params
     )

@@ -4,8 +4,6 @@ import contextlib
 import io
 import json
 import signal
-import subprocess
-import sys
 
 import jax
 import numpy as np
@@ -18,13 +16,13 @@ import gasloc_jax
 from gasloc_jax.swarm._access import free_address
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import finished, runs
+from scape_gasloc.checkpoint import finished
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE, read_password
 from scape_gasloc.distributed._watchdog import Watchdog
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report.progress import Progress
-from scape_gasloc.train import build, train
+from scape_gasloc.train import build
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import State, start
 from scape_gasloc.train._swarm_member import first_batch
@@ -33,14 +31,9 @@ from scripts.bench._lib.processes import Group
 from tests.gasloc_jax.members import until
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, python, tiny, train_in
 
 PASSWORD = "correct horse battery"
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"), tokenizer="byte", vocab_size=257)
 
 
 @pytest.fixture(autouse=True)
@@ -48,20 +41,18 @@ def no_password(monkeypatch):
     monkeypatch.delenv(PASSWORD_VARIABLE, raising=False)
 
 
-def rounds(corpus, **changes):
+def rounds(byte_corpus, **changes):
     base = {"outer__name": "gasloc", "outer__local_steps": 2, "optimizer__name": "adamw", "mesh__data": 1}
-    return tiny(corpus, **base | {"model__vocab_size": 257} | changes)
+    return tiny(byte_corpus, **base | {"model__vocab_size": 257} | changes)
 
 
-def member(corpus, **changes):
-    return rounds(corpus, **{"swarm__join": str(free_address())} | changes)
+def member(byte_corpus, **changes):
+    return rounds(byte_corpus, **{"swarm__join": str(free_address())} | changes)
 
 
 def trained(config, folder, resume=False):
     config = settings.update(config, {"run.folder": str(folder)})
-    return train(
-        build(config), folder if resume else runs.new_folder(config), resume=resume, out=io.StringIO()
-    )
+    train_in(build(config), folder, resume=resume)
 
 
 @pytest.mark.parametrize(
@@ -81,9 +72,9 @@ def trained(config, folder, resume=False):
         ),
     ],
 )
-def test_settings_are_refused_before_anything_is_opened(corpus, changes, message):
+def test_settings_are_refused_before_anything_is_opened(byte_corpus, changes, message):
     with pytest.raises(ValueError, match=message):
-        build(member(corpus, **changes))
+        build(member(byte_corpus, **changes))
 
 
 @pytest.mark.parametrize("encoding, end", [("utf-8", ""), ("utf-8-sig", "\r\n"), ("utf-16", " \r\n\r\n")])
@@ -99,9 +90,9 @@ def test_slots_read_different_batches(k, batches_per_epoch):
     assert firsts[0] == 0 and min(np.diff([*firsts, batches_per_epoch])) >= batches_per_epoch // 2**k
 
 
-def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
-    state = start(build(member(corpus)), lambda text: None)
-    ordinary = start(build(rounds(corpus)), lambda text: None)
+def test_a_member_reads_at_its_slot_and_the_swarms_step(byte_corpus):
+    state = start(build(member(byte_corpus)), lambda text: None)
+    ordinary = start(build(rounds(byte_corpus)), lambda text: None)
     with state.loader, ordinary.loader:
         state.method._swarm.slot = 1
         batch = state.method.read(state.loader, state.method.steps_ahead(6))
@@ -112,9 +103,9 @@ def test_a_member_reads_at_its_slot_and_the_swarms_step(corpus):
     np.testing.assert_array_equal(batch["swarm_step"][0, :, 0], [6, 7])
 
 
-def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
+def test_a_joiners_rate_is_the_swarms_and_rises_at_first(byte_corpus):
     """AdamW's first update of a constant gradient is the learning rate itself."""
-    config = member(corpus, run__steps=1000, optimizer__weight_decay=0, optimizer__clip_norm=0)
+    config = member(byte_corpus, run__steps=1000, optimizer__weight_decay=0, optimizer__clip_norm=0)
     setup, params = build(config), {"w": np.ones(4, np.float32)}
     first = lambda now: -setup.tx.update(params, setup.tx.init(params), params, now=now)[0]["w"][0]  # noqa: E731
     rates = jax.vmap(jax.vmap(first), axis_name="data")(np.array([[0, 500]]))[0]
@@ -132,14 +123,14 @@ def test_a_joiners_rate_is_the_swarms_and_rises_at_first(corpus):
     ],
     ids=["workers, embedding factor", "scape", "bits", "sharded"],
 )
-def test_alone_it_is_an_ordinary_run_and_resumes_as_one(corpus, tmp_path, monkeypatch, inside):
+def test_alone_it_is_an_ordinary_run_and_resumes_as_one(byte_corpus, tmp_path, monkeypatch, inside):
     monkeypatch.setenv(PASSWORD_VARIABLE, PASSWORD)
     common = inside | {"schedule__end_step": 10, "schedule__warmup_fraction": 0.3}
-    trained(member(corpus, run__steps=6, **common), tmp_path / "member")
+    trained(member(byte_corpus, run__steps=6, **common), tmp_path / "member")
     assert PASSWORD not in (tmp_path / "member/config.json").read_text()
     assert "<h2>Swarm</h2>" in (tmp_path / "member/report.html").read_text()
-    trained(rounds(corpus, **common), tmp_path / "member", resume=True)
-    trained(rounds(corpus, **common), tmp_path / "ordinary")
+    trained(rounds(byte_corpus, **common), tmp_path / "member", resume=True)
+    trained(rounds(byte_corpus, **common), tmp_path / "ordinary")
     curves = [
         [(x["loss"], x["lr"]) for x in metrics.read(tmp_path / run) if "loss" in x]
         for run in ("member", "ordinary")
@@ -149,9 +140,9 @@ def test_alone_it_is_an_ordinary_run_and_resumes_as_one(corpus, tmp_path, monkey
 
 
 @long
-def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
+def test_a_refused_run_leaves_no_folder(byte_corpus, tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    config = member(corpus, swarm__name="ada")
+    config = member(byte_corpus, swarm__name="ada")
     state = start(build(config), lambda text: None)
     with state.loader, contextlib.closing(state.method._swarm):
         state.method.enter(state.params, state.opt_state, lambda text: None, lambda: None)
@@ -161,15 +152,15 @@ def test_a_refused_run_leaves_no_folder(corpus, tmp_path, capsys, monkeypatch):
     assert not (tmp_path / "bob").exists()
 
 
-def test_the_start_warns_of_settings_without_effect_or_of_a_wrong_outer_step(corpus):
-    setup = build(rounds(corpus, swarm__name="ada", outer__local_steps=1))
+def test_the_start_warns_of_settings_without_effect_or_of_a_wrong_outer_step(byte_corpus):
+    setup = build(rounds(byte_corpus, swarm__name="ada", outer__local_steps=1))
     text = startup_text(setup, ROOT, State(0, None, None, None, {}))
     assert "this run is in no swarm" in text and setup.config.outer.step_warning() in text
 
 
-def test_the_start_counts_the_swarms_memory_and_a_listeners_load(corpus):
-    config = member(corpus, swarm__listen=str(free_address()))
-    more = estimate_memory(config).total_bytes - estimate_memory(rounds(corpus)).total_bytes
+def test_the_start_counts_the_swarms_memory_and_a_listeners_load(byte_corpus):
+    config = member(byte_corpus, swarm__listen=str(free_address()))
+    more = estimate_memory(config).total_bytes - estimate_memory(rounds(byte_corpus)).total_bytes
     assert more == 12 * models.num_params(config.model.build())
     text = startup_text(build(config), ROOT, State(0, None, None, None, {}))
     assert "as much again for each member that joins here" in text and ", swarm " in text
@@ -215,9 +206,9 @@ def last_losses(*folders):
 
 
 @long
-def test_a_member_of_two_processes_exchanges_in_int4(corpus, tmp_path):
+def test_a_member_of_two_processes_exchanges_in_int4(byte_corpus, tmp_path):
     waits = {"swarm__wait_for": 2, "swarm__wait_secs": 300, "swarm__adapt": False}
-    arguments = options(member(corpus, run__folder="run", outer__payload_dtype="int4", **waits))
+    arguments = options(member(byte_corpus, run__folder="run", outer__payload_dtype="int4", **waits))
     folders = tmp_path / "ada", tmp_path / "bob"
     with group(folders[0], arguments) as ada, group(folders[1], [*arguments, "--mesh.worker=2"], 2) as bob:
         assert ada.codes(300.0) + bob.codes(60.0) == [0, 0, 0], ada.told(0) + bob.told(0)
@@ -230,9 +221,9 @@ def test_a_member_of_two_processes_exchanges_in_int4(corpus, tmp_path):
 
 
 @long
-def test_a_run_of_two_processes_joins_and_all_end_with_one_model(corpus, tmp_path):
+def test_a_run_of_two_processes_joins_and_all_end_with_one_model(byte_corpus, tmp_path):
     # The run must outlast the joiner's compilation.
-    config = member(corpus, run__folder="run", run__steps=400, log__every=20, swarm__round_secs=0.5)
+    config = member(byte_corpus, run__folder="run", run__steps=400, log__every=20, swarm__round_secs=0.5)
     with group(tmp_path / "ada", [*options(config), "--swarm.name=ada"]) as ada:
         wait_for(ada, "step 20/")
         with group(tmp_path / "bob", [*options(config), "--swarm.name=bob", "--mesh.worker=2"], 2) as bob:
@@ -247,15 +238,14 @@ def test_a_run_of_two_processes_joins_and_all_end_with_one_model(corpus, tmp_pat
 
 
 @long
-def test_swarm_can_be_listed_exported_killed_and_resumed(corpus, tmp_path):
-    config = member(corpus, run__folder="run", run__steps=10**5, checkpoint__every=10, swarm__round_secs=0.2)
+def test_swarm_can_be_listed_exported_killed_and_resumed(byte_corpus, tmp_path):
+    config = member(
+        byte_corpus, run__folder="run", run__steps=10**5, checkpoint__every=10, swarm__round_secs=0.2
+    )
     address, named = config.swarm.join, lambda name: [*options(config), "--swarm.name", name]
 
     def look(*arguments):
-        command = [sys.executable, str(ROOT / "scripts/swarm.py"), address, *arguments]
-        return subprocess.run(
-            command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=100
-        )
+        return python(ROOT / "scripts/swarm.py", address, *arguments, cwd=tmp_path, timeout=100)
 
     with group(tmp_path / "ada", named("ada")) as ada:
         wait_for(ada, "step 20/")

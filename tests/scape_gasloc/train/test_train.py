@@ -5,7 +5,6 @@ enough for it.
 """
 
 import dataclasses
-import io
 import json
 import math
 import os
@@ -20,12 +19,12 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import Checkpoints, finished, runs
+from scape_gasloc.checkpoint import finished, runs
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.config._optimizer_section import OptimizerName
 from scape_gasloc.evaluate import place
 from scape_gasloc.report import metrics
-from scape_gasloc.train import abstract_state, build, restore, start, train
+from scape_gasloc.train import abstract_state, build, start
 from scape_gasloc.train._validation import _validation_batches
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.method import DataParallel
@@ -33,29 +32,15 @@ from scape_gasloc.train.optimizers import decay_mask, make_optimizer
 from scape_gasloc.train.schedules import make_schedule
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import pretrain, stored_arrays, tiny, write_corpus
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory):
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
-
-
-def run(setup, folder):
-    """Trains in a new folder; returns (outcome, records, printed text)."""
-    runs.new_folder(settings.update(setup.config, {"run.folder": str(folder)}))
-    return go_on(setup, folder, resume=False)
-
-
-def go_on(setup, folder, *, resume=True):
-    out = io.StringIO()
-    outcome = train(setup, folder, resume=resume, out=out)
-    return outcome, metrics.read(folder), out.getvalue()
-
-
-def saved_state(setup, folder, step):
-    with Checkpoints(folder) as checkpoints:
-        return checkpoints.restore(*abstract_state(setup), setup.config, step)
+from tests.scape_gasloc.runs_for_tests import (
+    pretrain,
+    restored,
+    saved_state,
+    stored_arrays,
+    tiny,
+    train_in,
+    write_corpus,
+)
 
 
 class Noted:
@@ -91,7 +76,7 @@ def whole(corpus, tmp_path_factory):
     config = tiny(corpus, checkpoint__every=5, eval__every=5, schedule__learning_rate=1e-2)
     setup = build(config)
     setup = dataclasses.replace(setup, step=Noted(setup.step))
-    return Whole(setup, folder, *run(setup, folder))
+    return Whole(setup, folder, *train_in(setup, folder))
 
 
 def test_run_leaves_everything_that_is_promised(whole):
@@ -125,7 +110,7 @@ def test_program_of_the_final_density_is_compiled_beside_the_first(whole):
 def test_a_long_warm_up_does_not_wait_for_the_program_of_the_final_density(corpus, tmp_path):
     setup = build(tiny(corpus, run__steps=60, optimizer__density_warmup_fraction=0.9))
     setup = dataclasses.replace(setup, step=Noted(setup.step))
-    assert run(setup, tmp_path / "run")[0].exit_code == 0
+    assert train_in(setup, tmp_path / "run")[0].exit_code == 0
     assert setup.step.ahead == [(59, True)]
 
 
@@ -199,7 +184,7 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
 
 
 def test_resume_of_a_finished_run_changes_nothing(whole):
-    again, records, _ = go_on(whole.setup, whole.folder)
+    again, records, _ = train_in(whole.setup, whole.folder, resume=True)
     assert again.summary["validation_loss"] == whole.outcome.summary["validation_loss"]
     assert [r["step"] for r in records if "loss" in r] == list(range(1, 11))
     assert [r["step"] for r in records if "validation_loss" in r] == [5, 10]
@@ -221,11 +206,8 @@ def test_resume_of_a_finished_run_changes_nothing(whole):
 )
 def test_checkpoint_of_another_run_is_refused(whole, changes, messages):
     other = build(settings.update(whole.setup.config, changes))
-    with (
-        Checkpoints(whole.folder) as checkpoints,
-        pytest.raises(ValueError, match="nothing was loaded") as refused,
-    ):
-        restore(other, checkpoints)
+    with pytest.raises(ValueError, match="nothing was loaded") as refused:
+        restored(other, whole.folder)
     for message in messages:
         assert message in str(refused.value), message
 
@@ -297,6 +279,19 @@ def without_gradient(params, batch):
     return 0.0 * (jnp.sum(params["embed"]["embedding"]) + jnp.mean(batch["tokens"]))
 
 
+def poisoned(rows, at_known, elsewhere):
+    """A loss with a gradient of so much in one entry: at batches with one of the rows, and at others."""
+
+    def loss(params, batch):
+        known = jnp.all(batch["tokens"][:, None] == rows[None], axis=2).any()
+        return (
+            without_gradient(params, batch)
+            + jnp.where(known, at_known, elsewhere) * params["embed"]["embedding"][0, 0]
+        )
+
+    return loss
+
+
 class Watched:
     """A step that also notes by what factor it changed one entry."""
 
@@ -334,7 +329,7 @@ def test_logged_learning_rate_is_the_one_applied(corpus, tmp_path):
         schedule__warmup_fraction=0.3,
     )  # fmt: skip
     setup = with_loss(build(config), without_gradient)
-    _, records, _ = run(setup, tmp_path / "run")
+    _, records, _ = train_in(setup, tmp_path / "run")
     logged = [r["lr"] for r in records if "lr" in r]
     np.testing.assert_allclose((1 - np.array(setup.step.factors)) / 10, logged, rtol=1e-4)
     np.testing.assert_array_equal(
@@ -348,16 +343,8 @@ def test_skipped_step_is_counted_and_holds_the_schedule(corpus, tmp_path):
     setup = build(config)
     loader = start(setup).loader
     marked = [next(loader)["tokens"] for _ in range(2)][1][-1]  # a row of the last worker in the second step
-
-    def poisoned(params, batch):
-        bad = jnp.any(jnp.all(batch["tokens"] == marked[None], axis=1))
-        return (
-            without_gradient(params, batch)
-            + jnp.where(bad, jnp.nan, 0.0) * params["embed"]["embedding"][0, 0]
-        )
-
-    setup = with_loss(setup, poisoned)
-    outcome, records, told = run(setup, tmp_path / "run")
+    setup = with_loss(setup, poisoned(marked[None], at_known=jnp.nan, elsewhere=0.0))
+    outcome, records, told = train_in(setup, tmp_path / "run")
     logged = [r for r in records if "loss" in r]
     assert [r["skipped"] for r in logged] == [0, 1, 1, 1]
     rates = [float(setup.schedule(count)) for count in range(4)]
@@ -373,7 +360,7 @@ def test_run_that_skipped_every_step_is_a_failure(corpus, tmp_path):
     """It ended with 0 and a summary."""
     config = tiny(corpus, mesh__data=1, run__steps=2, optimizer__name="adams")
     nowhere = lambda params, batch: jnp.nan * without_gradient(params, batch)  # noqa: E731
-    outcome, records, _ = run(with_loss(build(config), nowhere), tmp_path / "run")
+    outcome, records, _ = train_in(with_loss(build(config), nowhere), tmp_path / "run")
     assert (outcome.exit_code, outcome.summary) == (1, None)
     assert "all 2 steps were skipped" in outcome.failure
     assert [r["skipped"] for r in records] == [1, 2]
@@ -384,7 +371,7 @@ def test_one_worker_sends_nothing(corpus, tmp_path):
     setup = with_loss(
         build(tiny(corpus, mesh__data=1, run__steps=2, optimizer__name="adams")), without_gradient
     )
-    outcome, _, told = run(setup, tmp_path / "run")
+    outcome, _, told = train_in(setup, tmp_path / "run")
     assert (
         outcome.summary["bytes_sent_total"] == 0
         and "one worker" in told + (tmp_path / "run/report.html").read_text()
@@ -454,19 +441,6 @@ def test_resuming_without_a_checkpoint_is_refused(tmp_path, monkeypatch):
         runs.load_config(tmp_path)
 
 
-def poisoned(rows, at_known, elsewhere):
-    """A loss with a gradient of so much in one entry: at batches with one of the rows, and at others."""
-
-    def loss(params, batch):
-        known = jnp.all(batch["tokens"][:, None] == rows[None], axis=2).any()
-        return (
-            without_gradient(params, batch)
-            + jnp.where(known, at_known, elsewhere) * params["embed"]["embedding"][0, 0]
-        )
-
-    return loss
-
-
 @long
 def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_path):
     config = tiny(corpus, run__steps=40, optimizer__name="adams", run__most_skipped=3, mesh__data=2)
@@ -475,7 +449,7 @@ def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_pat
     sound = jnp.asarray(np.concatenate([next(loader)["tokens"] for _ in range(4)]))
 
     setup = with_loss(setup, poisoned(sound, at_known=0.0, elsewhere=jnp.nan))
-    outcome, records, _ = run(setup, tmp_path / "run")
+    outcome, records, _ = train_in(setup, tmp_path / "run")
     assert (
         outcome.exit_code == 1
         and "in a row were skipped, for a gradient that is not finite" in outcome.failure
@@ -496,7 +470,7 @@ def test_rollback_skips_the_bad_data(corpus, tmp_path):
     bad = jnp.asarray(np.concatenate(batches[6:9]))
 
     setup = with_loss(setup, poisoned(bad, at_known=jnp.nan, elsewhere=0.0))
-    outcome, records, told = run(setup, tmp_path / "run")
+    outcome, records, told = train_in(setup, tmp_path / "run")
     assert outcome.exit_code == 0 and outcome.step == 12
     assert [r["step"] for r in records if "loss" in r] == list(range(1, 13))
     assert (
@@ -523,7 +497,7 @@ def test_rollbacks_are_limited(corpus, tmp_path):
     sound = jnp.asarray(np.concatenate([next(loader)["tokens"] for _ in range(4)]))
 
     setup = with_loss(setup, poisoned(sound, at_known=0.0, elsewhere=jnp.nan))
-    outcome, _, told = run(setup, tmp_path / "run")
+    outcome, _, told = train_in(setup, tmp_path / "run")
     assert told.count("rolling back to step 4") == 2
     assert outcome.exit_code == 1 and "in a row were skipped" in outcome.failure
     assert finished(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
@@ -544,7 +518,7 @@ def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, m
 
     monkeypatch.setattr(DataParallel, "advance", drift)
     with pytest.raises(ValueError, match="after step 4, but 0/embed/embedding differs on data 1") as error:
-        run(build(config), tmp_path / "run")
+        train_in(build(config), tmp_path / "run")
     assert "the checkpoint of step 2" in str(error.value)
     assert [int(p.name) for p in (tmp_path / "run" / "checkpoints").iterdir()] == [2]
 
@@ -567,7 +541,7 @@ def test_mixture_trains_with_document_masking(tmp_path):
     losses = {}
     for masked in (True, False):
         setup = build(settings.update(config, {"data.mask_documents": masked}))
-        outcome, records, _ = run(setup, tmp_path / str(masked))
+        outcome, records, _ = train_in(setup, tmp_path / str(masked))
         assert outcome.exit_code == 0
         losses[masked] = [r["loss"] for r in records if "loss" in r]
     assert len(losses[True]) == 2 and losses[True] != losses[False]

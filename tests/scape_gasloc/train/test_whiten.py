@@ -1,7 +1,5 @@
 """`--optimizer.whiten True`: the library's chain, in every kind of run, and what the estimates know of it."""
 
-import io
-
 import jax
 import optax
 import pytest
@@ -9,14 +7,12 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import runs
-from scape_gasloc.report import metrics
-from scape_gasloc.train import build, train
+from scape_gasloc.train import build
 from scape_gasloc.train._hardware import DEVICES, flops_per_token, whitening_secs
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import tiny, train_in, write_corpus
 
 WHITEN = {"optimizer.whiten": True}
 
@@ -58,12 +54,10 @@ def test_whitening_has_the_state_and_bytes_of_the_chain():
 
 
 def losses_of(config, folder, resume=False):
-    out = io.StringIO()
-    if not resume:
-        runs.new_folder(settings.update(config, {"run.folder": str(folder)}))
-    assert train(build(config), folder, resume=resume, out=out).exit_code == 0
-    assert "whitened onebit" in out.getvalue()
-    return [record["loss"] for record in metrics.read(folder) if "loss" in record]
+    outcome, records, told = train_in(build(config), folder, resume=resume)
+    assert outcome.exit_code == 0
+    assert "whitened onebit" in told
+    return [record["loss"] for record in records if "loss" in record]
 
 
 @long

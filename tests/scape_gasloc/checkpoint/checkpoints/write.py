@@ -23,8 +23,7 @@ from scape_gasloc.checkpoint._integrity import seal
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.train import build, save, start
 from scape_gasloc.train.mesh import prepare_devices
-from tests.scape_gasloc.checkpoint.test_resume_matrix import advance
-from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import advance, tiny, write_corpus
 
 FOLDER = Path(__file__).parent
 STEP, MORE = 3, 3
